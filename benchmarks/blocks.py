@@ -22,9 +22,9 @@ from greedw_daemon.jobs.job_request import JobRequest, PageRankRequest
 from greedw_p2p.description.kinds import PAGERANK
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import Job
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels import summation
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_data, open_job
 from greedw_p2p.reduction.layout import ElementKind
 from report import spread, table
 

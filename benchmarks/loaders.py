@@ -18,17 +18,17 @@ from typing import Final
 
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.worker.programs.loader_pool import LoaderPool
+from greedw_daemon.worker.micro_batches.loader_pool import LoaderPool
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.mode import ExecutionMode
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TrainingTask, UpdateRule
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.programs.program_loader import ProgramLoader
-from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.programs.machine import ProgramHost
+from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.loading.registry import open_data, open_replica
+from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.reading import Read
 from report import spread, table
 

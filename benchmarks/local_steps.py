@@ -35,10 +35,10 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.quantization import sum_quantized_slots
 from greedw_p2p.kernels.summation import sum_slots
+from greedw_p2p.loading.registry import open_data, open_replica
 from network import peers
 from network.bed import Bed, prepare_process
 from network.cluster import BedCluster, CommandError

@@ -21,8 +21,8 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.description.kinds import MNIST_2NN
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_data, open_job
 from report import failed, spread, table
 from support import Training
 

@@ -32,9 +32,9 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.description.kinds import training_kinds
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.loading.registry import open_data, open_job
 from report import spread, table
 from support import Training
 

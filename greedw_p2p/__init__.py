@@ -1,15 +1,14 @@
 """The greedw library: consensus, planning and computation, without network I/O.
 
 The core (protocols and planning) is a set of deterministic state machines that use no sockets,
-files, clocks or threads. Only the compute layer (jobs, models, kernels, data, programs) reads files
-or starts threads.
+files, clocks or threads. Only the compute packages read files or start threads.
 
 Good entry points:
 
 - ``node/core.py``: a node as one state machine that maps events to effects
 - ``wire/messages.py``: all messages that nodes exchange
 - ``plan/planner.py``: the reduction trees and each node's share of a round
-- ``jobs/registry.py``: the job kinds and how each is opened
+- ``loading/registry.py``: the job kinds and how each is opened
 - ``testing/cluster.py``: a simulated cluster of real nodes in one process, in virtual time
 
 Each package describes its purpose in its ``__init__.py``. The names in ``__all__`` are the public

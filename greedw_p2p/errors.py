@@ -9,7 +9,7 @@
     │   ├── TokenError           an invitation is mistyped, truncated or refused
     │   │   └── TokenVersionError    another version of greedw created it
     │   ├── DataSetError         a data set is missing, truncated or differs from the job's
-    │   │   └── ProgramError     a user's program is at fault (programs/errors.py)
+    │   │   └── ProgramError     a user's program is at fault (program_errors.py)
     │   └── CheckpointError      a checkpoint cannot be written or is corrupt
     ├── PeerError                a peer or its link is at fault: disconnect and keep running
     │   ├── FrameTooLargeError

@@ -173,13 +173,13 @@ class Stripe(Record, frozen=True):
 
 
 class Signature(Record, frozen=True):
-    """A hash of the optimizer's rounding behavior on one node (``Replica.arithmetic``)."""
+    """A hash of the optimizer's rounding behavior on one node (``Replica.rounding_signature``)."""
 
     node: NodeIdField
     value: Counter
 
 
-class Arithmetic(Record, frozen=True):
+class RoundingSignatures(Record, frozen=True):
     """The members' signatures, sorted by node, and the size of the job's float32 parameters."""
 
     parameter_bytes: Counter = 0
@@ -201,10 +201,11 @@ class Workload(Record, frozen=True):
         shares: the policy for allocating shares.
         solo_units: the samples per round if the job permits single-node mode, else 0.
         standby_units: the samples per round if the job permits standby members, else 0.
-        arithmetic: the members' signatures if they differ, so that rounds need a parameter
+        rounding_signatures: the members' signatures if they differ, so that rounds need a parameter
             broadcast.
         is_fallen_back: whether the fastest participant gets all samples of a training round
-            (``jobs.local_progress``). Only this field and ``arithmetic`` change during a job.
+            (``jobs.local_progress``). Only this field and ``rounding_signatures`` change during a
+            job.
     """
 
     nbytes: Counter = 0
@@ -214,7 +215,7 @@ class Workload(Record, frozen=True):
     shares: Shares = Shares.ADAPTIVE
     solo_units: Counter = 0
     standby_units: Counter = 0
-    arithmetic: Arithmetic | None = None
+    rounding_signatures: RoundingSignatures | None = None
     is_fallen_back: bool = False
 
     @property
@@ -224,20 +225,22 @@ class Workload(Record, frozen=True):
 
     def is_same_job(self, other: "Workload") -> bool:
         """Return whether two workloads differ at most in the fields that change during a job."""
-        arithmetic, is_fallen_back = other.arithmetic, other.is_fallen_back
-        same = msgspec.structs.replace(self, arithmetic=arithmetic, is_fallen_back=is_fallen_back)
+        rounding_signatures, is_fallen_back = other.rounding_signatures, other.is_fallen_back
+        same = msgspec.structs.replace(
+            self, rounding_signatures=rounding_signatures, is_fallen_back=is_fallen_back
+        )
         return same == other
 
 
 class ViewDelta(Record, frozen=True):
     """An entry's additions to the view: newer link measurements, round reports and signatures.
 
-    ``arithmetic`` replaces the view's signatures; None keeps them.
+    ``rounding_signatures`` replaces the view's signatures; None keeps them.
     """
 
     links: Annotated[tuple[LinkCell, ...], msgspec.Meta(max_length=ENTRY_LINKS_MAX)] = ()
     reports: Annotated[tuple[RoundReport, ...], msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)] = ()
-    arithmetic: Arithmetic | None = None
+    rounding_signatures: RoundingSignatures | None = None
 
 
 class ActiveMembers(Record, frozen=True):

@@ -19,7 +19,21 @@ ENTRY_MODULES = {"greedw_cli.app"}
 """Modules that are deliberately short because they run before anything else is imported."""
 
 PACKAGES = ("greedw_p2p", "daemon/greedw_daemon", "cli/greedw_cli")
-IMPURE = ("data", "jobs", "kernels", "models", "optim", "programs")
+IMPURE = (
+    "data",
+    "jobs",
+    "kernels",
+    "models",
+    "optim",
+    "programs",
+    "adapters",
+    "analysis",
+    "inference",
+    "loading",
+    "program_errors.py",
+    "pytorch",
+    "shipping",
+)
 """The library's numerical packages. The rest of the library is the core."""
 
 INTEGERS_ONLY = ("config.py", "ids.py", "view.py", "log", "plan")
@@ -35,7 +49,7 @@ EXECUTES_DATA = re.compile(
 
 KNOWN_EXECUTION = {
     ("batch_memory.py", "imports multiprocessing.reduction.ForkingPickler"),
-    ("outline.py", "uses torch.load with weights_only"),
+    ("recipe_summary.py", "uses torch.load with weights_only"),
     ("restart.py", "uses torch.load with weights_only"),
     ("running.py", "calls compile"),
     ("running.py", "calls exec"),
@@ -61,7 +75,7 @@ LINUX_NAME = re.compile(
 )
 LINUX_PATH = re.compile(r"/(proc|sys)(/|$)")
 SYSTEM_PACKAGE = ROOT / "daemon/greedw_daemon/system"
-LINUX_IN_LIBRARY = {"greedw_p2p/kernels/cache.py", "greedw_p2p/programs/pytorch/devices.py"}
+LINUX_IN_LIBRARY = {"greedw_p2p/kernels/cache.py", "greedw_p2p/pytorch/devices.py"}
 """The library cannot import the daemon. Each of these files works without its one Linux path."""
 
 Finding = tuple[int, str]

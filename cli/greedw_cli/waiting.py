@@ -14,7 +14,7 @@ from greedw_daemon.control.call import Call
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.jobs.installations import INSTALLING
+from greedw_p2p.node.scheduling.installations import INSTALLING
 from greedw_p2p.node.status import JobStage
 
 REPORT_AFTER_S: Final = 3.0

@@ -132,7 +132,7 @@ def _converted(value: msgspec.Raw, declared: inspect.Type) -> msgspec.Raw:
 
 def _spec_of(flat: _FlatSpec) -> JobSpec:
     # Imported lazily: commands that read only the state directory must not wait for numpy.
-    from greedw_p2p.jobs.registry import with_sizes  # noqa: PLC0415
+    from greedw_p2p.loading.registry import with_sizes  # noqa: PLC0415
 
     unchanged: dict[str, Any] = {name: getattr(flat, name) for name in _UNCHANGED_FIELDS}
     batch = flat.batch if flat.local is None else flat.micro_batch_size

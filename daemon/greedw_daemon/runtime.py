@@ -479,8 +479,8 @@ class NodeRuntime:
                 self._jobs.fetch_result(effect)
             case fx.ApplyResult():
                 self._jobs.apply(effect)
-            case fx.FlipState(entry_id):
-                self._jobs.flip(entry_id)
+            case fx.CommitResult(entry_id):
+                self._jobs.commit_result(entry_id)
             case fx.Reply():
                 self._requests.on_reply(effect)
             case fx.Note(severity, event, fields):

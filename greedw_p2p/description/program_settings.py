@@ -117,8 +117,8 @@ class ProgramFindings(Record, frozen=True):
     """The result of inspecting a program on the machine that starts its job.
 
     ``is_splittable`` is true if micro-batches give the gradient of the whole batch.
-    ``first_batch_size`` is the size of the model's trial batch if the model initializes itself from
-    that batch or its loss needs more than two samples, and otherwise 0.
+    ``first_batch_size`` is the size of the model's dry-run batch if the model initializes itself
+    from that batch or its loss needs more than two samples, and otherwise 0.
     """
 
     loss: LossKind = LossKind.MEAN
@@ -132,7 +132,7 @@ class ProgramFindings(Record, frozen=True):
     optimizer_state_bytes: Counter = 0
     """The size of the state of the objects that ``optimizer()`` returns, after their first step."""
 
-    is_size_free: bool = False
+    has_flexible_micro_batch: bool = False
     """Whether each machine may choose its own micro-batch size, as it cannot affect the result."""
 
     metric_names: Annotated[tuple[MetricName, ...], msgspec.Meta(max_length=METRICS_MAX)] = ()

@@ -167,7 +167,7 @@ class JobSpec(Record, frozen=True):
         That needs a PyTorch program whose forward passes keep no state. With batch normalization,
         the overlap gained only 4 %.
         """
-        return self.is_size_free
+        return self.has_flexible_micro_batch
 
     @property
     def overlap_steps(self) -> int:
@@ -356,12 +356,12 @@ class JobSpec(Record, frozen=True):
         )
 
     @property
-    def is_size_free(self) -> bool:
+    def has_flexible_micro_batch(self) -> bool:
         """Whether each machine chooses the size of a program's forward passes itself."""
         findings = None if self.program is None else self.program.findings
         return (
             findings is not None
-            and findings.is_size_free
+            and findings.has_flexible_micro_batch
             and self.mode.reduction != Reduction.EXACT
         )
 

@@ -1,7 +1,7 @@
 """The input events and output effects of a job's executor.
 
 The *caller* is the daemon or the simulator, which performs the effects. The executor also accepts
-the node's effects (``ApplyResult``, ``FlipState``, ``FetchResult``, ``LoadJob``), the worker's
+the node's effects (``ApplyResult``, ``CommitResult``, ``FetchResult``, ``LoadJob``), the worker's
 reports and the data plane's completions unchanged. Likewise, its effects include requests for the
 worker and events for the node.
 """
@@ -16,9 +16,9 @@ from greedw_p2p.ids import NO_STATE, EntryId, NodeId, StateDigest
 from greedw_p2p.node.effects import (
     ApplyResult,
     BeginAttempt,
+    CommitResult,
     EndSegment,
     FetchResult,
-    FlipState,
     LoadJob,
 )
 from greedw_p2p.node.events import (
@@ -41,14 +41,15 @@ class Opened(msgspec.Struct, frozen=True):
 
     ``results`` is the number of result regions. ``can_speculate`` is whether the job can start a
     round speculatively on a partial result. ``round_us`` is the measured time of a whole round, or
-    0. ``arithmetic`` is the signature of the optimizer's rounding (``Replica.arithmetic``).
+    0. ``rounding_signature`` is the signature of the optimizer's rounding
+    (``Replica.rounding_signature``).
     """
 
     spec: JobSpec
     results: int
     can_speculate: bool = False
     round_us: int = 0
-    arithmetic: int = 0
+    rounding_signature: int = 0
 
 
 class Loaded(msgspec.Struct, frozen=True):
@@ -144,7 +145,7 @@ Event = (
     | ResultFetched
     | ResultNotFetched
     | ApplyResult
-    | FlipState
+    | CommitResult
     | FetchResult
     | LoadJob
     | EndSegment

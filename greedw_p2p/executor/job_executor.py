@@ -40,9 +40,9 @@ from greedw_p2p.executor.results import ResultRing
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
 from greedw_p2p.node.effects import (
     ApplyResult,
+    CommitResult,
     EndSegment,
     FetchResult,
-    FlipState,
     LoadJob,
 )
 from greedw_p2p.node.events import (
@@ -67,7 +67,7 @@ class JobExecutor:
         self._restarts = 0
         self._spec: JobSpec | None = None
         self._queue: Final = WorkerQueue()
-        self._arithmetic = 0
+        self._rounding_signature = 0
         self._state: Final = CommittedState(job, self._queue)
         self._attempts: Final = AttemptExecutor(me, self._queue, self._state)
 
@@ -133,7 +133,7 @@ class JobExecutor:
                     self._fail(
                         "the accepted result is not in the job's memory, so it cannot be applied"
                     )
-            case FlipState(entry_id):
+            case CommitResult(entry_id):
                 attempts.commit(entry_id)
             case ev.ShareClosed(runs):
                 attempts.close_share(runs)
@@ -231,7 +231,7 @@ class JobExecutor:
             if event.spec.allows_solo:
                 self._queue.watchdog.calibrate(event.spec.round_samples, event.round_us)
         self._queue.state = WorkerState.READY
-        self._arithmetic = event.arithmetic
+        self._rounding_signature = event.rounding_signature
         self._state.on_worker_ready()
         self._on_worker_available()
 
@@ -245,7 +245,9 @@ class JobExecutor:
         state = self._state.digest
         if self._queue.state is WorkerState.READY and state is not None:
             assert self._spec is not None, "a worker has opened the job"
-            self._queue.out.append(JobLoaded(self._spec, state, arithmetic=self._arithmetic))
+            self._queue.out.append(
+                JobLoaded(self._spec, state, rounding_signature=self._rounding_signature)
+            )
 
     def _on_worker_exited(self, event: ev.WorkerExited) -> None:
         """Handle a worker's exit: restart it, unless the restart limit is reached."""

@@ -1,6 +1,5 @@
-"""Job definitions: state, work units, and how partial sums are computed and applied.
+"""The interfaces of a job's computation, and the job kinds that need no user code.
 
-- ``built_in``: training and inference for the models that ship with greedw.
-- ``programs``: training and inference for user programs.
+- ``built_in``: training of the models that ship with greedw.
 - ``wrappers``: wrappers for any training job (exact sums, int8 quantization, local SGD).
 """

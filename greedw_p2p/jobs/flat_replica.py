@@ -33,7 +33,7 @@ class FlatReplica:
     """Implements :class:`greedw_p2p.jobs.replica.Replica` for a ``Job``."""
 
     accumulates = False
-    arithmetic = 0
+    rounding_signature = 0
 
     def __init__(self, spec: JobSpec, job: Job, arrays: Sequence[StateArray]) -> None:
         """Start with a state of zeros."""

@@ -28,7 +28,7 @@ class Replica(Protocol):
         ...
 
     @property
-    def arithmetic(self) -> int:
+    def rounding_signature(self) -> int:
         """A 63-bit signature of the optimizer's rounding on this machine; valid after ``warm``.
 
         Replicas with equal signatures get equal parameters from equal results. The signature of

@@ -16,7 +16,7 @@ from greedw_p2p.log.workload import workload_after
 from greedw_p2p.plan.mode_choice import choose_mode
 from greedw_p2p.plan.mode_records import ChosenMode, ModeName, ModeOptions, StepTime
 from greedw_p2p.reduction.parts import NOISE_UNIT
-from greedw_p2p.view import Arithmetic, View
+from greedw_p2p.view import RoundingSignatures, View
 
 ROUNDS_MIN: Final = 10
 """Minimum number of rounds of local SGD, if the job has that many steps. The goodput model was not
@@ -35,12 +35,13 @@ def choose_job_mode(
     times: Mapping[NodeId, StepTime],
     origin: NodeId | None,
     noise_scale: int = 0,
-    arithmetic: Arithmetic | None = None,
+    rounding_signatures: RoundingSignatures | None = None,
 ) -> ChosenMode | None:
     """Return the best mode for a job's open choice, or else the one that ``--fastest`` would use.
 
-    ``noise_scale`` is the gradient noise scale in samples, or 0 if it is unknown. ``arithmetic``
-    has the rounding signatures if they differ. The other arguments are those of ``choose_mode``.
+    ``noise_scale`` is the gradient noise scale in samples, or 0 if it is unknown.
+    ``rounding_signatures`` is None unless they differ. The other arguments are those of
+    ``choose_mode``.
 
     Returns:
         None if the job's mode is final, and ``--fastest`` does not apply to it.
@@ -60,7 +61,9 @@ def choose_job_mode(
         noise=NOISE_UNIT * noise_scale // (noise_scale + spec.batch) if noise_scale else None,
         rounds_min=max(choice.rounds_min, ROUNDS_MIN if choice.is_fastest else AUTO_ROUNDS_MIN),
     )
-    workload = replace(workload_after(JobState.started(spec, NO_STATE)), arithmetic=arithmetic)
+    workload = replace(
+        workload_after(JobState.started(spec, NO_STATE)), rounding_signatures=rounding_signatures
+    )
     return choose_mode(view, config, workload, options, times, origin)
 
 

@@ -67,7 +67,8 @@ class Heartbeat(Record, frozen=True):
     - ``echo_delay_us``: the time since the sender got that heartbeat.
     - ``round_us``: the sender's time for one round of the running job, 0 if unknown.
     - ``allowed_percent``: the percentage of the sender's speed that its host allows it to use.
-    - ``arithmetic``: the signature of the optimizer's rounding on the sender, for the running job.
+    - ``rounding_signature``: the signature of the optimizer's rounding on the sender, for the
+      running job.
     - ``requests_hold``: whether the leader should start no attempt until the sender has caught up.
     - ``held_for``: a node that the sender, as the leader, is waiting for with no attempt running.
 
@@ -91,7 +92,7 @@ class Heartbeat(Record, frozen=True):
     echo_delay_us: Counter
     round_us: Counter = 0
     allowed_percent: Percent = 100
-    arithmetic: Counter = 0
+    rounding_signature: Counter = 0
     requests_hold: bool = False
     held_for: NodeIdField | None = None
     device: Annotated[str, msgspec.Meta(max_length=DEVICE_CHARS_MAX)] = ""

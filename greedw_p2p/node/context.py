@@ -99,7 +99,7 @@ class Context:
     live: LiveProgress | None = None
     """This node's progress in single-node mode, as last reported by the runtime."""
 
-    arithmetic: int = 0
+    rounding_signature: int = 0
     """The signature of the optimizer's rounding on this machine, for the running job. Members with
     different signatures need a parameter broadcast after each data-parallel round."""
 

@@ -28,7 +28,6 @@ from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Boot, Context
 from greedw_p2p.node.effects import Effect, Severity, WriteCheckpoint
 from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataWaitEnded
-from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.outbox import Outbox
 from greedw_p2p.node.peers.connections import PeerConnections
 from greedw_p2p.node.peers.departure import Departure, phase_of
@@ -43,6 +42,7 @@ from greedw_p2p.node.reporting.changes import ChangeReporter
 from greedw_p2p.node.reporting.health import HealthMonitor
 from greedw_p2p.node.reporting.report import report_jobs, report_status, submission_blocker
 from greedw_p2p.node.reporting.topology import take_snapshot
+from greedw_p2p.node.scheduling.submission import JobSubmission
 from greedw_p2p.node.state_sync.catch_up import StateCatchUp
 from greedw_p2p.node.state_sync.checkpointing import CheckpointScheduler
 from greedw_p2p.node.state_sync.final_state import FinalStateTransfer, SaveStatus
@@ -322,7 +322,9 @@ class Node:
             case events.SubmitJob():
                 if not self._submission.queue_requests.job_ahead():
                     self._context.loaded_device = event.spec.id, event.device
-                    self._replicas.record_arithmetic(event.spec.id, event.arithmetic)
+                    self._replicas.record_rounding_signature(
+                        event.spec.id, event.rounding_signature
+                    )
                 self._submission.submit(event, submission_blocker(self._context, self._voting.open))
             case events.StopJob():
                 self._submission.stop(event, submission_blocker(self._context, self._voting.open))
@@ -348,7 +350,7 @@ class Node:
                 return  # the catch-up asks the worker for the job's mode
             case events.JobLoaded():
                 self._context.loaded_device = event.spec.id, event.device
-                self._replicas.record_arithmetic(event.spec.id, event.arithmetic)
+                self._replicas.record_rounding_signature(event.spec.id, event.rounding_signature)
                 self._voting.on_loaded(event)
                 self._submission.loaded(event)
                 self._catch_up.loaded(event)

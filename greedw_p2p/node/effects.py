@@ -215,7 +215,7 @@ class FetchResult(msgspec.Struct, frozen=True):
 
 
 class ApplyResult(msgspec.Struct, frozen=True):
-    """Keep an accepted entry's result, to apply it if ``FlipState`` commits the entry.
+    """Keep an accepted entry's result, to apply it if ``CommitResult`` commits the entry.
 
     ``is_state`` means that the result is from a solo segment, and so is the new state itself.
     ``evaluation`` is the job's newest held-out loss. If members round differently, one of them
@@ -233,7 +233,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     repair_from: NodeId | None = None
 
 
-class FlipState(msgspec.Struct, frozen=True):
+class CommitResult(msgspec.Struct, frozen=True):
     """Apply the result of ``ApplyResult``, as its entry is chosen; answered by StateApplied."""
 
     entry_id: EntryId
@@ -328,7 +328,7 @@ Effect = (
     | EndSegment
     | FetchResult
     | ApplyResult
-    | FlipState
+    | CommitResult
     | Reply
     | Note
     | Committed

@@ -182,8 +182,9 @@ class JobLoaded(msgspec.Struct, frozen=True):
     state: StateDigest
     note: str = ""
     step_time: StepTime = StepTime()
-    arithmetic: int = 0
-    """The signature of the optimizer's rounding on this machine (``Replica.arithmetic``)."""
+    rounding_signature: int = 0
+    """The signature of the optimizer's rounding on this machine
+    (``Replica.rounding_signature``)."""
 
     device: str = ""
     """The device that the model is on, for the user; empty unless it is a PyTorch model."""
@@ -341,7 +342,7 @@ class Restart(msgspec.Struct, frozen=True):
 class SubmitJob(msgspec.Struct, frozen=True):
     """A user submits a job. ``spec`` is complete, because the local worker has loaded it.
 
-    ``step_time``, ``arithmetic`` and ``device`` are the same as in ``JobLoaded``, and
+    ``step_time``, ``rounding_signature`` and ``device`` are the same as in ``JobLoaded``, and
     ``noise_scale`` as in ``QueuedJob``. Without ``may_queue``, a job that would have to wait for
     other jobs is refused.
     """
@@ -350,7 +351,7 @@ class SubmitJob(msgspec.Struct, frozen=True):
     spec: JobSpec
     state: StateDigest
     step_time: StepTime = StepTime()
-    arithmetic: int = 0
+    rounding_signature: int = 0
     device: str = ""
     may_queue: bool = False
     noise_scale: int = 0

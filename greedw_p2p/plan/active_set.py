@@ -24,7 +24,7 @@ from greedw_p2p.plan.shares.allocation import (
 from greedw_p2p.plan.stripe_selection import predict, select_for_network
 from greedw_p2p.plan.trees.stripes import even_stripes
 from greedw_p2p.plan.trees.tree import build_tree
-from greedw_p2p.view import ActiveMembers, Arithmetic, Speed, Stripe, View, Workload
+from greedw_p2p.view import ActiveMembers, RoundingSignatures, Speed, Stripe, View, Workload
 
 GAP_PERCENT: Final = 25
 """Members with link costs or latencies within this percentage are put on standby together."""
@@ -96,7 +96,10 @@ class ActiveSet:
             exchange_ns = predict(stripes, network, workload) + consensus_ns
         leader = stripes[0].up.root_of(network.nodes)
         return cls(
-            network, stripes, exchange_ns, broadcast_ns(network, leader, workload.arithmetic)
+            network,
+            stripes,
+            exchange_ns,
+            broadcast_ns(network, leader, workload.rounding_signatures),
         )
 
     @classmethod
@@ -143,7 +146,7 @@ class ActiveSet:
 
         def derive() -> tuple[ActiveSet, ...]:
             subsets: list[ActiveSet] = []
-            like_devices = _like_devices(self.nodes, workload.arithmetic)
+            like_devices = _like_devices(self.nodes, workload.rounding_signatures)
             candidates = list(dict.fromkeys((*like_devices, *_candidate_ranks(self.network))))
             for ranks in candidates[: SEARCH_WORK_MAX // len(self.nodes) ** 2]:
                 nodes = tuple(self.nodes[rank] for rank in ranks)
@@ -191,9 +194,11 @@ def active_view(view: View) -> View:
     )
 
 
-def _like_devices(nodes: Sequence[NodeId], arithmetic: Arithmetic | None) -> list[tuple[int, ...]]:
+def _like_devices(
+    nodes: Sequence[NodeId], rounding_signatures: RoundingSignatures | None
+) -> list[tuple[int, ...]]:
     """Return the ranks of each group of at least half the nodes with equal rounding signatures."""
-    signatures = {} if arithmetic is None else arithmetic.by_node()
+    signatures = {} if rounding_signatures is None else rounding_signatures.by_node()
     groups = (
         tuple(rank for rank, node in enumerate(nodes) if signatures.get(node) == value)
         for value in sorted(set(signatures.values()))

@@ -11,7 +11,7 @@ from greedw_p2p.ids import EntryIndex, NodeId
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.plan.active_set import ActiveSet, Links
-from greedw_p2p.plan.costs.broadcast import arithmetic_of
+from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
 from greedw_p2p.plan.costs.network import Network, cache_network, network_of
 from greedw_p2p.plan.mode import ModeState, RemainingWork, next_mode
 from greedw_p2p.plan.shares.allocation import (
@@ -74,7 +74,9 @@ def next_view(
     network = network_of(view) if same_links else Network.of(members, links, link_updated_at)
     # Speeds measured for one job do not apply to another.
     same_job = workload.is_same_job(view.workload)
-    workload = _with_arithmetic(workload, view.workload if same_job else None, delta, members)
+    workload = _with_rounding_signatures(
+        workload, view.workload if same_job else None, delta, members
+    )
     speeds = fold_speeds(view.speeds if same_job else (), delta.reports, members)
     stripes = view.stripes
     if not same_links or not same_job:
@@ -134,15 +136,15 @@ def preferred_root(view: View) -> NodeId:
     return view.root if view.active_set is None else view.active_set.root
 
 
-def _with_arithmetic(
+def _with_rounding_signatures(
     workload: Workload, before: Workload | None, delta: ViewDelta, members: tuple[NodeId, ...]
 ) -> Workload:
     """Return the workload with the delta's signatures, or else with the job's earlier ones."""
-    newest = delta.arithmetic or (None if before is None else before.arithmetic)
+    newest = delta.rounding_signatures or (None if before is None else before.rounding_signatures)
     if newest is None or not workload.nbytes:
         return workload
-    arithmetic = arithmetic_of(newest.by_node(), members, newest.parameter_bytes)
-    return msgspec.structs.replace(workload, arithmetic=arithmetic)
+    rounding_signatures = rounding_signatures_of(newest.by_node(), members, newest.parameter_bytes)
+    return msgspec.structs.replace(workload, rounding_signatures=rounding_signatures)
 
 
 def _fold_links(

@@ -210,7 +210,7 @@ def next_mode(
         sustained_percent, progress_percent = view.sustained_percent, view.switch_progress_percent
         if {speed.node for speed in speeds} - {speed.node for speed in view.speeds}:
             prediction_error_ns = None  # the predictions included a member that did not take part
-        if workload.arithmetic != view.workload.arithmetic:
+        if workload.rounding_signatures != view.workload.rounding_signatures:
             prediction_error_ns = None  # the predictions had a different parameter broadcast
         if solo is not None:
             sustained_percent = sustained_percent or _sustained_percent(

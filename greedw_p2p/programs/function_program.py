@@ -25,7 +25,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from greedw_p2p.data.permutation import EpochOrders
-from greedw_p2p.programs.errors import CONVERSION_HINT, ProgramError, wrap_user_errors
+from greedw_p2p.program_errors import CONVERSION_HINT, ProgramError, wrap_user_errors
 from greedw_p2p.programs.observations import Inspection
 from greedw_p2p.programs.option_notes import batch_notes, option_notes
 from greedw_p2p.programs.program import Functions, Program, SampleOrders

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from greedw_p2p.description.program_settings import LossKind
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.flat_layout import ArrayLocation, TrainedArray
-from greedw_p2p.programs.machine import ProgramHost
+from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.observations import LossCall, Observation
 from greedw_p2p.programs.program import Batch
@@ -72,7 +72,7 @@ class ModelBackend(Protocol):
 
     @property
     def initialises(self) -> bool:
-        """Whether the model initialized itself from its trial samples."""
+        """Whether the model initialized itself from its dry-run samples."""
         ...
 
     @property
@@ -82,7 +82,7 @@ class ModelBackend(Protocol):
 
     @property
     def allows_any_size(self) -> bool:
-        """Whether the trial found no state that changes with each micro-batch."""
+        """Whether the dry run found no state that changes with each micro-batch."""
         ...
 
     @property
@@ -100,7 +100,7 @@ class ModelBackend(Protocol):
         ...
 
     def reset(self) -> None:
-        """Return to the state after the trial run, for another job."""
+        """Return to the state after the dry run, for another job."""
         ...
 
     def collate(self, samples: list[object]) -> Batch:
@@ -108,7 +108,7 @@ class ModelBackend(Protocol):
         ...
 
     def dry_run(self, batch: Batch, seed: int) -> None:
-        """Compute the training loss of a batch as a trial, to check that it works."""
+        """Compute the training loss of a batch as a dry run, to check that it works."""
         ...
 
     def score(self, batch: Batch, samples: int, seed: int) -> BatchScore:

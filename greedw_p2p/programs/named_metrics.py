@@ -5,7 +5,7 @@ import re
 from typing import Any, Final
 
 from greedw_p2p.description.program_settings import METRIC_NAME_CHARS_MAX, METRIC_NAME_PATTERN
-from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.program import Batch, Program
 from greedw_p2p.programs.type_guards import is_mapping, is_pair
 from greedw_p2p.reduction.parts import METRICS_MAX

@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 from greedw_p2p.description.program_settings import LossKind
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.layout import Shapes
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import stack_samples
-from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.flat_layout import ArrayLocation, TrainedArray
-from greedw_p2p.programs.machine import ProgramHost
+from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.model_backend import NOT_REPEATABLE_NOTE, BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile, StoredTensor
 from greedw_p2p.programs.named_metrics import named_metrics
@@ -47,7 +47,7 @@ class NumpyBackend:
         seed: int,
         host: ProgramHost,
     ) -> None:
-        """Validate the result of ``model()`` and run a trial on ``samples``.
+        """Validate the result of ``model()`` and perform a dry run on ``samples``.
 
         Raises:
             ProgramError: the model cannot be trained as it is.
@@ -111,7 +111,7 @@ class NumpyBackend:
         return stack_samples(samples)
 
     def dry_run(self, batch: Batch, seed: int) -> None:
-        """Compute the loss of a batch as a trial."""
+        """Compute the loss of a batch as a dry run."""
         self._loss(batch, seed)
 
     def add_gradient(self, batch: Batch, seed: int, sums: Sequence[Floats]) -> float:

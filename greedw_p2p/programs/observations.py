@@ -89,7 +89,7 @@ class Inspection:
     options: ProgramOptions
     batch: int
     micro_batch: int
-    is_size_free: bool
+    has_flexible_micro_batch: bool
     splitting: SplitAnalysis
     layout: FlatLayout
 

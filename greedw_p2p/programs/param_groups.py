@@ -3,7 +3,7 @@
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Final
 
-from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.flat_layout import GroupSettings
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.type_guards import is_mapping, is_pair

@@ -17,12 +17,9 @@ from types import ModuleType
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from greedw_p2p.description.program_settings import LossKind, ProgramFindings
-from greedw_p2p.programs.errors import ProgramError, wrap_user_errors
+from greedw_p2p.program_errors import ProgramError, wrap_user_errors
 from greedw_p2p.programs.generators import ProgramGenerators
-from greedw_p2p.programs.launch import LaunchSettings
-from greedw_p2p.programs.missing_files import MissingFiles
 from greedw_p2p.programs.observations import Inspection
-from greedw_p2p.programs.relocation import original_text
 from greedw_p2p.programs.seeding import (
     seed_future_generators,
     seed_global_generators,
@@ -30,6 +27,9 @@ from greedw_p2p.programs.seeding import (
     seed_of,
 )
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
+from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.missing_files import MissingFiles
+from greedw_p2p.shipping.relocation import original_text
 
 Batch = Any
 """The output of ``collate`` and the input of ``loss``."""

@@ -250,7 +250,7 @@ class SimHost:
         if self.node is None:
             return
         if isinstance(event, events.MessageReceived) and isinstance(event.message, Heartbeat):
-            self.signatures[event.sender] = event.message.arithmetic
+            self.signatures[event.sender] = event.message.rounding_signature
         elif isinstance(event, events.StateLost) and event.job in self.workers:
             worker = self.workers[event.job]
             worker.unreported_losses = max(0, worker.unreported_losses - 1)
@@ -506,7 +506,7 @@ class SimHost:
                 self._fetch(effect)
             case effects.ApplyResult(spec=spec):
                 self._worker_of(spec, "applies a result of").post(effect)
-            case effects.FlipState():
+            case effects.CommitResult():
                 for worker in tuple(self.workers.values()):
                     worker.post(effect)
             case effects.Reply():

@@ -51,7 +51,7 @@ _ALLOWED_BEFORE_COMMIT: Final = (
     effects.WriteCheckpoint,
     effects.UnloadJob,
 )
-"""Effects that are allowed between ``FlipState`` and ``Committed`` for one entry. If the entry
+"""Effects that are allowed between ``CommitResult`` and ``Committed`` for one entry. If the entry
 ends the job, the node writes the final checkpoint and unloads the worker."""
 
 
@@ -68,7 +68,7 @@ class Oracle:
         self._hosts = hosts
         self._histories: dict[LineageId, LineageHistory] = {}
         self._ids: dict[EntryIndex, list[tuple[Entry, EntryId]]] = {}
-        self._pending_flips: dict[MemberId, EntryId] = {}
+        self._pending_commits: dict[MemberId, EntryId] = {}
         self._committed: dict[MemberId, tuple[LineageId, EntryIndex]] = {}
         self._non_finite_rounds: set[tuple[JobId, int]] = set()
         """Rounds whose gradients were not finite on some host."""
@@ -110,7 +110,7 @@ class Oracle:
             effects.Committed: self._check_commit,
             effects.Note: self._check_note,
             effects.ApplyResult: self._record_signatures,
-            effects.FlipState: self._check_state_flip,
+            effects.CommitResult: self._check_result_commit,
             effects.Persist: self._check_persist,
             effects.BeginAttempt: self._check_attempt_start,
             effects.WriteCheckpoint: self._check_checkpoint,
@@ -134,9 +134,11 @@ class Oracle:
 
     def on_effect(self, host: SimHost, lineage: LineageId, effect: effects.Effect) -> None:
         """Check an effect that was just performed."""
-        if self._pending_flips and not isinstance(effect, effects.FlipState | effects.Committed):
+        if self._pending_commits and not isinstance(
+            effect, effects.CommitResult | effects.Committed
+        ):
             self._require(
-                host.member.id not in self._pending_flips
+                host.member.id not in self._pending_commits
                 or isinstance(effect, _ALLOWED_BEFORE_COMMIT),
                 f"{host.name} uses a state that is not committed",
             )
@@ -482,9 +484,9 @@ class Oracle:
         me, entry = host.member.id, effect.entry
         entry_id = self.id_of(entry)
         self._check_chosen(host, history, entry, "commits")
-        flipped = self._pending_flips.pop(me, None)
+        applied = self._pending_commits.pop(me, None)
         self._require(
-            flipped in (None, entry_id),
+            applied in (None, entry_id),
             f"{host.name} switched to the state of an entry other than the committed one",
         )
         last = self._committed.get(me)
@@ -508,15 +510,15 @@ class Oracle:
         if has_restarted or not host.signatures.get(reference):
             self._may_differ.add((host.member.id, effect.entry_id))
 
-    def _check_state_flip(
-        self, host: SimHost, history: LineageHistory, effect: effects.FlipState
+    def _check_result_commit(
+        self, host: SimHost, history: LineageHistory, effect: effects.CommitResult
     ) -> None:
         """Check that the result that is applied yields the state after a chosen entry."""
         me, entry_id = host.member.id, effect.entry_id
         self._require(
-            me not in self._pending_flips, f"{host.name} switched states twice for one entry"
+            me not in self._pending_commits, f"{host.name} switched states twice for one entry"
         )
-        self._pending_flips[me] = entry_id
+        self._pending_commits[me] = entry_id
         state = history.states.get(entry_id)
         self._require(
             state is not None, f"{host.name} switched to the state of an entry that was not chosen"

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable
 
-from greedw_p2p.node.jobs.stealing import ShareProgress
+from greedw_p2p.node.scheduling.stealing import ShareProgress
 from greedw_p2p.plan.shares.stealable_blocks import StealableBlocks
 from greedw_p2p.reduction.parts import UnitRun
 
 
 class SimShare:
-    """Implementation of ``greedw_p2p.node.jobs.stealing.StealableShare`` in virtual time.
+    """Implementation of ``greedw_p2p.node.scheduling.stealing.StealableShare`` in virtual time.
 
     ``runs`` are the share's current units, relative to the round's first unit.
     """

@@ -5,7 +5,7 @@ from typing import Protocol
 
 from greedw_p2p.executor.events import OfferShare
 from greedw_p2p.ids import MemberId, NodeId
-from greedw_p2p.node.jobs.stealing import (
+from greedw_p2p.node.scheduling.stealing import (
     AbortStealingAttempt,
     Action,
     SendStealingMessage,

@@ -207,7 +207,9 @@ class SimWorker:
         )
         regions = len(self.memory.results)
         self.post(
-            work.Opened(self.spec, regions, can_speculate=True, arithmetic=host.program.rounding)
+            work.Opened(
+                self.spec, regions, can_speculate=True, rounding_signature=host.program.rounding
+            )
         )
 
     def _restart(self) -> None:
@@ -291,7 +293,7 @@ class SimWorker:
         """Compute the state after a commit for the oracle, independently of the executor."""
         if isinstance(event, effects.ApplyResult):
             self._accepted = event
-        elif isinstance(event, effects.FlipState) and (accepted := self._accepted) is not None:
+        elif isinstance(event, effects.CommitResult) and (accepted := self._accepted) is not None:
             self._accepted, values = None, self.result(accepted.digest)
             assert values is not None, "an accepted result was overwritten or dropped"
             if accepted.is_state:

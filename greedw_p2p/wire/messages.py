@@ -646,7 +646,8 @@ class JobPrepared(Record, frozen=True):
     If it cannot, ``refusal`` gives the reason. ``note`` is a remark about the member for the user;
     the leader forwards it to the node where the job was submitted. ``step_time`` is the member's
     timing of the job as it is listed. ``chosen`` repeats the request's mode, and ``state`` is the
-    digest of the initial state in that mode. ``arithmetic`` is the member's rounding signature.
+    digest of the initial state in that mode. ``rounding_signature`` is the member's rounding
+    signature.
 
     A member also sends a refusal if it cannot store a job that is being queued.
     """
@@ -657,7 +658,7 @@ class JobPrepared(Record, frozen=True):
     step_time: StepTime = StepTime()
     chosen: ChosenMode | None = None
     state: StateDigestField = NO_STATE
-    arithmetic: Counter = 0
+    rounding_signature: Counter = 0
 
 
 ModuleName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_.]+\Z", max_length=200)]

@@ -12,7 +12,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.model_labels import ModelLabels, encode_labels
-from greedw_p2p.jobs.registry import open_data, open_replica
+from greedw_p2p.loading.registry import open_data, open_replica
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.programs.rounds import snapshot_of
 from tests.support.specs import make_spec

@@ -12,8 +12,8 @@ from greedw_p2p.description.kinds import DEFAULTS, MNIST_2NN
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
-from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_data
 from greedw_p2p.reduction.parts import MetricSums
 from tests.support import specs
 

@@ -14,11 +14,11 @@ import numpy as np
 from greedw_p2p.description.kinds import TEXT_CNN, training_kinds
 from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.description.text_settings import TextSettings
-from greedw_p2p.jobs.registry import open_model
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.dropout import sample_keys
 from greedw_p2p.kernels.simd import LANES
 from greedw_p2p.kernels.time_pooling import Spans
+from greedw_p2p.loading.registry import open_model
 from greedw_p2p.models.text_cnn import Texts
 from greedw_p2p.optim.optimizer import Optimizer, Step
 

@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 from greedw_cli.measuring.text_steps import torch_hidden, torch_text_cnn
 from greedw_cli.measuring.torch_models import torch_model
 from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN
-from greedw_p2p.jobs.registry import open_model
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.dropout import drop_half
 from greedw_p2p.kernels.time_pooling import Spans
+from greedw_p2p.loading.registry import open_model
 from greedw_p2p.models import mnist_2nn, mnist_cnn
 from greedw_p2p.models.text_cnn import HIDDEN, WIDTHS, TextCnn, Texts
 

@@ -12,9 +12,9 @@ from greedw_p2p.errors import JobError
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.allreduce import UNITS_MAX, AllReduceJob, allreduce_layout
 from greedw_p2p.jobs.job import Gradient, StateBytes
-from greedw_p2p.jobs.registry import layout_of, open_data, open_job, state_arrays
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.summation import sum_parts
+from greedw_p2p.loading.registry import layout_of, open_data, open_job, state_arrays
 from tests.support.specs import changed_spec, make_spec
 
 

@@ -16,12 +16,12 @@ from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import JobError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.job import Job
-from greedw_p2p.jobs.registry import layout_of, open_data, open_job
 from greedw_p2p.jobs.wrappers.exact_sums import LOSS_UNIT, RANGE, fraction_bits
 from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.kernels.summation import OVERFLOWED, sum_integer_parts
+from greedw_p2p.loading.registry import layout_of, open_data, open_job
 from greedw_p2p.plan.plan import NodeUnits
 from greedw_p2p.plan.shares.allocation import spans_for_attempt
 from greedw_p2p.view import Speed

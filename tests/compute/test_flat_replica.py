@@ -12,9 +12,9 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.replica import SpeculativeReplica
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_data, open_job
 from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.snapshot import no_progress

@@ -14,10 +14,10 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import JobError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import Gradient, StateBytes
-from greedw_p2p.jobs.registry import layout_of, open_data, open_job
 from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob, inner_spec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
+from greedw_p2p.loading.registry import layout_of, open_data, open_job
 from tests.support.specs import changed_spec
 
 from .conftest import ignore_bucket, initial_state, new_state, share

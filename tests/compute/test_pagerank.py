@@ -18,11 +18,11 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.jobs import pagerank as job_module
 from greedw_p2p.jobs.job import Gradient, StateBytes
 from greedw_p2p.jobs.pagerank import pagerank_layout
-from greedw_p2p.jobs.registry import layout_of, open_data, open_job, state_arrays
 from greedw_p2p.kernels import pagerank as kernels
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.pagerank import FIXED_ONE
 from greedw_p2p.kernels.thread_pool import ThreadPool
+from greedw_p2p.loading.registry import layout_of, open_data, open_job, state_arrays
 from tests.support.specs import changed_spec
 
 Edges = list[tuple[int, int, float]]

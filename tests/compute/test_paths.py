@@ -10,7 +10,7 @@ import pytest
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
 from greedw_p2p.description.kinds import PAGERANK, TEXT_CNN
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.registry import open_data, open_job
+from greedw_p2p.loading.registry import open_data, open_job
 
 LATIN = os.fsdecode(b"/srv/100% caf\xe9")
 

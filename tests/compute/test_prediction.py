@@ -9,9 +9,9 @@ import pytest
 
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.prediction import predict
-from greedw_p2p.jobs.registry import open_job
+from greedw_p2p.inference.prediction import predict
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_job
 
 
 def test_digits_are_classified_as_the_job_scores_them(make_spec: Callable[..., JobSpec]) -> None:

@@ -14,10 +14,10 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, Job, SpeculativeJob
-from greedw_p2p.jobs.registry import layout_of, open_data, open_job
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
+from greedw_p2p.loading.registry import layout_of, open_data, open_job
 from tests.support.specs import changed_spec, make_spec
 
 from .conftest import initial_state, new_state, share

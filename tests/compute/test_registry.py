@@ -20,7 +20,7 @@ from greedw_p2p.description.kinds import (
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, JobError
 from greedw_p2p.ids import ContentDigest, short
-from greedw_p2p.jobs.registry import layout_of, open_data, open_job, state_arrays
+from greedw_p2p.loading.registry import layout_of, open_data, open_job, state_arrays
 from tests.support.specs import changed_spec
 
 from .conftest import MnistDirectory
@@ -104,6 +104,6 @@ def test_mismatched_data_is_rejected_with_directory_name(
 
 
 def test_importing_the_registry_imports_no_compiler() -> None:
-    code = "import sys, greedw_p2p.jobs.registry; print('numba' in sys.modules)"
+    code = "import sys, greedw_p2p.loading.registry; print('numba' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "False"

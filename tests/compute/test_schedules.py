@@ -14,9 +14,9 @@ from greedw_p2p.description.optimizer_settings import (
     ScheduleSettings,
 )
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.norm import norm, square_sum, square_sum_reference
+from greedw_p2p.loading.registry import open_job
 from greedw_p2p.optim.arithmetic import half_cosine
 from greedw_p2p.optim.optimizer import Optimizer, Step, clip_factor
 from greedw_p2p.optim.schedule import rate_factor

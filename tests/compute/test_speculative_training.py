@@ -13,8 +13,8 @@ from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSe
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import Gradient, SpeculativeJob, StateBytes
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_data, open_job
 from tests.support.specs import changed_spec, make_spec
 
 START, COUNT = 64, 9

@@ -18,12 +18,12 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import DataSetError, JobError
 from greedw_p2p.ids import JobId
+from greedw_p2p.inference.prediction import predict
 from greedw_p2p.jobs.built_in.texts import max_touched_rows
 from greedw_p2p.jobs.job import Job, StateBytes
-from greedw_p2p.jobs.prediction import predict
-from greedw_p2p.jobs.registry import layout_of, open_data, open_job, parameter_arrays
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.limits import KIB
+from greedw_p2p.loading.registry import layout_of, open_data, open_job, parameter_arrays
 from greedw_p2p.optim.optimizer import Optimizer, Step
 from tests.support.specs import changed_spec
 

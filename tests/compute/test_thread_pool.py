@@ -14,10 +14,10 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs import pagerank
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels import thread_pool as pool_module
 from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool, split_guided, split_range
+from greedw_p2p.loading.registry import open_data, open_job
 
 from .conftest import initial_state, new_state, share
 

@@ -13,9 +13,9 @@ from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.built_in.training import BLOCK_SAMPLES
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
+from greedw_p2p.loading.registry import open_data, open_job
 from greedw_p2p.models.mnist_2nn import ELEMENTS
 from greedw_p2p.reduction.parts import MetricSums
 from tests.support.specs import changed_spec, make_spec

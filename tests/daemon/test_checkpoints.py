@@ -34,7 +34,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import JobId, LineageId, StateDigest
 from greedw_p2p.jobs.job import StateArray
-from greedw_p2p.jobs.registry import layout_of, state_arrays
+from greedw_p2p.loading.registry import layout_of, state_arrays
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.snapshot import Snapshot, SnapshotArray, SnapshotContent
 from tests.daemon.snapshots import file_bytes, snapshot_of

@@ -18,8 +18,8 @@ from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSe
 from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.model_labels import ModelLabels
-from greedw_p2p.jobs.registry import layout_of, state_arrays
 from greedw_p2p.kernels.pagerank import FIXED_ONE
+from greedw_p2p.loading.registry import layout_of, state_arrays
 from tests.daemon.snapshots import write_state
 from tests.support.specs import changed_spec
 

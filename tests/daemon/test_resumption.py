@@ -25,8 +25,8 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.job import Job, StateBytes
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_data, open_job
 from greedw_p2p.log.checkpoint import Checkpoint
 from tests.daemon.snapshots import write_state
 from tests.support.specs import changed_spec

@@ -20,7 +20,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.registry import layout_of
+from greedw_p2p.loading.registry import layout_of
 from greedw_p2p.record import Record, pack, unpack
 
 KINDS = [{"kind": "mnist-2nn"}, {"kind": "mnist-cnn"}, {"kind": "program", "program": "0" * 32}]

@@ -16,8 +16,8 @@ import greedw_p2p
 from greedw_daemon.programs.environments import cache
 from greedw_daemon.programs.environments.client import BuildRequest, build_environment
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.programs.distributions import GREEDW, Inventory
-from greedw_p2p.programs.packages import PACKAGE_LIST_FILE
+from greedw_p2p.shipping.distributions import GREEDW, Inventory
+from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
 from tests.environments.conftest import WAIT_S, install
 
 pytestmark = pytest.mark.slow

@@ -7,12 +7,12 @@ import pytest
 from packaging.requirements import Requirement
 
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.programs.bundle import Bundle
-from greedw_p2p.programs.declared_requirements import read_declaration
-from greedw_p2p.programs.distributions import Inventory
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.package_listing import list_packages
-from greedw_p2p.programs.packages import (
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.shipping.bundle import Bundle
+from greedw_p2p.shipping.declared_requirements import read_declaration
+from greedw_p2p.shipping.distributions import Inventory
+from greedw_p2p.shipping.package_listing import list_packages
+from greedw_p2p.shipping.packages import (
     PACKAGE_LIST_FILE,
     check_installed,
     naming_indirect_packages,

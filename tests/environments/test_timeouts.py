@@ -13,7 +13,7 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.pending_requests import Requests
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.events import InstallProgress, Leave
-from tests.node.jobs.test_slow_loading import SECOND_US, formed
+from tests.node.scheduling.test_slow_loading import SECOND_US, formed
 from tests.support.statuses import job_with
 
 

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from greedw_daemon.programs.environments.torch_build import torch_backend
-from greedw_p2p.programs.distributions import Inventory
+from greedw_p2p.shipping.distributions import Inventory
 from tests.environments.conftest import install
 
 

@@ -18,7 +18,7 @@ from greedw_p2p.ids import (
     StateDigest,
 )
 from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.effects import ApplyResult, BeginAttempt, FlipState
+from greedw_p2p.node.effects import ApplyResult, BeginAttempt, CommitResult
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.plan.plan import NodeUnits, Plan
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
@@ -133,7 +133,7 @@ def with_snapshot() -> JobExecutor:
 def commit(work: JobExecutor, request: ApplyResult) -> list[ev.Effect]:
     """Accept and commit a result, and return the effects of the commit."""
     assert work.handle(request) == []
-    return work.handle(FlipState(request.entry_id))
+    return work.handle(CommitResult(request.entry_id))
 
 
 def only(effects: list[ev.Effect], kind: type[EffectT]) -> EffectT:

@@ -5,7 +5,7 @@ import msgspec
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.reports import Applied, SnapshotSaved
 from greedw_p2p.executor.requests import Adopt, Apply, Compute, SaveSnapshot
-from greedw_p2p.node.effects import ApplyResult, FlipState
+from greedw_p2p.node.effects import ApplyResult, CommitResult
 from greedw_p2p.node.events import JobLoaded, StateApplied
 from greedw_p2p.reduction.parts import HeldOutLoss
 
@@ -38,11 +38,11 @@ def repaired() -> ApplyResult:
 def test_result_is_applied_only_after_the_commit_of_its_entry() -> None:
     executor = loaded()
     finish_round(executor)
-    assert executor.handle(FlipState(entry(1))) == []
+    assert executor.handle(CommitResult(entry(1))) == []
     assert executor.handle(apply(1, A)) == []
-    assert executor.handle(FlipState(entry(2))) == []
-    assert kinds(executor.handle(FlipState(entry(1)))) == [Apply]
-    assert executor.handle(FlipState(entry(1))) == []
+    assert executor.handle(CommitResult(entry(2))) == []
+    assert kinds(executor.handle(CommitResult(entry(1)))) == [Apply]
+    assert executor.handle(CommitResult(entry(1))) == []
     assert executor.state == FIRST_STATE
     assert executor.handle(Applied(entry(1), AFTER)) == [StateApplied(entry(1), AFTER)]
     assert executor.state == AFTER
@@ -135,5 +135,5 @@ def test_received_state_ends_the_wait_for_the_reference_parameters() -> None:
 def test_signature_of_the_worker_is_reported() -> None:
     executor = with_snapshot()
     executor.handle(ev.WorkerExited("it died"))
-    effects = executor.handle(ev.Opened(SPEC, 3, arithmetic=7))
-    assert only(effects, JobLoaded).arithmetic == 7
+    effects = executor.handle(ev.Opened(SPEC, 3, rounding_signature=7))
+    assert only(effects, JobLoaded).rounding_signature == 7

@@ -13,7 +13,7 @@ from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
 from greedw_p2p.executor.reports import Report, SnapshotSaved
 from greedw_p2p.executor.requests import Adopt, Request
 from greedw_p2p.ids import NO_STATE, ContentDigest, EntryIndex, NodeId, StateDigest
-from greedw_p2p.node.effects import FetchResult, FlipState
+from greedw_p2p.node.effects import CommitResult, FetchResult
 from greedw_p2p.node.events import ResultFetched, StateApplied, StateLost
 from greedw_p2p.testing.arithmetic import (
     BUCKET_VALUES,
@@ -183,7 +183,7 @@ class OneNode(RuleBasedStateMachine):
         self.held.clear()
         self.knows_state = False
         committed, self.applied = self.applied, None
-        self.dispatch(FlipState(entry(committed)))
+        self.dispatch(CommitResult(entry(committed)))
 
     @rule(number=st.integers(0, 255))
     def install_state(self, number: int) -> None:

@@ -14,7 +14,7 @@ from greedw_p2p.executor.requests import (
 )
 from greedw_p2p.ids import ContentDigest, EntryIndex
 from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.effects import FetchResult, FlipState
+from greedw_p2p.node.effects import CommitResult, FetchResult
 from greedw_p2p.node.events import (
     ResultFetched,
     ResultNotFetched,
@@ -121,7 +121,7 @@ def test_share_not_started_before_its_round_commits_is_not_computed() -> None:
     executor.handle(attempt_started((4, 3), ballot=1))
     executor.handle(finished(A, ballot=1))
     assert executor.handle(apply(1, A)) == []
-    assert kinds(executor.handle(FlipState(entry(1)))) == [Apply]
+    assert kinds(executor.handle(CommitResult(entry(1)))) == [Apply]
     assert executor.handle(computed(3)) == []
 
 
@@ -160,7 +160,7 @@ def test_accepted_result_is_not_overwritten_until_it_is_applied() -> None:
         effects = executor.handle(attempt_started((0, 8), ballot=ballot))
         assert only(effects, ev.JoinAttempt).region != region
         executor.handle(finished(ContentDigest(bytes([ballot]) * 16), ballot=ballot))
-    assert only(executor.handle(FlipState(entry(1))), Apply).result == region
+    assert only(executor.handle(CommitResult(entry(1))), Apply).result == region
     for ballot in range(9, 19):  # committed, but not yet applied
         effects = executor.handle(attempt_started((0, 8), index=2, ballot=ballot))
         assert only(effects, ev.JoinAttempt).region != region

@@ -18,7 +18,7 @@ from greedw_p2p.executor.requests import (
 )
 from greedw_p2p.ids import NO_CONTENT, ContentDigest, EntryIndex, StateDigest
 from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.effects import ApplyResult, FetchResult, FlipState
+from greedw_p2p.node.effects import ApplyResult, CommitResult, FetchResult
 from greedw_p2p.node.events import ResultFetched, StateApplied, WorkerFailed
 from greedw_p2p.reduction.parts import MetricSums
 from tests.support.specs import changed_spec
@@ -115,7 +115,7 @@ def test_follower_holds_the_accepted_segment_and_commits_it_without_a_worker() -
         executor.handle(apply_state(1, A))
     assert len(executor.snapshots_in_use) == 4
     executor.handle(ev.WorkerExited("it died"))
-    assert executor.handle(FlipState(entry(1))) == [StateApplied(entry(1), StateDigest(A))]
+    assert executor.handle(CommitResult(entry(1))) == [StateApplied(entry(1), StateDigest(A))]
     assert executor.snapshots_in_use == {StateDigest(A)}
     assert Adopt(StateDigest(A)) in executor.handle(opened())
 
@@ -132,7 +132,9 @@ def test_next_segment_continues_the_previous_one_unless_another_result_was_appli
     executor.handle(FetchResult(EntryIndex(2), OTHER_RESULT, OTHER.node))
     executor.handle(ResultFetched(EntryIndex(2), OTHER_RESULT))
     executor.handle(apply(2, OTHER_RESULT, 5))
-    assert CancelComputation in kinds(executor.handle(FlipState(entry(2))))  # worker trained ahead
+    assert CancelComputation in kinds(
+        executor.handle(CommitResult(entry(2)))
+    )  # worker trained ahead
     executor.handle(Applied(entry(2), AFTER))
     third = only(
         executor.handle(attempt_started((8, 8), index=3, round_number=6, kind=SEGMENT)),

@@ -36,7 +36,7 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.loading.registry import open_data
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, LoadJob
 from greedw_p2p.node.events import AttemptFinished, Event, JobLoaded, StateApplied
@@ -260,7 +260,7 @@ class JobHarness:
         self.begin_attempt(((0, BATCH),), round_number=self.index - 1)
         finished = await self.node.next(AttemptFinished)
         self.apply(entry_id, finished.digest)
-        self.jobs.flip(entry_id)
+        self.jobs.commit_result(entry_id)
         applied = await self.node.next(StateApplied)
         self.index += 1
         return finished.digest, applied.state

@@ -13,8 +13,8 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor.events import AddOwnMetrics
 from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, StateDigest
 from greedw_p2p.jobs.job import Job
-from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_job
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import FetchResult, LoadJob
 from greedw_p2p.node.events import (
@@ -174,7 +174,7 @@ def test_a_result_is_fetched_checked_and_applied(spec: JobSpec, state: bytes) ->
             finished = await harness.node.next(ResultFetched)
             assert (finished.digest, finished.index) == (request.digest, request.index)
             harness.apply(entry(1), request.digest)
-            harness.jobs.flip(entry(1))
+            harness.jobs.commit_result(entry(1))
             applied = await harness.node.next(StateApplied)
             assert digest_of(await harness.state()) == applied.state
             fetches = len(harness.node.fetches)

@@ -24,7 +24,7 @@ from greedw_p2p.jobs.data_files import (
     unpack_listing,
 )
 from greedw_p2p.jobs.job import DataSetInfo, check_data
-from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.loading.registry import open_data
 from greedw_p2p.node.effects import FetchData
 from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataWaitEnded
 from tests.store.test_file_store import Machine

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.registry import layout_of, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import layout_of, open_job
 from tests.daemon.snapshots import filled_state
 
 from .conftest import HOLDER, digest_of, loaded_job, run

@@ -17,7 +17,7 @@ from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.registry import layout_of
+from greedw_p2p.loading.registry import layout_of
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ import pytest
 from greedw_daemon.worker.fault import FAULT_VARIABLE
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId, StateDigest
-from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import TICK_US
+from greedw_p2p.loading.registry import open_job
 from greedw_p2p.node.effects import InstallState
 from greedw_p2p.node.events import (
     AttemptAborted,
@@ -97,7 +97,7 @@ def test_state_without_a_snapshot_is_lost_with_the_worker_and_installed_again(
             await harness.node.next(StateInstalled)
             harness.begin_attempt(((0, BATCH),))
             harness.apply(FIRST, (await harness.node.next(AttemptFinished)).digest)
-            harness.jobs.flip(FIRST)
+            harness.jobs.commit_result(FIRST)
             assert (await harness.node.next(StateApplied)).state == after
 
     run(test())
@@ -130,7 +130,7 @@ def test_committed_result_is_applied_by_the_replacement_worker(spec: JobSpec, st
             await harness.state()
             freeze(harness)
             harness.apply(FIRST, finished.digest)
-            harness.jobs.flip(FIRST)
+            harness.jobs.commit_result(FIRST)
             kill(harness)
             await harness.node.next(WorkerLost)
             applied = await harness.node.next(StateApplied)
@@ -152,7 +152,7 @@ def test_replacement_worker_resumes_from_a_state_committed_while_no_worker_ran(
                 await harness.state()
                 kill(harness)
                 await harness.node.next(WorkerLost)
-            harness.jobs.flip(FIRST)
+            harness.jobs.commit_result(FIRST)
             first = await harness.node.next(StateApplied)
             if killed:
                 assert (await harness.node.next(JobLoaded)).state == first.state
@@ -177,7 +177,7 @@ def test_stalled_worker_is_reported_lost_and_then_loaded_when_it_catches_up(
             pid = harness.pid
             freeze(harness)
             harness.apply(FIRST, finished.digest)
-            harness.jobs.flip(FIRST)
+            harness.jobs.commit_result(FIRST)
             progress = harness.jobs.progress
             for _ in range(9):
                 harness.jobs.tick(TICK_US)

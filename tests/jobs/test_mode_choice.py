@@ -26,8 +26,12 @@ def request_of(**options):
     return JobRequest.parse({"kind": "mnist-2nn", "fastest": True, "members": 4} | options)
 
 
-def spec_of(request, samples=64_000, *, is_size_free=True):
-    findings = ProgramFindings(is_size_free=is_size_free) if request.program else None
+def spec_of(request, samples=64_000, *, has_flexible_micro_batch=True):
+    findings = (
+        ProgramFindings(has_flexible_micro_batch=has_flexible_micro_batch)
+        if request.program
+        else None
+    )
     info = DataSetInfo(NO_CONTENT, samples, 10, payload_bytes=2**21, findings=findings)
     return request.spec(JobId("job-1"), info)
 
@@ -117,7 +121,7 @@ def test_fastest_keeps_the_models_defaults_and_counts_rounds_as_steps_of_one_mac
 def test_small_batch_is_divided_finely_unless_the_micro_batch_size_matters():
     request = request_of(batch=32, fastest=False, **PROGRAM)
     assert spec_of(request).mode.micro_batch_size == 2
-    assert spec_of(request, is_size_free=False).mode.micro_batch_size == 16
+    assert spec_of(request, has_flexible_micro_batch=False).mode.micro_batch_size == 16
     assert spec_of(request_of(batch=1024, **PROGRAM)).mode.micro_batch_size == 16
 
 
@@ -148,7 +152,7 @@ def test_auto_leaves_more_rounds_than_the_warmup():
 def test_local_step_of_fastest_is_one_pass_over_the_given_batch():
     def pass_size(**options):
         request = request_of(batch=32, local_steps=4, **PROGRAM, **options)
-        return spec_of(request, is_size_free=False).mode.micro_batch_size
+        return spec_of(request, has_flexible_micro_batch=False).mode.micro_batch_size
 
     assert (pass_size(), pass_size(micro_batch=8), pass_size(fastest=False)) == (32, 8, 16)
 
@@ -162,13 +166,13 @@ def test_local_step_of_fastest_is_one_pass_over_the_given_batch():
     ],
 )
 def test_only_data_parallel_rounds_keep_fixed_micro_batches(batch, mbit, best, pass_size):
-    spec = spec_of(request_of(batch=batch, steps=10_000, **PROGRAM), is_size_free=False)
+    spec = spec_of(request_of(batch=batch, steps=10_000, **PROGRAM), has_flexible_micro_batch=False)
     chosen = choose(spec, mbit, noise_scale=96)
     assert (chosen.mode.name, with_mode(spec, chosen).mode.micro_batch_size) == (best, pass_size)
 
 
 @pytest.mark.parametrize(
-    ("options", "is_size_free"),
+    ("options", "has_flexible_micro_batch"),
     [
         ({}, True),
         ({"micro_batch": 8}, False),
@@ -178,9 +182,14 @@ def test_only_data_parallel_rounds_keep_fixed_micro_batches(batch, mbit, best, p
         ({"kind": "mnist-2nn", "program": ""}, False),
     ],
 )
-def test_whole_batches_are_not_timed_if_they_are_ruled_out_or_change_nothing(options, is_size_free):
+def test_whole_batches_are_not_timed_if_they_are_ruled_out_or_change_nothing(
+    options, has_flexible_micro_batch
+):
     request = request_of(**{"batch": 32} | PROGRAM | options)
-    assert with_whole_batches(spec_of(request, is_size_free=is_size_free)) is None
+    assert (
+        with_whole_batches(spec_of(request, has_flexible_micro_batch=has_flexible_micro_batch))
+        is None
+    )
 
 
 @pytest.mark.parametrize(("optimizer", "factor"), [("sgd", 1), ("momentum", 1), ("adamw", 2)])

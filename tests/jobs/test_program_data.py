@@ -23,8 +23,8 @@ from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.node.effects import FetchData
 from greedw_p2p.node.events import DataMissing, DataNotFetched, Event
-from greedw_p2p.programs.manifest import DataManifest, FileContent, ManifestFile
 from greedw_p2p.record import digest, pack
+from greedw_p2p.shipping.manifest import DataManifest, FileContent, ManifestFile
 
 from .conftest import OTHER, run
 

@@ -111,6 +111,6 @@ def test_manifest_keeps_the_key_order_that_stored_checksums_cover() -> None:
 def test_micro_batch_size_is_fixed_if_given_or_with_exact_sums(
     options: dict[str, Any], *, is_free: bool
 ) -> None:
-    program = spec_of(request_of(**options), ProgramFindings(is_size_free=True)).program
+    program = spec_of(request_of(**options), ProgramFindings(has_flexible_micro_batch=True)).program
     assert program is not None
-    assert program.findings == ProgramFindings(is_size_free=is_free)
+    assert program.findings == ProgramFindings(has_flexible_micro_batch=is_free)

@@ -26,11 +26,11 @@ from greedw_p2p.description.program_settings import ProgramSettings
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, DataSetError
 from greedw_p2p.ids import NO_STATE, ContentDigest, StateDigest
-from greedw_p2p.jobs.registry import layout_of
+from greedw_p2p.loading.registry import layout_of
 from greedw_p2p.node.effects import LoadJob
 from greedw_p2p.node.events import JobLoaded, JobMayLoad, JobRefused, WorkerFailed
-from greedw_p2p.programs.bundle import Bundle, digest_of, pack
-from greedw_p2p.programs.packages import PACKAGE_LIST_FILE
+from greedw_p2p.shipping.bundle import Bundle, digest_of, pack
+from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.daemon.snapshots import write_state
 from tests.programs.tiny import TINY

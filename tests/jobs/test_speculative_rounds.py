@@ -12,8 +12,8 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor import attempt_executor
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Job, StateBytes
-from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_job
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import InstallState
 from greedw_p2p.node.events import AttemptFinished, StateApplied, StateInstalled
@@ -75,7 +75,7 @@ async def finish(harness: JobHarness, number: int) -> EntryId:
 
 
 async def commit(harness: JobHarness, entry_id: EntryId) -> None:
-    harness.jobs.flip(entry_id)
+    harness.jobs.commit_result(entry_id)
     await harness.node.next(StateApplied)
     harness.index += 1
 

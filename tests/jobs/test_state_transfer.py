@@ -279,7 +279,7 @@ def test_large_segment_result_is_fetched_in_parts_to_disk_and_adopted(
             await harness.node.next(ResultFetched)
             assert len(harness.node.fetches) == 4
             harness.jobs.apply(ApplyResult(ENTRY, result, BATCH, spec, 0, is_state=True))
-            harness.jobs.flip(ENTRY)
+            harness.jobs.commit_result(ENTRY)
             assert (await harness.node.next(StateApplied)).state == result
             snapshot = await served(harness, result)
             assert flat_state(spec, snapshot) == filled_state(spec, 1)
@@ -303,7 +303,7 @@ def test_parameters_are_pending_until_the_worker_publishes_them(spec: JobSpec) -
             assert harness.jobs.content(ENTRY) is None
             await accept_round(harness, publishes=True)
             assert harness.jobs.content(ENTRY) == Pending()
-            harness.jobs.flip(ENTRY)
+            harness.jobs.commit_result(ENTRY)
             applied = await harness.node.next(StateApplied)
             assert digest_of(flat_state(spec, harness.jobs.content(ENTRY))) == applied.state
 
@@ -320,7 +320,7 @@ def test_member_takes_the_reference_parameters_if_it_can_fetch_them(
             if is_published:
                 harness.node.contents[ENTRY] = harness.node.contents[reference]
             await accept_round(harness, repair_from=HOLDER)
-            harness.jobs.flip(ENTRY)
+            harness.jobs.commit_result(ENTRY)
             assert ((await harness.node.next(StateApplied)).state == reference) == is_published
 
     run(test())

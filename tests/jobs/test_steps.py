@@ -20,7 +20,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.loading.registry import open_data
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.optim.schedule import learning_rate_of
 from tests.daemon.checkpoint_victim import checkpoint_at

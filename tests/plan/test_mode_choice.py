@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import Incarnation
-from greedw_p2p.plan.costs.broadcast import arithmetic_of
+from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.mode_choice import choose_mode, first_reports
 from greedw_p2p.plan.mode_records import ModeName, ModeOptions, StepTime
@@ -75,7 +75,9 @@ def test_one_slow_link_leads_to_standby_instead_of_a_changed_result():
 
 def test_parameter_broadcast_of_unlike_devices_counts_against_int8():
     signatures = {node_id(number): number for number in range(4)}
-    unlike = replace(WORKLOAD, arithmetic=arithmetic_of(signatures, signatures, 2_000_000))
+    unlike = replace(
+        WORKLOAD, rounding_signatures=rounding_signatures_of(signatures, signatures, 2_000_000)
+    )
     chosen = choice_of(300, workload=replace(unlike, standby_units=0))
     assert chosen.mode.name is LOCAL
     added_ns = candidates_of(chosen)[PARALLEL].round_ns - choice_of(300).mode.round_ns

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from greedw_p2p.programs import loading
+from greedw_p2p.loading import main_file
 from tests.support.forked_process import ForkedPopen
 
 MakeProgram = Callable[..., Path]
@@ -18,7 +18,7 @@ RunCommand = Callable[..., "subprocess.CompletedProcess[str]"]
 
 def unload_program() -> None:
     """Unload the program, so that a different one with the same name can be loaded."""
-    loading.load.cache_clear()
+    main_file.load.cache_clear()
     sys.modules.pop("train_it", None)
 
 
@@ -31,7 +31,7 @@ def _own_process() -> Iterator[None]:
     yield
     os.chdir(folder)
     sys.argv = argv
-    loading.load.cache_clear()
+    main_file.load.cache_clear()
     added = tuple(place for place in sys.path if place not in path)
     for name, module in list(sys.modules.items()):
         if added and (getattr(module, "__file__", None) or "").startswith(added):

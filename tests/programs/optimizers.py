@@ -5,7 +5,7 @@ from typing import Any
 
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.programs.loading import open_program
+from greedw_p2p.loading.main_file import open_program
 
 PROGRAM = """
 import torch

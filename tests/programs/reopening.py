@@ -3,7 +3,7 @@
 from greedw_p2p.description.mode import LocalSgd, OpenChoice, Reduction
 from greedw_p2p.description.mode_change import with_chosen_mode
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.programs.program_loader import ProgramLoader
+from greedw_p2p.loading.program_loader import ProgramLoader
 
 from .rounds import Rounds
 
@@ -22,4 +22,4 @@ def result_of(spec: JobSpec, programs: ProgramLoader | None) -> tuple[object, ..
     initial = rounds.replica.digest()
     for _ in range(5):
         rounds.step()
-    return initial, rounds.replica.arithmetic, rounds.losses, rounds.replica.digest()
+    return initial, rounds.replica.rounding_signature, rounds.losses, rounds.replica.digest()

@@ -16,14 +16,14 @@ from greedw_p2p.description.program_settings import ProgramOptions, ProgramSetti
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import StateBytes
-from greedw_p2p.jobs.programs.program_loader import ProgramLoader
-from greedw_p2p.jobs.programs.runner import ProgramRunner
-from greedw_p2p.jobs.programs.stored_model import model_file_of
-from greedw_p2p.jobs.registry import open_data, open_replica, state_arrays
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.loading.registry import open_data, open_replica, state_arrays
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.rounds.runner import ProgramRunner
+from greedw_p2p.programs.stored_model import model_file_of
 from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.snapshot import Snapshot, write_snapshot
 from tests.support.specs import changed_spec, make_spec
@@ -215,7 +215,10 @@ def arrays_of(file: ModelFile, state: StateBytes, rounds: int) -> dict[str, Any]
     row, by_name = state.view(np.float32), {tensor.name: tensor for tensor in file.tensors}
     if not file.is_torch:
         return {name: tensor.in_row(row).copy() for name, tensor in by_name.items()}
-    from greedw_p2p.programs.pytorch import file_formats, saving  # noqa: PLC0415
+    from greedw_p2p.pytorch.export import (  # noqa: PLC0415
+        file_formats,
+        saving,
+    )
 
     tensors = {key: by_name[name] for key, name in file.keys.items()}
     tensors |= {t.name: t for t in file.tensors if t.is_trained}

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greedw_p2p.errors import MalformedMessageError
-from greedw_p2p.programs import bundle
-from greedw_p2p.programs.bundle import Bundle, collect, digest_of, pack, unpack, write
-from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.shipping import bundle
+from greedw_p2p.shipping.bundle import Bundle, collect, digest_of, pack, unpack, write
 
 from .conftest import MakeProgram
 

@@ -5,11 +5,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.loading import load
-from greedw_p2p.programs.machine import ProgramHost
+from greedw_p2p.loading.main_file import load
+from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.host import ProgramHost
 from tests.support.device_runs import run_on_device
 
 from .conftest import MakeProgram
@@ -45,7 +45,7 @@ def compare_with_cpu(path: Path) -> None:
         digests = set()
         for device in ("cpu", "auto"):
             rounds = on(device, path, batch=24, epochs=2, **options)
-            assert rounds.replica.arithmetic == 0
+            assert rounds.replica.rounding_signature == 0
             train_with_takeovers(rounds, step)
             digests.add((rounds.replica.digest(), rounds.state.tobytes(), rounds.evaluate()))
         assert len(digests) == 1, (step, options)
@@ -191,13 +191,13 @@ def test_share_reports_its_fault_after_a_failed_assertion_on_the_device(
     run_on_device(lose_device, make_program(BUILT_IN), options)
 
 
-def fail_trial(path: Path) -> None:
+def fail_dry_run(path: Path) -> None:
     with pytest.raises(ProgramError, match="triggered a device-side assert on the samples"):
         on("auto", path, batch=24)
 
 
 @pytest.mark.parametrize("part", ["train", "held_out"])
-def test_bad_label_in_a_trial_is_explained(make_program: MakeProgram, part: str) -> None:
+def test_bad_label_in_a_dry_run_is_explained(make_program: MakeProgram, part: str) -> None:
     source = f"""
 good_data = data
 def data():
@@ -206,4 +206,4 @@ def data():
     {part}[bad] = {part}[bad][0], torch.tensor(7)
     return train, held_out
 """
-    run_on_device(fail_trial, make_program(BUILT_IN + source))
+    run_on_device(fail_dry_run, make_program(BUILT_IN + source))

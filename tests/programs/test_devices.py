@@ -11,11 +11,11 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from greedw_p2p.errors import DataSetError  # noqa: E402
-from greedw_p2p.programs.errors import ProgramError, is_out_of_memory  # noqa: E402
-from greedw_p2p.programs.loading import open_program  # noqa: E402
-from greedw_p2p.programs.machine import ProgramHost  # noqa: E402
-from greedw_p2p.programs.pytorch import devices  # noqa: E402
+from greedw_p2p.loading.main_file import open_program  # noqa: E402
+from greedw_p2p.program_errors import ProgramError, is_out_of_memory  # noqa: E402
+from greedw_p2p.programs.host import ProgramHost  # noqa: E402
 from greedw_p2p.programs.seeding import seed_global_generators  # noqa: E402
+from greedw_p2p.pytorch import devices  # noqa: E402
 from tests.support.device_runs import ON_DEVICE, run_on_device  # noqa: E402
 
 from .conftest import MakeProgram, RunCommand  # noqa: E402

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from greedw_p2p.description.mode import Reduction
-from greedw_p2p.programs.loading import load
+from greedw_p2p.loading.main_file import load
 
 from .rounds import Rounds, spec_of
 

@@ -88,7 +88,7 @@ def test_invalid_device_option_is_rejected(
 
 
 def snapshot_with(tensors: dict[str, Any], tree: str) -> Snapshot:
-    from greedw_p2p.programs.pytorch.tensor_io import array_of  # noqa: PLC0415 - imports PyTorch
+    from greedw_p2p.pytorch.tensor_io import array_of  # noqa: PLC0415 - imports PyTorch
 
     descriptor = os.memfd_create("snapshot")
     content = SnapshotContent([array_of(*pair) for pair in tensors.items()], {"optimizer": tree})

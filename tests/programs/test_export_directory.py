@@ -10,7 +10,7 @@ import pytest
 
 from greedw_cli.models.export_directory import _staged
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.jobs.programs.trained import TrainedProgram
+from greedw_p2p.inference.trained import TrainedProgram
 
 from .conftest import MakeProgram, RunCommand
 from .rounds import Rounds, spec_of

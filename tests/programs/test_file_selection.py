@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from greedw_p2p.programs import file_selection
-from greedw_p2p.programs.bundle import collect
-from greedw_p2p.programs.credentials import is_credential
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.file_access import FileAccesses, FileRecorder
-from greedw_p2p.programs.file_selection import FileSelection, has_other_files, select_files
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.shipping import file_selection
+from greedw_p2p.shipping.bundle import collect
+from greedw_p2p.shipping.credentials import is_credential
+from greedw_p2p.shipping.file_access import FileAccesses, FileRecorder
+from greedw_p2p.shipping.file_selection import FileSelection, has_other_files, select_files
 
 from .conftest import MakeProgram
 

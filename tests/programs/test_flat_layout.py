@@ -50,8 +50,8 @@ def test_buckets_are_reported_in_order_as_soon_as_they_are_complete(
     buffers, trained, draws
 ) -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-    from greedw_p2p.jobs.pytorch.reductions import VectorSink  # noqa: PLC0415
-    from greedw_p2p.programs.pytorch.share_sums import ShareSums  # noqa: PLC0415
+    from greedw_p2p.pytorch.state.share_sums import ShareSums  # noqa: PLC0415
+    from greedw_p2p.pytorch.training.reductions import VectorSink  # noqa: PLC0415
 
     flat, ready_buckets = flat_of(buffers, trained), list[int]()
     parameters = [torch.zeros(shape, requires_grad=True) for shape, _ in trained]

@@ -12,7 +12,7 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.loading.registry import open_data
 from greedw_p2p.reduction.parts import MetricSums
 
 from .conftest import MakeProgram, unload_program

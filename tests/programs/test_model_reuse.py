@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from greedw_p2p.description.program_settings import ProgramOptions
-from greedw_p2p.jobs.programs.program_loader import ProgramLoader
-from greedw_p2p.jobs.registry import open_replica
-from greedw_p2p.programs.machine import ProgramHost
+from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.loading.registry import open_replica
+from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.reading import PlainReader
 from tests.support.specs import changed_spec
 

@@ -12,8 +12,8 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.program_settings import LossKind, Precision
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.registry import open_data
-from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.loading.registry import open_data
+from greedw_p2p.program_errors import ProgramError
 
 from .conftest import MakeProgram
 from .rounds import Rounds, notes_of, spec_of
@@ -203,7 +203,7 @@ def test_modes_of_pretrained_model_are_noted_and_restored_after_evaluation(
     assert message in notes_of(path)
     rounds = Rounds(spec_of(path))
     rounds.replica.evaluate(0, 4)
-    parts = rounds.backend._trial.model.modules()
+    parts = rounds.backend._dry_run.model.modules()
     assert [p.training for p in parts if isinstance(p, torch.nn.Dropout)] == [is_training]
 
 

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from greedw_p2p.description.mode import Reduction
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.loading import load
+from greedw_p2p.loading.main_file import load
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.reduction.content import state_digest
 
 from .conftest import MakeProgram, unload_program

@@ -6,10 +6,10 @@ import pytest
 from greedw_daemon.jobs.mode_choice import describe_choice
 from greedw_p2p.description.progress import named_metrics
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.jobs.registry import layout_of, open_replica
+from greedw_p2p.loading.main_file import load
+from greedw_p2p.loading.registry import layout_of, open_replica
 from greedw_p2p.plan.mode_records import ModeName
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.loading import load
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.reduction.parts import HeldOutLoss
 from greedw_p2p.snapshot import no_progress
 from tests.jobs.test_mode_choice import choose
@@ -137,7 +137,7 @@ def test_repair_takes_the_parameters_and_keeps_the_optimizer_state(
     rounds = Rounds(spec, 2)
     rounds.step()
     reference, unlike = rounds.replicas
-    assert reference.arithmetic == unlike.arithmetic != 0
+    assert reference.rounding_signature == unlike.rounding_signature != 0
     unlike.trainer.state.values(0).view(torch.int32)[0] += 1
     assert unlike.digest() != reference.digest()
     parameters = snapshot_of(reference, parameters_only=True)

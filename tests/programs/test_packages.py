@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.programs.bundle import Bundle
-from greedw_p2p.programs.package_listing import list_packages
-from greedw_p2p.programs.packages import (
+from greedw_p2p.shipping.bundle import Bundle
+from greedw_p2p.shipping.package_listing import list_packages
+from greedw_p2p.shipping.packages import (
     PACKAGE_LIST_FILE,
     PACKAGES_MAX,
     Package,

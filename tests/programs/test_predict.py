@@ -16,13 +16,13 @@ from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import ProgramSettings
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.jobs.programs import program_prediction, trained
-from greedw_p2p.jobs.programs.trained import TrainedProgram
-from greedw_p2p.jobs.registry import open_data
-from greedw_p2p.programs.bundle import collect, digest_of, pack
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.loading import load
-from greedw_p2p.programs.outputs import to_json_value
+from greedw_p2p.inference import program_prediction, trained
+from greedw_p2p.inference.outputs import to_json_value
+from greedw_p2p.inference.trained import TrainedProgram
+from greedw_p2p.loading.main_file import load
+from greedw_p2p.loading.registry import open_data
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.shipping.bundle import collect, digest_of, pack
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.support.specs import changed_spec
 
@@ -196,7 +196,7 @@ def test_large_frozen_parameters_are_exported_only_if_randomly_initialized(
     make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-    monkeypatch.setattr("greedw_p2p.programs.pytorch.saving.CONSTANT_BYTES_MAX", 10)
+    monkeypatch.setattr("greedw_p2p.pytorch.export.saving.CONSTANT_BYTES_MAX", 10)
     source = """
 AT_IMPORT = nn.Linear(6, 6, bias=False)
 def model():
@@ -206,7 +206,7 @@ def model():
     return nn.Sequential(*frozen, nn.Linear(6, 2, bias=False))
 """
     rounds = Rounds(spec_of(make_program(HEAD + source), seed=9))
-    expected = rounds.backend._trial.model.state_dict()
+    expected = rounds.backend._dry_run.model.state_dict()
     found = TrainedProgram(rounds.spec, rounds.state, 0).state_dict()
     assert list(found) == ["1.weight", "2.weight", "3.weight"]
     assert all(tensor.equal(expected[name]) for name, tensor in found.items())

@@ -11,10 +11,10 @@ from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import DIGEST_LAYOUT
 from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.ids import ContentDigest
-from greedw_p2p.jobs.programs.program_loader import ProgramLoader
-from greedw_p2p.jobs.registry import open_data, open_replica
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.machine import ProgramHost
+from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.loading.registry import open_data, open_replica
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.host import ProgramHost
 from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram

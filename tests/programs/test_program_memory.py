@@ -11,16 +11,16 @@ import pytest
 import uvloop
 
 from greedw_daemon.worker.footprint import footprint_bytes
-from greedw_daemon.worker.programs.program_memory import check_micro_batch, check_vectors
+from greedw_daemon.worker.micro_batches.program_memory import check_micro_batch, check_vectors
 from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.programs.program_loader import ProgramLoader
-from greedw_p2p.jobs.registry import open_replica
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import MIB
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.machine import ProgramHost
+from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.loading.registry import open_replica
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.host import ProgramHost
 from tests.support.specs import changed_spec
 from tests.worker.conftest import start_worker  # noqa: F401 - a fixture
 
@@ -126,7 +126,7 @@ def refused(path: Path) -> tuple[str, str]:
 def fitted(path: Path) -> tuple[int]:
     """Return the micro-batch size that is chosen for 32 samples' memory, in a fresh process."""
     spec, _ = examine_program(path, batch=64)
-    assert spec.is_size_free
+    assert spec.has_flexible_micro_batch
     return (check(spec, 32 * SAMPLE_MIB).micro_batch_max,)
 
 

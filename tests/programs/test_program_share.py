@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.programs.share_tracker import ShareTracker
+from greedw_p2p.programs.rounds.share_tracker import ShareTracker
 
 from .conftest import MakeProgram
 from .rounds import spec_of

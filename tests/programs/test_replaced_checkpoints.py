@@ -17,7 +17,7 @@ from greedw_daemon.checkpoints.store import MANIFEST, STATE, CheckpointStore
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.description.program_settings import ProgramSettings
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.programs.bundle import collect, digest_of, pack
+from greedw_p2p.shipping.bundle import collect, digest_of, pack
 from tests.daemon.checkpoint_victim import checkpoint_at
 
 from .conftest import MakeProgram, RunCommand

@@ -7,14 +7,14 @@ import sys
 import numpy as np
 import pytest
 
+from greedw_p2p.analysis import fingerprint
 from greedw_p2p.data.permutation import epoch_permutation
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.programs.program_loader import ProgramLoader
-from greedw_p2p.jobs.registry import open_replica
-from greedw_p2p.programs import fingerprint
-from greedw_p2p.programs.loading import load
-from greedw_p2p.programs.machine import ProgramHost
+from greedw_p2p.loading.main_file import load
+from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.loading.registry import open_replica
+from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.reading import MicroBatch
 from tests.support.specs import changed_spec
 
@@ -133,7 +133,7 @@ def test_random_numbers_drawn_at_import_are_reproducible(
 def test_pytorch_is_seeded_although_the_program_imports_it_first(make_program: MakeProgram) -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     path = make_program(f"{TINY}\nimport torch\nprint(torch.rand(1).item())")
-    code = f"from greedw_p2p.programs.loading import load; load({str(path)!r})"
+    code = f"from greedw_p2p.loading.main_file import load; load({str(path)!r})"
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, check=True, timeout=120
     )

@@ -18,19 +18,19 @@ import pytest
 
 from greedw_cli.scripts.submitted_files import SubmittedFiles, changed_files
 from greedw_daemon.programs.files import ProgramFiles
-from greedw_p2p.programs import relocation, script_files
-from greedw_p2p.programs.bundle import Bundle, digest_of, write
-from greedw_p2p.programs.bundle import pack as pack_bundle
-from greedw_p2p.programs.credentials import is_secret_module, may_hold_secret
-from greedw_p2p.programs.distributions import Inventory
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.file_access import FileAccesses, start_recording
-from greedw_p2p.programs.file_layout import LAYOUT_FILE, FileLayout
-from greedw_p2p.programs.fingerprint import fingerprint_of
-from greedw_p2p.programs.launch import LaunchSettings
-from greedw_p2p.programs.script_files import ScriptUse, select_script_files
-from greedw_p2p.programs.script_imports import script_imports
+from greedw_p2p.analysis.fingerprint import fingerprint_of
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.record import pack
+from greedw_p2p.shipping import relocation, script_files
+from greedw_p2p.shipping.bundle import Bundle, digest_of, write
+from greedw_p2p.shipping.bundle import pack as pack_bundle
+from greedw_p2p.shipping.credentials import is_secret_module, may_hold_secret
+from greedw_p2p.shipping.distributions import Inventory
+from greedw_p2p.shipping.file_access import FileAccesses, start_recording
+from greedw_p2p.shipping.file_layout import LAYOUT_FILE, FileLayout
+from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.script_files import ScriptUse, select_script_files
+from greedw_p2p.shipping.script_imports import script_imports
 from tests.environments.conftest import install
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork")

@@ -8,7 +8,7 @@ import pytest
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.description.program_settings import Precision, ProgramSettings
-from greedw_p2p.programs.loading import load
+from greedw_p2p.loading.main_file import load
 from greedw_p2p.programs.reading import MicroBatch
 from greedw_p2p.programs.seeding import seed_global_generators, seed_of
 from greedw_p2p.reduction.content import state_digest

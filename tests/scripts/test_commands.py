@@ -14,8 +14,8 @@ import pytest
 from greedw_cli.scripts.script_process import start_script
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
-from greedw_p2p.programs.launch import portable_variables
-from greedw_p2p.programs.scripts.invocation import EntryPointKind, Invocation
+from greedw_p2p.adapters.invocation import EntryPointKind, Invocation
+from greedw_p2p.shipping.launch import portable_variables
 from tests.scripts.conftest import WAIT_S
 
 
@@ -206,7 +206,7 @@ def has_ended(process):
 
 DRAWS = """
 import random, sys, numpy
-from greedw_p2p.programs.scripts.running import seed_script
+from greedw_p2p.adapters.running import seed_script
 sys.path.append("site-packages")
 for _ in range(2):
     seed_script(1)
@@ -222,7 +222,7 @@ def test_scripts_random_numbers_do_not_depend_on_whether_libraries_were_imported
 
 
 HYDRA_RESULT = """
-from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.program_errors import ProgramError
 class JobReturn:
     @property
     def return_value(self):

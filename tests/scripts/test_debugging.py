@@ -5,7 +5,7 @@ import sys
 
 SCRIPT = """
 from pdb import set_trace
-from greedw_p2p.programs.scripts.debugging import disable_interaction
+from greedw_p2p.adapters.debugging import disable_interaction
 disable_interaction()
 breakpoint()
 set_trace()

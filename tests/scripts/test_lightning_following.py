@@ -17,9 +17,9 @@ def lightning():
 @pytest.fixture
 def fit(lightning, monkeypatch):
     """Return a function that follows 3 epochs of 4 steps, with the given hooks of the module."""
-    from greedw_p2p.programs.scripts import lightning_fit  # noqa: PLC0415
-    from greedw_p2p.programs.scripts.following import Following  # noqa: PLC0415
-    from greedw_p2p.programs.scripts.session import ScriptSession  # noqa: PLC0415
+    from greedw_p2p.adapters import lightning_fit  # noqa: PLC0415
+    from greedw_p2p.adapters.remote_training import RemoteTraining  # noqa: PLC0415
+    from greedw_p2p.adapters.session import ScriptSession  # noqa: PLC0415
 
     class Regression(lightning.LightningModule):
         def __init__(self):
@@ -35,7 +35,7 @@ def fit(lightning, monkeypatch):
     def begin(recipe):
         job = Mock(settings=recipe.settings, loss_of=lambda _: 1.0)
         job.requested_checkpoint.return_value = job.restart_path.return_value = ""
-        return Following(recipe, job)
+        return RemoteTraining(recipe, job)
 
     def run(callbacks=(), **hooks):
         trainer = lightning.Trainer(
@@ -49,7 +49,9 @@ def fit(lightning, monkeypatch):
         module = type("Module", (Regression,), hooks)()
         trainer.fit(module, torch.utils.data.DataLoader(torch.ones(4, 1)))
 
-    monkeypatch.setattr(Following, "_load", lambda self: vars(self).update(_loaded_step=self.step))
+    monkeypatch.setattr(
+        RemoteTraining, "_load", lambda self: vars(self).update(_loaded_step=self.step)
+    )
     monkeypatch.setattr(lightning.Trainer, "fit", lightning.Trainer.fit)
     lightning_fit.install(ScriptSession(is_member=False, begin=begin), lightning)
     return run
@@ -78,7 +80,7 @@ def test_lightning_does_not_turn_sigterm_into_a_normal_exit(fit):
 
 
 def test_a_changed_variable_that_the_loss_uses_only_in_later_epochs_is_an_error(fit):
-    from greedw_p2p.programs.errors import ProgramError  # noqa: PLC0415
+    from greedw_p2p.program_errors import ProgramError  # noqa: PLC0415
 
     def anneal(module):
         module.penalty /= 2

@@ -10,17 +10,17 @@ import msgspec
 import pytest
 
 from greedw_p2p.description.program_settings import SCRIPT_FILE
-from greedw_p2p.jobs.programs.program_loader import ProgramLoader
-from greedw_p2p.programs.launch import LAUNCH_FILE, LaunchSettings
+from greedw_p2p.loading.program_loader import ProgramLoader
 from greedw_p2p.record import pack
+from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
 from tests.programs.reopening import modes_of, result_of
 from tests.programs.rounds import examine_program
 from tests.scripts.conftest import WAIT_S
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.programs.scripts.member import _ScriptThread
-from greedw_p2p.programs.scripts.outline import Outline, ScriptLaunch
+from greedw_p2p.adapters.member import _ScriptThread
+from greedw_p2p.adapters.recipe_summary import RecipeSummary, ScriptLaunch
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +32,7 @@ def submit(path, script, options):
     settings.enter(path)
     launch = ScriptLaunch(script.encode(), b".", 1, None)
     recipe = _ScriptThread(launch, path.parent).start()
-    path.write_bytes(pack(msgspec.structs.replace(launch, outline=Outline.of(recipe))))
+    path.write_bytes(pack(msgspec.structs.replace(launch, recipe_summary=RecipeSummary.of(recipe))))
     batch = recipe.orders.batch_size * recipe.settings.accumulate
     return {"steps": recipe.settings.steps, "batch": batch, "micro_batch": 8}
 

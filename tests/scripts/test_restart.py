@@ -19,7 +19,7 @@ BEST_STEP = 6
 
 
 def scripts(name):
-    return import_module(f"greedw_p2p.programs.scripts.{name}")
+    return import_module(f"greedw_p2p.adapters.{name}")
 
 
 class Killed(BaseException):
@@ -59,25 +59,27 @@ class Job:
             raise Killed
 
     def begin(self, recipe):
-        self.settings = self.settings or scripts("outline").with_kept_steps(recipe.settings, 5)
-        return scripts("following").Following(recipe, self)
+        self.settings = self.settings or scripts("recipe_summary").with_kept_steps(
+            recipe.settings, 5
+        )
+        return scripts("remote_training").RemoteTraining(recipe, self)
 
     def run(self, script):
         """Run a script until it ends; return its result and its files."""
 
-        def load(following):
-            assert following.step >= max((point.step for point in self.points), default=0)
-            self.loaded.add(following.step)
-            following._loaded_step = following.step
-            for parameter in following._recipe.trained:
-                parameter.detach().fill_(following.step)
+        def load(remote_training):
+            assert remote_training.step >= max((point.step for point in self.points), default=0)
+            self.loaded.add(remote_training.step)
+            remote_training._loaded_step = remote_training.step
+            for parameter in remote_training._recipe.trained:
+                parameter.detach().fill_(remote_training.step)
 
         shutil.rmtree(out := self.directory / "out", ignore_errors=True)
         while True:
             point = self.points[-1] if self.points else None
             session = scripts("session").ScriptSession(False, self.begin, resume_point=point)
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(scripts("following").Following, "_load", load)
+                patch.setattr(scripts("remote_training").RemoteTraining, "_load", load)
                 try:
                     result = script(session, patch, out)
                     self.reach("end")

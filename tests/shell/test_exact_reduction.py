@@ -12,8 +12,8 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_data, open_job
 from tests.support.training import Training
 
 REQUEST: dict[str, Any] = {

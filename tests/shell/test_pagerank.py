@@ -14,9 +14,9 @@ import xxhash
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.jobs.job_request import PageRankRequest
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.pagerank import FIXED_ONE
+from greedw_p2p.loading.registry import open_data, open_job
 from tests.support.training import Training
 
 ROUNDS: Final = 150

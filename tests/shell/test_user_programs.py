@@ -21,8 +21,8 @@ from greedw_daemon.harness.process import DaemonProcess
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.registry import open_data
-from greedw_p2p.programs.loading import load
+from greedw_p2p.loading.main_file import load
+from greedw_p2p.loading.registry import open_data
 from tests.conftest import forking
 from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
 from tests.programs.rounds import Rounds

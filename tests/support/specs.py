@@ -17,7 +17,7 @@ from greedw_p2p.description.tasks import (
     UpdateRule,
 )
 from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.registry import with_sizes
+from greedw_p2p.loading.registry import with_sizes
 
 _POSITIONS = (
     "id kind data_dir data_digest samples held_out epochs batch learning_rate momentum seed"

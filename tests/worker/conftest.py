@@ -39,7 +39,7 @@ from greedw_daemon.worker.shared_memory import SharedMemory, create_memory
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import Ballot, EntryIndex, JobId, NodeId
 from greedw_p2p.jobs.job import StateBytes
-from greedw_p2p.jobs.registry import layout_of, open_data
+from greedw_p2p.loading.registry import layout_of, open_data
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.snapshot import Snapshot
 from tests.daemon.snapshots import filled_state, flat_state, snapshot_of

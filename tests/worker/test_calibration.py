@@ -21,8 +21,8 @@ from greedw_daemon.worker.calibration import (
 )
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_data, open_replica
 
 
 def _times(fixed_ns: int, unit_ns: int, sizes: list[int]) -> Callable[[int], int]:

@@ -19,7 +19,7 @@ from greedw_daemon.worker.messages import (
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.registry import open_data, open_replica
+from greedw_p2p.loading.registry import open_data, open_replica
 
 from .conftest import JOB, InProcessJob, only, share
 

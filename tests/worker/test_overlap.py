@@ -23,7 +23,7 @@ from greedw_daemon.worker.messages import (
 )
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.ids import EntryId, EntryIndex
-from greedw_p2p.programs.loading import open_program
+from greedw_p2p.loading.main_file import open_program
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.snapshot import Snapshot
 from tests.programs.conftest import unload_program
@@ -35,8 +35,8 @@ from .conftest import BALLOT, InProcessJob, only, share
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 torch.set_num_threads(1)
 
-from greedw_p2p.programs.pytorch.program_optimizer import OPTIMIZER  # noqa: E402
-from greedw_p2p.programs.pytorch.state_tree import decode_tree  # noqa: E402
+from greedw_p2p.pytorch.state.program_optimizer import OPTIMIZER  # noqa: E402
+from greedw_p2p.pytorch.state.state_tree import decode_tree  # noqa: E402
 
 STEP, STEPS, OVERLAP_STEPS, RATE = 5, 4, 2, 0.2
 SHARE = STEPS * STEP

@@ -23,8 +23,8 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import Ballot, EntryIndex, NodeId
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
-from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_job
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 from tests.support.specs import changed_spec

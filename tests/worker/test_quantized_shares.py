@@ -8,9 +8,9 @@ from threadpoolctl import threadpool_limits
 from greedw_daemon.worker.messages import Computed
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.kernels import quantization
 from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.loading.registry import open_job
 from tests.support.specs import changed_spec
 
 from .conftest import InProcessJob, only, share

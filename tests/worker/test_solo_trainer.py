@@ -30,8 +30,8 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.job import Job, StateBytes
-from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_data, open_job
 from greedw_p2p.log.entry import unpack_floats
 from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums

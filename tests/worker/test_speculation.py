@@ -21,8 +21,8 @@ from greedw_daemon.worker.messages import (
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
-from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import open_job
 from greedw_p2p.reduction.parts import UnitRun
 
 from .conftest import InProcessJob, buckets_of, only, share

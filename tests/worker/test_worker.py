@@ -31,8 +31,8 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, short
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
-from greedw_p2p.jobs.registry import layout_of, open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.loading.registry import layout_of, open_data, open_job
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 from tests.daemon.snapshots import flat_state, snapshot_of
 from tests.support.specs import changed_spec

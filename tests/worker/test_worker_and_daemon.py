@@ -17,7 +17,7 @@ import uvloop
 from greedw_daemon.system.system_calls import pidfd_open
 from greedw_daemon.worker.fault import FAULT_VARIABLE
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.loading.registry import open_data
 from tests.compiled import keep_most_kernels, kernels_are_kept
 
 from .conftest import compute, freeze
@@ -153,7 +153,7 @@ import uvloop
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_p2p.ids import Ballot, EntryIndex, JobId, NodeId
-from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.loading.registry import open_data
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.executor.reports import BucketReady

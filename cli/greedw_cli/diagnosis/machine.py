@@ -18,8 +18,8 @@ from greedw_cli.measuring.bench_kernels import single_thread_throughput
 from greedw_daemon.process.kernels import allow_cache_in
 from greedw_p2p.description.kinds import MNIST_2NN, PAGERANK, TEXT_CNN
 from greedw_p2p.errors import ConfigError
-from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.limits import MIB
+from greedw_p2p.loading.registry import open_data
 
 EMBEDDED: Final = {"digits": MNIST_2NN, "definitions": TEXT_CNN, "graph": PAGERANK}
 """The built-in data sets, each with a job kind that uses it."""
@@ -32,7 +32,7 @@ _FAIL_BELOW_BYTES: Final = 64 * MIB
 _STEPS: Final = 50
 
 
-class KernelTrialResult(NamedTuple):
+class KernelSelfTest(NamedTuple):
     """Kernel cache statistics and throughput from a short training run in a subprocess."""
 
     compiled: int
@@ -60,7 +60,7 @@ def versions() -> dict[str, str]:
     return result | {name: version(name) for name in _LIBRARIES}
 
 
-def run_kernel_trial() -> KernelTrialResult:
+def run_kernel_self_test() -> KernelSelfTest:
     """Train for a few steps, and return the throughput and kernel cache statistics."""
     throughput = single_thread_throughput(MNIST_2NN, _STEPS)
     # Imported lazily: it loads numba, which would slow down other commands.
@@ -68,10 +68,12 @@ def run_kernel_trial() -> KernelTrialResult:
     from greedw_p2p.kernels.simd import LANES  # noqa: PLC0415
 
     counts = count_kernels()
-    return KernelTrialResult(counts.compiled, counts.loaded, counts.cache_dir, LANES, throughput)
+    return KernelSelfTest(counts.compiled, counts.loaded, counts.cache_dir, LANES, throughput)
 
 
-def kernel_findings(trial: Callable[[], KernelTrialResult] = run_kernel_trial) -> Iterator[Finding]:
+def kernel_findings(
+    self_test: Callable[[], KernelSelfTest] = run_kernel_self_test,
+) -> Iterator[Finding]:
     """Check the kernels by training briefly in a subprocess, which may crash.
 
     If executable memory is forbidden (systemd's MemoryDenyWriteExecute), LLVM aborts the process
@@ -79,7 +81,7 @@ def kernel_findings(trial: Callable[[], KernelTrialResult] = run_kernel_trial) -
     """
     try:
         with SimulationPool(2) as pool:  # a pool of one would run in this process
-            (result,) = pool.map(_run_trial, trial, (1,))
+            (result,) = pool.map(_run_self_test, self_test, (1,))
     except (ImportError, OSError, RuntimeError) as error:
         yield fail(
             "kernels",
@@ -90,12 +92,12 @@ def kernel_findings(trial: Callable[[], KernelTrialResult] = run_kernel_trial) -
     yield from evaluate_kernels(result)
 
 
-def _run_trial(trial: Callable[[], KernelTrialResult], _number: int) -> KernelTrialResult:
-    return trial()
+def _run_self_test(self_test: Callable[[], KernelSelfTest], _number: int) -> KernelSelfTest:
+    return self_test()
 
 
-def evaluate_kernels(result: KernelTrialResult) -> Iterator[Finding]:
-    """Convert the result of ``run_kernel_trial`` into findings."""
+def evaluate_kernels(result: KernelSelfTest) -> Iterator[Finding]:
+    """Convert the result of ``run_kernel_self_test`` into findings."""
     throughput = f"{result.samples_per_s:,.0f} digits/s on one of {os.cpu_count()} processors"
     if result.lanes:
         yield ok("processor", f"{throughput} ({MNIST_2NN}), SIMD width {result.lanes}")

@@ -15,13 +15,13 @@ from greedw_cli.jobs.program_start import PackedProgram
 from greedw_p2p.description.optimizer_settings import OptimizerKind
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.programs.bundle import unpack, write
+from greedw_p2p.shipping.bundle import unpack, write
 
 SCHEMA: Final = 1
 
 
-class RoundTrial(msgspec.Struct, frozen=True):
-    """The request for a trial round in a subprocess.
+class DryRunRequest(msgspec.Struct, frozen=True):
+    """The request for a dry run in a subprocess.
 
     ``path`` is a temporary copy of the program, and ``use`` holds the options to run it with.
     """
@@ -31,8 +31,8 @@ class RoundTrial(msgspec.Struct, frozen=True):
     optimizer: OptimizerKind
 
 
-class TrialResult(msgspec.Struct, frozen=True):
-    """The result of a trial round; ``error`` is empty if the program can be trained."""
+class DryRunResult(msgspec.Struct, frozen=True):
+    """The result of a dry run; ``error`` is empty if the program can be trained."""
 
     digest: str = ""
     parameters: int = 0
@@ -58,13 +58,13 @@ def _write_copy(program: PackedProgram, packed: bytes, directory: Path) -> Path:
     return main
 
 
-def _run_trial(
+def _run_round(
     program: PackedProgram,
     packed: bytes,
     options: ProgramOptions,
     optimizer: OptimizerKind,
     state_dir: Path,
-) -> TrialResult:
+) -> DryRunResult:
     """Run a copy of the program in the daemon's environment, as a worker does."""
     daemon_variables = daemon_environment(state_dir)
     environment = program_environment(program.launch, daemon_variables)
@@ -75,13 +75,13 @@ def _run_trial(
             path = _write_copy(program, packed, Path(directory, "program", "files").resolve())
         except OSError as error:
             raise DataSetError(f"the program cannot be copied to {directory}: {error}") from error
-        trial = RoundTrial(str(path), options, optimizer)
+        dry_run = DryRunRequest(str(path), options, optimizer)
         module = "greedw_cli.files.check_round"
         response = run_isolated(
-            module, trial, state_dir=state_dir, environment=environment, python=program.python
+            module, dry_run, state_dir=state_dir, environment=environment, python=program.python
         )
     result, note = (
-        msgspec.json.decode(response, type=TrialResult),
+        msgspec.json.decode(response, type=DryRunResult),
         program.shell_note(daemon_variables),
     )
     if result.error:
@@ -97,13 +97,13 @@ def check_program(
     *,
     as_json: bool,
 ) -> None:
-    """Run a trial round of a program in a subprocess, and print the result.
+    """Perform a dry run of a program in a subprocess, and print the result.
 
     Raises:
         DataSetError: the program cannot be trained.
     """
     packed, packages = program.pack(), program.packages.imported
-    result = _run_trial(program, packed, options, optimizer, state_dir)
+    result = _run_round(program, packed, options, optimizer, state_dir)
     notes, files = [*program.data.notes, *result.notes], program.files
     if packages:
         notes.append(f"every member needs {formatting.listing([str(one) for one in packages])}")

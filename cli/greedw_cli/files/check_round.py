@@ -1,7 +1,7 @@
-"""The subprocess in which ``greedw check`` runs a trial round of a program.
+"""The subprocess in which ``greedw check`` performs a dry run of a program.
 
 It runs the job as a member's worker does, with the same calls. Usage:
-``check_round DESCRIPTOR TRIAL DEVICE``.
+``check_round DESCRIPTOR DRY_RUN DEVICE``.
 """
 
 import resource
@@ -12,44 +12,44 @@ from typing import Final
 
 import msgspec
 
-from greedw_cli.files.check_program import RoundTrial, TrialResult
+from greedw_cli.files.check_program import DryRunRequest, DryRunResult
 from greedw_cli.isolation import configured_device, serve
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.worker.programs.program_memory import check_micro_batch, memory_headroom
+from greedw_daemon.worker.micro_batches.program_memory import check_micro_batch, memory_headroom
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import ConfigError, DaemonError, GreedwError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.programs.program_loader import ProgramLoader
-from greedw_p2p.jobs.registry import open_replica
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import KIB
-from greedw_p2p.programs.machine import ProgramHost
+from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.loading.registry import open_replica
+from greedw_p2p.programs.host import ProgramHost
 
 _MEASURE_S_MAX: Final = 2.0
 """Longest batch time that is measured. The time of a slower batch is extrapolated."""
 
 
-def main(request: bytes) -> TrialResult:
-    """Run the trial round, and return its result or error."""
+def main(request: bytes) -> DryRunResult:
+    """Perform the dry run, and return its result or error."""
     try:
-        return _run_trial(msgspec.json.decode(request, type=RoundTrial))
+        return _run_round(msgspec.json.decode(request, type=DryRunRequest))
     except GreedwError as error:
         hint = error.hint if isinstance(error, ConfigError | DaemonError) else ""
-        return TrialResult(error=str(error), hint=hint)
+        return DryRunResult(error=str(error), hint=hint)
 
 
-def _run_trial(trial: RoundTrial) -> TrialResult:
+def _run_round(dry_run: DryRunRequest) -> DryRunResult:
     host = ProgramHost(configured_device(), measure_headroom=memory_headroom)
-    programs, options = ProgramLoader(host), trial.use
-    data_info = programs.inspect(trial.path, options)
+    programs, options = ProgramLoader(host), dry_run.use
+    data_info = programs.inspect(dry_run.path, options)
     request = JobRequest(
         PROGRAM,
-        data_dir=trial.path,
+        data_dir=dry_run.path,
         batch=min(options.batch, data_info.samples),
         seed=options.seed,
-        optimizer=trial.optimizer,
+        optimizer=dry_run.optimizer,
         program="0" * 32,
-        program_name=Path(trial.path).name,
+        program_name=Path(dry_run.path).name,
         micro_batch=options.micro_batch,
         precision=options.precision,
     )
@@ -58,7 +58,7 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
     gradient = aligned_floats(replica.layout.gradient.elements)
     replica.warm()
     replica.initialize()
-    if spec.is_size_free:
+    if spec.has_flexible_micro_batch:
         check_micro_batch(replica, spec, gradient, host)
     start, stop = spec.batch_range(0)
 
@@ -78,7 +78,7 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
     gradient /= len(first)
     replica.apply(0, gradient)
     replica.evaluate(0, min(spec.held_out, spec.unit_samples))
-    return TrialResult(
+    return DryRunResult(
         digest=data_info.digest.hex(),
         parameters=data_info.parameters,
         samples=spec.samples,

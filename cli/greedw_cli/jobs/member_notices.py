@@ -12,7 +12,7 @@ from greedw_cli.console import print_stderr
 from greedw_cli.jobs.job_text import waste_text
 from greedw_cli.status_details import JobDetails
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.jobs.installations import INSTALLING
+from greedw_p2p.node.scheduling.installations import INSTALLING
 
 _INTERVAL_S: Final = 3.0
 

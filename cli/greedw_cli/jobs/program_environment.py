@@ -13,9 +13,9 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.programs.environments.client import DIRECTORY, BuildRequest, build_environment
 from greedw_p2p.errors import DaemonError, DataSetError
-from greedw_p2p.programs.declared_requirements import read_declaration
-from greedw_p2p.programs.distributions import Inventory
-from greedw_p2p.programs.errors import format_names, install_command
+from greedw_p2p.program_errors import format_names, install_command
+from greedw_p2p.shipping.declared_requirements import read_declaration
+from greedw_p2p.shipping.distributions import Inventory
 
 _CALL_TIMEOUT_S: Final = 2.0
 

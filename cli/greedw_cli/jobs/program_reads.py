@@ -17,13 +17,13 @@ import msgspec
 from greedw_cli.isolation import daemon_environment, run_isolated, serve
 from greedw_cli.waiting import reporting_wait
 from greedw_p2p.errors import DaemonError, GreedwError
-from greedw_p2p.programs.bundle import collect
-from greedw_p2p.programs.declared_requirements import read_declaration
-from greedw_p2p.programs.file_access import FileAccesses, FileRecorder
-from greedw_p2p.programs.file_selection import has_other_files
-from greedw_p2p.programs.launch import LaunchSettings
-from greedw_p2p.programs.package_listing import list_packages, third_party_imports
-from greedw_p2p.programs.packages import PackageList
+from greedw_p2p.shipping.bundle import collect
+from greedw_p2p.shipping.declared_requirements import read_declaration
+from greedw_p2p.shipping.file_access import FileAccesses, FileRecorder
+from greedw_p2p.shipping.file_selection import has_other_files
+from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.package_listing import list_packages, third_party_imports
+from greedw_p2p.shipping.packages import PackageList
 
 SAMPLES_READ: Final = 32
 """Number of evenly spaced samples that are read from each data set."""
@@ -95,7 +95,7 @@ def find_uses(
 def main(encoded_request: bytes) -> _Response:
     """Run the program, and return what it used until the end or until an error."""
     # Imported lazily: it loads numpy, which the parent command does not need.
-    from greedw_p2p.programs.loading import open_program  # noqa: PLC0415
+    from greedw_p2p.loading.main_file import open_program  # noqa: PLC0415
 
     request = msgspec.json.decode(encoded_request, type=_Request)
     path, sys.dont_write_bytecode = Path(os.fsdecode(request.path)), True

@@ -19,17 +19,17 @@ from greedw_daemon.control.server import BODY_BYTES_MAX
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.limits import MIB
-from greedw_p2p.programs.bundle import FILES_MAX, Bundle, collect, digest_of, pack, read_file
-from greedw_p2p.programs.declared_requirements import read_declaration
-from greedw_p2p.programs.errors import ProgramError, format_names
-from greedw_p2p.programs.file_access import FileAccesses
-from greedw_p2p.programs.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout, encoded
-from greedw_p2p.programs.file_selection import FileSelection, select_files
-from greedw_p2p.programs.launch import LaunchSettings
-from greedw_p2p.programs.manifest import MANIFEST_FILE, DataManifest, DataStream, Ranges
-from greedw_p2p.programs.package_listing import list_packages
-from greedw_p2p.programs.packages import PACKAGE_LIST_FILE, PackageList
+from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.record import pack as pack_record
+from greedw_p2p.shipping.bundle import FILES_MAX, Bundle, collect, digest_of, pack, read_file
+from greedw_p2p.shipping.declared_requirements import read_declaration
+from greedw_p2p.shipping.file_access import FileAccesses
+from greedw_p2p.shipping.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout, encoded
+from greedw_p2p.shipping.file_selection import FileSelection, select_files
+from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest, DataStream, Ranges
+from greedw_p2p.shipping.package_listing import list_packages
+from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE, PackageList
 
 PANEL: Final = "Your own program"
 

@@ -34,7 +34,7 @@ from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_membe
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.jobs.installations import INSTALLING
+from greedw_p2p.node.scheduling.installations import INSTALLING
 from greedw_p2p.node.status import JobStage, MemberStatus, NodeState
 
 LINE_INTERVAL_S: Final = 10.0

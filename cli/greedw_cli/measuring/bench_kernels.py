@@ -24,7 +24,7 @@ from greedw_daemon.system.cgroup_limits import default_threads
 from greedw_p2p.data.images.mnist import load_digits
 from greedw_p2p.description.kinds import DEFAULTS, TEXT_CNN, training_kinds
 from greedw_p2p.description.optimizer_settings import OptimizerSettings
-from greedw_p2p.jobs.registry import open_model
+from greedw_p2p.loading.registry import open_model
 
 SCHEMA: Final = 1
 DEFAULT_BATCH: Final = 32

@@ -20,8 +20,8 @@ from greedw_p2p.description.kinds import TEXT_CNN, training_kinds
 from greedw_p2p.errors import ConfigError, DaemonError, DataSetError, Exit, GreedwError, JobError
 
 if TYPE_CHECKING:
+    from greedw_p2p.inference.prediction import SamplePrediction
     from greedw_p2p.jobs.built_in.trained import TrainedModel
-    from greedw_p2p.jobs.prediction import SamplePrediction
 
 SCHEMA: Final = 1
 STANDARD_INPUT: Final = "-"
@@ -112,7 +112,7 @@ def predict_and_print(source: ModelSource, inputs: PredictionInputs, *, as_json:
     """Run a model on the inputs and print its predictions."""
     _check(source, inputs)
     # Imported lazily: it loads numba, which would slow down other commands.
-    from greedw_p2p.jobs.prediction import predict_files, predict_texts  # noqa: PLC0415
+    from greedw_p2p.inference.prediction import predict_files, predict_texts  # noqa: PLC0415
 
     labels = "" if inputs.labels is None else str(inputs.labels)
     try:

@@ -29,7 +29,7 @@ from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
 
 if TYPE_CHECKING:
-    from greedw_p2p.jobs.programs.trained import TrainedProgram
+    from greedw_p2p.inference.trained import TrainedProgram
 
 _CALL_TIMEOUT_S: Final = 2.0
 
@@ -194,8 +194,8 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
     # Imported lazily: the parent command does not need numpy.
     import numpy as np  # noqa: PLC0415
 
-    from greedw_p2p.jobs.programs.trained import TrainedProgram  # noqa: PLC0415
-    from greedw_p2p.programs.machine import ProgramHost  # noqa: PLC0415
+    from greedw_p2p.inference.trained import TrainedProgram  # noqa: PLC0415
+    from greedw_p2p.programs.host import ProgramHost  # noqa: PLC0415
 
     host = ProgramHost(request.device or configured_device())
     content = mmap.mmap(request.checkpoint, 0, access=mmap.ACCESS_COPY)

@@ -13,7 +13,7 @@ from functools import wraps
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_p2p.programs.errors import BASE_FILE
+from greedw_p2p.program_errors import BASE_FILE
 
 _STARTUP_DIRECTORY: Final = str(Path(__file__).absolute().with_name("startup"))
 

@@ -24,11 +24,11 @@ from greedw_daemon.runs.directory import (
     PREEMPTION_SIGNALS,
     RunDirectory,
 )
+from greedw_p2p.adapters.recipe import Recipe
+from greedw_p2p.adapters.recipe_summary import RecipeSummary, save_start, with_kept_steps
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import DaemonError, StateDirError
 from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.programs.scripts.outline import Outline, save_start, with_kept_steps
-from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.snapshot import Snapshot
 
 PLAIN_SUFFIX: Final = ".pt"
@@ -38,9 +38,11 @@ PLAIN_SUFFIX: Final = ".pt"
 class PreemptibleJob(RemoteJob):
     """A job whose script can continue on another cluster."""
 
-    def __init__(self, directory: RunDirectory, job: str, outline: Outline, recipe: Recipe) -> None:
+    def __init__(
+        self, directory: RunDirectory, job: str, recipe_summary: RecipeSummary, recipe: Recipe
+    ) -> None:
         """Ignore the preemption signals, on which Python or Lightning would exit too early."""
-        super().__init__(directory, job, outline)
+        super().__init__(directory, job, recipe_summary)
         self._recipe = recipe
         self._shared = RunDirectory(Path(os.fsdecode(directory.read().shared)))
         self._exit_step: int | None = None
@@ -54,7 +56,7 @@ class PreemptibleJob(RemoteJob):
     @property
     def settings(self) -> ScriptSettings:
         """The job's settings, in which the step of the exit is a kept step."""
-        return with_kept_steps(self.outline.settings, self._exit_step or 0)
+        return with_kept_steps(self.recipe_summary.settings, self._exit_step or 0)
 
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return a kept state, and release the earlier ones: a restart submits a new job."""

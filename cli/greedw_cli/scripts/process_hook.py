@@ -18,21 +18,21 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from greedw_cli.scripts.execution import CommandExecution, stdin_identity
 from greedw_cli.scripts.hook_variables import pass_to_children, take_execution
 from greedw_cli.scripts.script_input import use_attached_input
+from greedw_p2p.adapters import running
+from greedw_p2p.adapters.invocation import EntryPointKind, Invocation, is_installed
+from greedw_p2p.adapters.library_imports import ImportWatcher
+from greedw_p2p.adapters.local_training import LocalTrainingDetector
+from greedw_p2p.adapters.session import ResumePoint, ScriptSession, second_call_error
 from greedw_p2p.errors import GreedwError
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.file_access import FileRecorder, start_recording
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.import_hooks import after_import
-from greedw_p2p.programs.library_imports import ImportWatcher
-from greedw_p2p.programs.scripts import running
-from greedw_p2p.programs.scripts.invocation import EntryPointKind, Invocation, is_installed
-from greedw_p2p.programs.scripts.local_training import LocalTrainingDetector
-from greedw_p2p.programs.scripts.session import ResumePoint, ScriptSession, second_call_error
+from greedw_p2p.shipping.file_access import FileRecorder, start_recording
 
 if TYPE_CHECKING:
     from greedw_cli.scripts.submitted_files import SubmittedFiles
     from greedw_cli.scripts.training_process import TrainingProcess
-    from greedw_p2p.programs.scripts.following import Following
-    from greedw_p2p.programs.scripts.recipe import Recipe
+    from greedw_p2p.adapters.recipe import Recipe
+    from greedw_p2p.adapters.remote_training import RemoteTraining
 
 _START_EVENTS: Final = {
     "cpython.run_file": EntryPointKind.FILE,
@@ -186,13 +186,13 @@ class _CommandProcess:
             self._execution, self._invocation, self._seed, self._recorder
         )
 
-    def _begin(self, recipe: "Recipe") -> "Following":
+    def _begin(self, recipe: "Recipe") -> "RemoteTraining":
         assert self._training is not None, "an adapter claims the session first"
         self._imports.stop()
-        following = self._training.begin(recipe)
+        remote_training = self._training.begin(recipe)
         if self._submitted is not None:
             self._submitted.end_setup()
-        return following
+        return remote_training
 
     def _report_errors(self) -> None:
         """Show greedw's errors with their hints and without tracebacks, also under a framework."""

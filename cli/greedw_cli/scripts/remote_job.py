@@ -25,13 +25,13 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.script_files import ScriptFiles, open_state
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.adapters.recipe_summary import RecipeSummary
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.programs.stored_model import read_model_file
 from greedw_p2p.node.status import JobStage, NodeState
 from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.programs.scripts.outline import Outline
+from greedw_p2p.programs.stored_model import read_model_file
 from greedw_p2p.record import unpack
 from greedw_p2p.snapshot import Snapshot
 
@@ -65,18 +65,18 @@ class _Wait(NamedTuple):
 
 
 class RemoteJob:
-    """Implements :class:`greedw_p2p.programs.scripts.following.ScriptJob`."""
+    """Implements :class:`greedw_p2p.adapters.remote_training.ScriptJob`."""
 
-    def __init__(self, directory: RunDirectory, job: str, outline: Outline) -> None:
+    def __init__(self, directory: RunDirectory, job: str, recipe_summary: RecipeSummary) -> None:
         record = directory.read()
-        self.outline: Final = outline
+        self.recipe_summary: Final = recipe_summary
         self.allows_local_sgd: Final = bool(record.job_options.get("fastest"))
         self._directory, self._run, self._job = directory, record.id, job
         self._client = ControlClient(directory.state_dir, _CALL_TIMEOUT_S, starting_s=0)
         self._files = ScriptFiles(directory.state_dir, self._run)
         self._model_file: ModelFile | None = None
         self._notices, self._members = set[str](), MemberNotices()
-        self._last_step = max(outline.settings.first_step, record.resume_step)
+        self._last_step = max(recipe_summary.settings.first_step, record.resume_step)
         self._steps_done = 0
         self._waits_for, self._missing_since_s = "", math.inf
         self.keeps_job = False
@@ -90,7 +90,7 @@ class RemoteJob:
     def of_restart(directory: RunDirectory) -> "RemoteJob":
         """Return the job that a run has submitted earlier."""
         record = directory.read()
-        job = RemoteJob(directory, record.job, unpack(record.outline, Outline))
+        job = RemoteJob(directory, record.job, unpack(record.recipe_summary, RecipeSummary))
         job.keeps_job = True
         return job
 
@@ -102,7 +102,7 @@ class RemoteJob:
     @property
     def settings(self) -> ScriptSettings:
         """The settings with which the job was submitted."""
-        return self.outline.settings
+        return self.recipe_summary.settings
 
     def loss_of(self, step: int) -> float:
         """Return the loss of a step.

@@ -21,19 +21,19 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.mode_choice import ModeName
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs.directory import RunDirectory
+from greedw_p2p.adapters.invocation import Invocation
+from greedw_p2p.adapters.recipe import Recipe
+from greedw_p2p.adapters.recipe_summary import RecipeSummary, ScriptLaunch, save_start
+from greedw_p2p.adapters.side_effects import seeded
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.jobs.queue_requests import QUEUE_FULL
-from greedw_p2p.programs.declared_requirements import read_declaration
-from greedw_p2p.programs.file_access import FileRecorder
-from greedw_p2p.programs.launch import LaunchSettings
-from greedw_p2p.programs.package_listing import list_packages
-from greedw_p2p.programs.script_files import ScriptUse, select_script_files
-from greedw_p2p.programs.script_imports import script_imports
-from greedw_p2p.programs.scripts.invocation import Invocation
-from greedw_p2p.programs.scripts.outline import Outline, ScriptLaunch, save_start
-from greedw_p2p.programs.scripts.recipe import Recipe
-from greedw_p2p.programs.scripts.side_effects import seeded
+from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
 from greedw_p2p.record import pack
+from greedw_p2p.shipping.declared_requirements import read_declaration
+from greedw_p2p.shipping.file_access import FileRecorder
+from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.package_listing import list_packages
+from greedw_p2p.shipping.script_files import ScriptUse, select_script_files
+from greedw_p2p.shipping.script_imports import script_imports
 
 _SAMPLES_READ: Final = 16
 """Number of evenly spaced samples that are read to find the files of a data set."""
@@ -51,7 +51,7 @@ class ScriptSubmission:
         self._directory, self._record = directory, directory.read()
         self._invocation, self._recorder = invocation, recorder
 
-    def submit(self, recipe: Recipe, outline: Outline) -> str:
+    def submit(self, recipe: Recipe, recipe_summary: RecipeSummary) -> str:
         """Send the files, start the job, and return its id.
 
         Raises:
@@ -61,14 +61,14 @@ class ScriptSubmission:
         self._recorder.stop()
         client = WaitingClient(self._directory.state_dir, PREPARE_TIMEOUT_S)
         with self._start_file(recipe) as start:
-            program = self._pack(outline, start)
+            program = self._pack(recipe_summary, start)
             uploaded = upload_program(client, program)
         names = *program.launch.inherited_variables(os.environ), *program.launch.variables
         present = os.environb.keys() & map(os.fsencode, names)
         self._directory.update(environment={name: os.environb[name] for name in present})
         if note := program.shell_note(daemon_environment(self._directory.state_dir)):
             print_stderr(f"note: {note}")
-        settings, orders = outline.settings, recipe.orders
+        settings, orders = recipe_summary.settings, recipe.orders
         options = self._record.job_options
         if options.get("fastest") and (obstacle := recipe.local_sgd_obstacle()):
             print_stderr(f"--fastest is not used, and the training is exact: {obstacle}.")
@@ -79,13 +79,13 @@ class ScriptSubmission:
             "steps": settings.steps,
             "batch": min(orders.batch_size * settings.accumulate, orders.samples),
             "precision": settings.precision,
-            "seed": outline.seed,
+            "seed": recipe_summary.seed,
         }
         request = JobRequest.parse({**options, **uploaded, **training})
         call = SubmitTraining(request)
         # The record names the submission first, in case this process dies before the response.
         self._directory.update(
-            outline=pack(outline),
+            recipe_summary=pack(recipe_summary),
             request=json.dumps(call.arguments()).encode(),
             program=request.program,
         )
@@ -137,7 +137,7 @@ class ScriptSubmission:
         finally:
             path.unlink(missing_ok=True)
 
-    def _pack(self, outline: Outline, start: Path | None) -> PackedProgram:
+    def _pack(self, recipe_summary: RecipeSummary, start: Path | None) -> PackedProgram:
         record, invocation = self._record, self._invocation
         variables = [*map(os.fsdecode, record.variables)]
         variables += (f"{name}={value}" for name, value in invocation.variables.items())
@@ -157,7 +157,9 @@ class ScriptSubmission:
         )
         bundle, data = bundle_small_files(files.bundle, files.data, files.layout)
         start_file = b"" if start is None else os.fsencode(start.relative_to(root))
-        launch = ScriptLaunch.of(invocation, root, bundle.main, record.seed, outline, start_file)
+        launch = ScriptLaunch.of(
+            invocation, root, bundle.main, record.seed, recipe_summary, start_file
+        )
         return PackedProgram(bundle, settings, data, packages, files.layout, script=pack(launch))
 
     def _use(self, start: Path | None) -> ScriptUse:

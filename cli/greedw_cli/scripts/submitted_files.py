@@ -19,11 +19,11 @@ from pathlib import Path
 from types import CodeType
 from typing import Any, Final
 
-from greedw_p2p.programs.bundle import Bundle
-from greedw_p2p.programs.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout
-from greedw_p2p.programs.file_selection import RESERVED_NAMES
-from greedw_p2p.programs.launch import LAUNCH_FILE, LaunchSettings
 from greedw_p2p.record import unpack
+from greedw_p2p.shipping.bundle import Bundle
+from greedw_p2p.shipping.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout
+from greedw_p2p.shipping.file_selection import RESERVED_NAMES
+from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
 
 _OPEN: Final[Any] = io.open
 

@@ -32,10 +32,10 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.parent_death import die_with_parent
+from greedw_p2p.adapters.library_imports import MODULES_MAX
 from greedw_p2p.errors import Exit, GreedwError, MalformedMessageError
-from greedw_p2p.programs.bundle import unpack as unpack_bundle
-from greedw_p2p.programs.errors import format_names
-from greedw_p2p.programs.library_imports import MODULES_MAX
+from greedw_p2p.program_errors import format_names
+from greedw_p2p.shipping.bundle import unpack as unpack_bundle
 
 _POLL_S: Final = 0.05
 _SCAN_INTERVAL_S: Final = 1.0

@@ -18,14 +18,14 @@ from greedw_cli.scripts.preemption import PLAIN_SUFFIX, PreemptibleJob
 from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_cli.scripts.submission import ScriptSubmission
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.file_access import FileRecorder
-from greedw_p2p.programs.launch import portable_variables
-from greedw_p2p.programs.scripts.following import Following
-from greedw_p2p.programs.scripts.invocation import Invocation
-from greedw_p2p.programs.scripts.outline import Outline, load_start, with_kept_steps
-from greedw_p2p.programs.scripts.recipe import Recipe
+from greedw_p2p.adapters.invocation import Invocation
+from greedw_p2p.adapters.recipe import Recipe
+from greedw_p2p.adapters.recipe_summary import RecipeSummary, load_start, with_kept_steps
+from greedw_p2p.adapters.remote_training import RemoteTraining
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.record import pack, unpack
+from greedw_p2p.shipping.file_access import FileRecorder
+from greedw_p2p.shipping.launch import portable_variables
 
 
 class TrainingProcess:
@@ -54,11 +54,11 @@ class TrainingProcess:
                 after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
             )
 
-    def begin(self, recipe: Recipe) -> Following:
+    def begin(self, recipe: Recipe) -> RemoteTraining:
         """Submit the job or find it again; raises GreedwError."""
         if self._recorder is None:
             job = RemoteJob.of_restart(self._directory)
-            self._check_restart(job.outline, recipe)
+            self._check_restart(job.recipe_summary, recipe)
             self._job = job
         else:
             self._job = self._start_job(recipe, self._recorder)
@@ -66,28 +66,28 @@ class TrainingProcess:
         if self._execution.settings.stdin == stdin_identity():
             os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         self.has_begun = True
-        return Following(recipe, self._job)
+        return RemoteTraining(recipe, self._job)
 
     def _start_job(self, recipe: Recipe, recorder: FileRecorder) -> RemoteJob:
         if self._record.resume_step:  # a new job continues a run of an earlier Slurm job
             self._load_checkpoint(recipe)
         recipe.check_batched_reading()
-        outline = Outline.of(recipe)
-        settings = with_kept_steps(outline.settings, self._record.keep_every)
-        outline = msgspec.structs.replace(outline, settings=settings)
+        recipe_summary = RecipeSummary.of(recipe)
+        settings = with_kept_steps(recipe_summary.settings, self._record.keep_every)
+        recipe_summary = msgspec.structs.replace(recipe_summary, settings=settings)
         is_trained = 0 < self._record.resume_step == settings.steps
         self._directory.update(seed=self._seed, entry=os.fsencode(self._invocation.name))
-        job = "" if is_trained else self._submission(recorder).submit(recipe, outline)
+        job = "" if is_trained else self._submission(recorder).submit(recipe, recipe_summary)
         # A restart repeats the command's own assignments.
         read, is_inherited = (
             self._directory.read().environment,
             self._execution.settings.is_inherited,
         )
         inherited = {name: value for name, value in read.items() if is_inherited(os.fsdecode(name))}
-        self._directory.update(job=job, outline=pack(outline), environment=inherited)
+        self._directory.update(job=job, recipe_summary=pack(recipe_summary), environment=inherited)
         if self._record.shared:
-            return PreemptibleJob(self._directory, job, outline, recipe)
-        return RemoteJob(self._directory, job, outline)
+            return PreemptibleJob(self._directory, job, recipe_summary, recipe)
+        return RemoteJob(self._directory, job, recipe_summary)
 
     def _submission(self, recorder: FileRecorder) -> ScriptSubmission:
         if variables := portable_variables(self._invocation.variables):
@@ -96,10 +96,10 @@ class TrainingProcess:
         invocation = replace(self._invocation, variables=variables)
         return ScriptSubmission(self._directory, invocation, recorder)
 
-    def _check_restart(self, outline: Outline, recipe: Recipe) -> None:
+    def _check_restart(self, recipe_summary: RecipeSummary, recipe: Recipe) -> None:
         try:
-            outline.check_structure(recipe)
-            outline.check_samples(recipe)
+            recipe_summary.check_structure(recipe)
+            recipe_summary.check_samples(recipe)
         except ProgramError as error:
             raise ProgramError(
                 str(error), hint="restore the data and the packages that it was submitted with"
@@ -107,7 +107,7 @@ class TrainingProcess:
 
     def _load_checkpoint(self, recipe: Recipe) -> None:
         """Check that the run is unchanged. Load a plain loop's state; a framework loads its own."""
-        earlier = unpack(self._record.outline, Outline)
+        earlier = unpack(self._record.recipe_summary, RecipeSummary)
         path = Path(os.fsdecode(self._record.resume_path))
         try:
             earlier.check_structure(recipe)

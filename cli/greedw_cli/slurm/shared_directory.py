@@ -130,7 +130,7 @@ class SharedDirectory(RunDirectory):
             record,
             seed=saved.seed,
             entry=saved.entry,
-            outline=saved.outline,
+            recipe_summary=saved.recipe_summary,
             resume_step=saved.resume_step,
             resume_path=os.path.join(record.shared, name) if has_moved else saved.resume_path,
             exit_code=saved.exit_code,

@@ -17,7 +17,7 @@ from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.description.kinds import is_pagerank
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.jobs.model_labels import ModelLabels
-from greedw_p2p.jobs.registry import parameter_arrays, state_arrays
+from greedw_p2p.loading.registry import parameter_arrays, state_arrays
 
 # numpy's stub does not accept arbitrary keyword names for the arrays.
 _savez: Final = cast("Callable[..., None]", np.savez)

@@ -23,7 +23,7 @@ from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.jobs.model_labels import PADDING_WORD, UNKNOWN_WORD, ModelLabels
-from greedw_p2p.jobs.registry import parameter_arrays
+from greedw_p2p.loading.registry import parameter_arrays
 
 DESCRIPTION_KEY: Final = "about"
 SCHEMA: Final = 1

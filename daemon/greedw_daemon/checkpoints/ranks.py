@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from greedw_daemon.checkpoints.arrays import named_arrays
 from greedw_p2p.data.graphs.node_names import name_of
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.registry import state_arrays
+from greedw_p2p.loading.registry import state_arrays
 
 _FORMULA: Final = re.compile(r"""[\s"']*[-=+@\t\r\n\uff0b\uff0d\uff1d\uff20]""")
 """The start of a cell that a spreadsheet may evaluate, including the full-width signs.

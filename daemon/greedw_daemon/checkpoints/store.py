@@ -68,8 +68,8 @@ from greedw_p2p.jobs.model_labels import (
     baseline_from_json,
     decode_labels,
 )
-from greedw_p2p.jobs.registry import layout_of, state_arrays
 from greedw_p2p.limits import CHECKPOINTS_KEPT, MIB
+from greedw_p2p.loading.registry import layout_of, state_arrays
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.snapshot import Snapshot, encode_header
 

@@ -11,7 +11,7 @@ from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
 from greedw_daemon.jobs.resumption import ResumeRequest
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import JobId
-from greedw_p2p.programs.bundle import PACKED_BYTES_MAX
+from greedw_p2p.shipping.bundle import PACKED_BYTES_MAX
 
 _RequestT_co = TypeVar("_RequestT_co", bound=msgspec.Struct, covariant=True)
 

@@ -30,8 +30,8 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import DataSetError, MalformedMessageError, PeerError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.limits import KIB, MIB
-from greedw_p2p.programs.manifest import DataManifest, DataStream, FileContent, Ranges
 from greedw_p2p.record import digest, pack
+from greedw_p2p.shipping.manifest import DataManifest, DataStream, FileContent, Ranges
 
 PACK_BYTES_MAX: Final = 64 * MIB
 """Maximum size of a pack with several contents. A pack is kept while any content of it is in use,

@@ -4,7 +4,8 @@ Rules:
 
 - A job uses the data at the submitted path if the digest matches. Otherwise it uses a stored copy
   or downloads one from another member. The worker verifies the digest on every read.
-- The state machine (``greedw_p2p.node.jobs.job_data``) selects the source and schedules retries.
+- The state machine (``greedw_p2p.node.scheduling.job_data``) selects the source and schedules
+  retries.
 - A copy with the wrong digest is deleted, and its source is not asked again.
 - A program gets a working copy of its data files, which is made from the store. Only the files
   that the store lacks are uploaded by the submitting command, or downloaded.
@@ -62,7 +63,7 @@ from greedw_p2p.node.events import (
     DataWaitEnded,
     Event,
 )
-from greedw_p2p.programs.manifest import Ranges
+from greedw_p2p.shipping.manifest import Ranges
 from greedw_p2p.sizes import format_size
 
 UPLOAD_IDLE_US: Final = 600_000_000

@@ -50,7 +50,7 @@ class SlowReplica:
         """Throttle a replica that is already compiled."""
         self.layout: Final = replica.layout
         self.accumulates: Final = replica.accumulates
-        self.arithmetic: Final = replica.arithmetic
+        self.rounding_signature: Final = replica.rounding_signature
         self._replica = replica
         self._slowdown = slowdown
         self._spec = spec

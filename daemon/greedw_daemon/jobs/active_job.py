@@ -90,8 +90,8 @@ class ActiveJob:
         self.device = ""
         """Human-readable device of a PyTorch model; empty for other models."""
 
-        self.arithmetic = 0
-        """Signature of the optimizer's floating-point rounding (``Replica.arithmetic``)."""
+        self.rounding_signature = 0
+        """Signature of the optimizer's floating-point rounding (``Replica.rounding_signature``)."""
 
         self.announcement: JobExpected | None = None
         self.environment = JobEnvironment(job, context)
@@ -666,8 +666,8 @@ class ActiveJob:
 
     def _notify_opened(self, spec: JobSpec, worker: Worker) -> None:
         memory, self.device = self._require_memory(), worker.device
-        self.arithmetic = worker.arithmetic
-        properties = memory.can_speculate, memory.step_time.step_us, self.arithmetic
+        self.rounding_signature = worker.rounding_signature
+        properties = memory.can_speculate, memory.step_time.step_us, self.rounding_signature
         self.dispatch(ev.Opened(spec, len(memory.results), *properties))
 
     async def _localize_spec(self, spec: JobSpec) -> JobSpec:

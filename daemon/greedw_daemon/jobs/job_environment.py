@@ -14,7 +14,7 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import JobId
 from greedw_p2p.node.events import InstallProgress
-from greedw_p2p.programs.packages import INSTALL_HINT
+from greedw_p2p.shipping.packages import INSTALL_HINT
 
 _PERMISSION_HINT: Final = "Or let greedw install packages, by running there: greedw up --packages"
 

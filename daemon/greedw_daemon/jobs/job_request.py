@@ -333,7 +333,7 @@ class JobRequest(JobOptions, frozen=True):
     def _mode(self, batch: int, findings: ProgramFindings | None) -> ExecutionMode:
         """Return the mode with one step per round."""
         has_fixed_passes = self.kind == PROGRAM and not (
-            findings and (findings.script or findings.is_size_free)
+            findings and (findings.script or findings.has_flexible_micro_batch)
         )
         may_join = self.fastest and has_fixed_passes and self.micro_batch is None
         choice = OpenChoice(
@@ -393,7 +393,7 @@ class JobRequest(JobOptions, frozen=True):
                     exit_code=Exit.WRONG_USAGE,
                 )
             return batch
-        if findings is not None and findings.is_size_free and not self._is_size_fixed:
+        if findings is not None and findings.has_flexible_micro_batch and not self._is_size_fixed:
             return _small_unit(batch)
         uses_micro_batches = self.kind == PROGRAM or self.reduction is Reduction.EXACT
         return _or_default(self.micro_batch, MICRO_BATCH) if uses_micro_batches else 1
@@ -401,7 +401,7 @@ class JobRequest(JobOptions, frozen=True):
     def _script_micro_batch_size(self, step: int, batch: int, findings: ProgramFindings) -> int:
         """Return the unit of a script's shares, for steps and batches of these sizes."""
         if self.micro_batch is None:
-            return min(_small_unit(step), batch) if findings.is_size_free else batch
+            return min(_small_unit(step), batch) if findings.has_flexible_micro_batch else batch
         if batch % self.micro_batch:
             raise DaemonError(
                 f"--micro-batch {self.micro_batch} does not divide the script's batches of {batch}",
@@ -413,7 +413,7 @@ class JobRequest(JobOptions, frozen=True):
     def _program_settings(self, findings: ProgramFindings | None) -> ProgramSettings:
         digest = ContentDigest(bytes.fromhex(self.program))
         if findings is not None and self._is_size_fixed:
-            findings = msgspec.structs.replace(findings, is_size_free=False)
+            findings = msgspec.structs.replace(findings, has_flexible_micro_batch=False)
         return self.settings(
             ProgramSettings, digest=digest, nbytes=self.program_bytes, findings=findings
         )
@@ -544,7 +544,7 @@ class PageRankRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def _sized(spec: JobSpec) -> JobSpec:
     # Imported lazily: commands use the request types, and must not wait for numpy.
-    from greedw_p2p.jobs.registry import with_sizes  # noqa: PLC0415
+    from greedw_p2p.loading.registry import with_sizes  # noqa: PLC0415
 
     try:
         return with_sizes(spec)

@@ -28,13 +28,13 @@ from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, JobError, PeerError, WorkerError
 from greedw_p2p.executor.events import TimePassed
 from greedw_p2p.ids import ContentDigest, EntryId, JobId, MemberId, NodeId, StateDigest
-from greedw_p2p.jobs.registry import with_sizes
+from greedw_p2p.loading.registry import with_sizes
 from greedw_p2p.node.effects import (
     ApplyResult,
     BeginAttempt,
+    CommitResult,
     EndSegment,
     FetchResult,
-    FlipState,
     InstallState,
     LoadJob,
     StoreJob,
@@ -48,7 +48,7 @@ from greedw_p2p.node.events import (
     StateNotInstalled,
     WorkerFailed,
 )
-from greedw_p2p.node.jobs.installations import INSTALLING
+from greedw_p2p.node.scheduling.installations import INSTALLING
 from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.snapshot import Snapshot
@@ -338,10 +338,10 @@ class JobTable:
         if active_job is not None:
             active_job.apply(request)
 
-    def flip(self, entry_id: EntryId) -> None:
+    def commit_result(self, entry_id: EntryId) -> None:
         """Apply the result of an entry that has been committed."""
         for active_job in self._jobs.values():
-            active_job.dispatch(FlipState(entry_id))
+            active_job.dispatch(CommitResult(entry_id))
 
     def on_attempt_finished(self, finished: AttemptFinished) -> None:
         """Record that an attempt's result is complete."""
@@ -408,10 +408,10 @@ class JobTable:
         active_job = self._jobs.get(job)
         return "" if active_job is None else active_job.device
 
-    def arithmetic_of(self, job: JobId) -> int:
-        """Return a job's ``ActiveJob.arithmetic``; 0 if it has no worker."""
+    def rounding_signature_of(self, job: JobId) -> int:
+        """Return a job's ``ActiveJob.rounding_signature``; 0 if it has no worker."""
         active_job = self._jobs.get(job)
-        return 0 if active_job is None else active_job.arithmetic
+        return 0 if active_job is None else active_job.rounding_signature
 
     def baseline_of(self, job: JobId) -> MajorityBaseline | None:
         """Return a job's majority-class baseline, or None if it is unknown."""

@@ -1,4 +1,4 @@
-"""The files of queued jobs on this machine, which ``greedw_p2p.node.jobs.queue_storage`` manages.
+"""The files of queued jobs on this machine, which ``node.scheduling.queue_storage`` manages.
 
 A queued job has no worker. It pins its program, its data and its initial state in the file store,
 which serves them to peers. Only a built-in job's data needs a worker briefly, to verify its digest.

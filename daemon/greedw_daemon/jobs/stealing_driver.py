@@ -10,7 +10,7 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_p2p.executor.events import OfferShare
 from greedw_p2p.ids import MemberId
-from greedw_p2p.node.jobs.stealing import (
+from greedw_p2p.node.scheduling.stealing import (
     AbortStealingAttempt,
     Action,
     SendStealingMessage,

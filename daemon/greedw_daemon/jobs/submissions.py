@@ -51,8 +51,8 @@ from greedw_p2p.log.job_mode import with_mode
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Reply, Severity
-from greedw_p2p.node.jobs.lost_workers import exclusion_error
-from greedw_p2p.node.jobs.queue_requests import QUEUE_FULL
+from greedw_p2p.node.scheduling.lost_workers import exclusion_error
+from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
 from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
 from greedw_p2p.wire.messages import ScriptImports
 
@@ -294,7 +294,14 @@ class JobSubmitter:
 
         def event(number: int) -> events.Event:
             step_time, device = self._jobs.step_time_of(spec.id), self._jobs.device_of(spec.id)
-            fields = number, spec, state, step_time, self._jobs.arithmetic_of(spec.id), device
+            fields = (
+                number,
+                spec,
+                state,
+                step_time,
+                self._jobs.rounding_signature_of(spec.id),
+                device,
+            )
             noise = self._history.noise_scale_of(spec)
             return events.SubmitJob(
                 *fields, may_queue, 0 if noise is None else max(round(noise), 1)

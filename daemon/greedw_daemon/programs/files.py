@@ -26,10 +26,10 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, MalformedMessageError, StateDirError
 from greedw_p2p.ids import ContentDigest
-from greedw_p2p.programs.bundle import Bundle, digest_of, unpack, write
-from greedw_p2p.programs.file_layout import translate_bundle
-from greedw_p2p.programs.manifest import MANIFEST_FILE
 from greedw_p2p.record import DIGEST_BYTES
+from greedw_p2p.shipping.bundle import Bundle, digest_of, unpack, write
+from greedw_p2p.shipping.file_layout import translate_bundle
+from greedw_p2p.shipping.manifest import MANIFEST_FILE
 
 DIRECTORY: Final = "programs"
 ENVIRONMENT_LINK: Final = "python"

@@ -60,9 +60,10 @@ class RunRecord(Record, frozen=True):
     """A command line and its progress. Paths and arguments are bytes, as they need not be UTF-8.
 
     ``environment`` has the variables that the script reads, for a restart from another shell.
-    ``outline`` is the packed ``Outline`` that was submitted. ``resume_step`` and ``resume_path``
-    are the script's newest ``ResumePoint``. ``exit_code`` is None until the script has ended.
-    ``shared`` is the directory that outlasts the cluster of a Slurm job, and otherwise empty.
+    ``recipe_summary`` is the packed ``RecipeSummary`` that was submitted. ``resume_step`` and
+    ``resume_path`` are the script's newest ``ResumePoint``. ``exit_code`` is None until the script
+    has ended. ``shared`` is the directory that outlasts the cluster of a Slurm job, and otherwise
+    empty.
 
     ``job`` is the job that the script last followed. ``request`` is its submission as JSON, and
     ``program`` the digest of the submitted files. A script that ``has_failed`` has ended with an
@@ -84,7 +85,7 @@ class RunRecord(Record, frozen=True):
     without: tuple[str, ...] = ()
     environment: dict[bytes, bytes] = msgspec.field(default_factory=dict[bytes, bytes])
     job: str = ""
-    outline: bytes = b""
+    recipe_summary: bytes = b""
     resume_step: int = 0
     resume_path: bytes = b""
     exit_code: int | None = None

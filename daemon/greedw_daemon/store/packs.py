@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 from greedw_daemon.store.entries import COMPLETE, Entry, Kind, list_entries
 from greedw_p2p.errors import MalformedMessageError
-from greedw_p2p.programs.manifest import DataManifest, DataStream, FileContent
 from greedw_p2p.record import Record, unpack
+from greedw_p2p.shipping.manifest import DataManifest, DataStream, FileContent
 
 INDEX: Final = "index"
 PACK: Final = "pack"

@@ -27,7 +27,7 @@ from greedw_daemon.store.local import LocalStore
 from greedw_daemon.store.packs import STREAM, stored_stream
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.ids import MemberId
-from greedw_p2p.programs.manifest import DataStream
+from greedw_p2p.shipping.manifest import DataStream
 from greedw_p2p.wire.messages import Bytes, GetBytes
 
 PIECES_PER_BATCH: Final = 16

@@ -33,12 +33,12 @@ from greedw_daemon.worker.messages import (
     Stage,
     StageReached,
 )
-from greedw_daemon.worker.number_formats import AddSums, IsFinite, load_worker_kernels
-from greedw_daemon.worker.programs.program_memory import (
+from greedw_daemon.worker.micro_batches.program_memory import (
     check_micro_batch,
     check_vectors,
     memory_headroom,
 )
+from greedw_daemon.worker.number_formats import AddSums, IsFinite, load_worker_kernels
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes, read_model_labels
@@ -50,7 +50,6 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TextTask, TrainingTask, UpdateRule
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import NO_STATE, JobId, StateDigest
-from greedw_p2p.jobs import registry
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import DataSetInfo, Gradient
 from greedw_p2p.jobs.model_labels import pop_cached_labels
@@ -58,13 +57,14 @@ from greedw_p2p.jobs.replica import Replica, SpeculativeReplica
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool
 from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.loading import registry
 from greedw_p2p.plan.mode_records import StepTime
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.machine import ProgramHost
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.host import ProgramHost
 
 if TYPE_CHECKING:
-    from greedw_daemon.worker.programs.early_imports import EarlyImports
-    from greedw_p2p.jobs.programs.program_loader import ProgramLoader
+    from greedw_daemon.worker.early_imports import EarlyImports
+    from greedw_p2p.loading.program_loader import ProgramLoader
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,7 @@ class JobLoader:
     def preload(self, request: Preload) -> None:
         """Import a script's libraries, and the kernels that a job kind usually needs."""
         if request.modules:
-            from greedw_daemon.worker.programs.early_imports import EarlyImports  # noqa: PLC0415
+            from greedw_daemon.worker.early_imports import EarlyImports  # noqa: PLC0415
 
             self._early_imports = self._early_imports or EarlyImports()
             self._early_imports.add(request.modules, dict(request.variables))
@@ -200,8 +200,8 @@ class JobLoader:
     @cached_property
     def _programs(self) -> "ProgramLoader":
         # Imported late, because a built-in job's start must not wait for these modules.
-        from greedw_daemon.worker.programs.loader_pool import LoaderPool  # noqa: PLC0415
-        from greedw_p2p.jobs.programs.program_loader import ProgramLoader  # noqa: PLC0415
+        from greedw_daemon.worker.micro_batches.loader_pool import LoaderPool  # noqa: PLC0415
+        from greedw_p2p.loading.program_loader import ProgramLoader  # noqa: PLC0415
 
         if self._loaders:
             self._host.make_reader = partial(LoaderPool, max_loaders=self._loaders)
@@ -222,7 +222,7 @@ class JobLoader:
         """Return a job's replica, after checking a program's memory and packages."""
         if spec.kind != kinds.PROGRAM:
             return self._open_replica(spec)
-        from greedw_p2p.programs import packages  # noqa: PLC0415 - takes 0.1 s
+        from greedw_p2p.shipping import packages  # noqa: PLC0415 - takes 0.1 s
 
         gc.collect()  # free an earlier model or replica
         check_vectors(spec, lambda: max(self._free_bytes, available_bytes()))
@@ -357,7 +357,7 @@ def _opened_report(
         gradient.order,
         warning,
         timing,
-        replica.arithmetic,
+        replica.rounding_signature,
         host.device_description,
         0 if host.micro_batch_max == sys.maxsize else host.micro_batch_max,
     )

@@ -203,7 +203,8 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
         order: the order of the buckets (``BucketLayout``).
         warning: a warning about this machine for the job's user, shown after the machine's name.
         step_time: the time that this machine alone needs for a whole round.
-        arithmetic: signature of the optimizer's floating-point rounding (``Replica.arithmetic``).
+        rounding_signature: signature of the optimizer's floating-point rounding
+            (``Replica.rounding_signature``).
         device: human-readable device of a PyTorch model; empty for other models.
         micro_batch_max: the most samples whose activations fit in memory; 0 if unlimited.
     """
@@ -218,7 +219,7 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
     order: tuple[Counter, ...] = ()
     warning: Text = ""
     step_time: StepTime = StepTime()
-    arithmetic: Annotated[int, msgspec.Meta(ge=0)] = 0
+    rounding_signature: Annotated[int, msgspec.Meta(ge=0)] = 0
     device: Text = ""
     micro_batch_max: Counter = 0
 

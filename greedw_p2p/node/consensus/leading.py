@@ -48,11 +48,11 @@ from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import EndSegment, Severity
 from greedw_p2p.node.events import AttemptFinished
-from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.open_entry import LeaderState, OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reachability import LeaderReachability
 from greedw_p2p.node.peers.tie_breaker import TieBreaker
+from greedw_p2p.node.scheduling.submission import JobSubmission
 from greedw_p2p.plan.mode import trains_solo
 from greedw_p2p.wire.messages import (
     Accept,

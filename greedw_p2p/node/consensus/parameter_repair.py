@@ -5,8 +5,8 @@ Rules:
 1. Each round has one reference member, which every node derives from the entry: the entry's leader
    if it took part in the round, otherwise the first participant in the config.
 2. The reference member publishes its parameters if a peer that follows the rounds reports a
-   different *signature*, a hash of its optimizer's rounding behavior (``Context.arithmetic``). Such
-   a peer takes these parameters after its own step.
+   different *signature*, a hash of its optimizer's rounding behavior
+   (``Context.rounding_signature``). Such a peer takes these parameters after its own step.
 3. Signatures come from heartbeats, which may be stale, and a fetch may fail. The comparison of
    state digests (``replicas.py``) detects the resulting differences.
 4. A restarted member has lost its published parameters, so a lagging node does not wait for them.
@@ -32,7 +32,7 @@ def publishes_parameters(context: Context, value: Entry) -> bool:
     standby = () if context.ledger is None else context.ledger.view.standby
     participants = [part.member for part in value.contributions]
     return any(
-        heartbeat.arithmetic != context.arithmetic
+        heartbeat.rounding_signature != context.rounding_signature
         # In a job's first round, the participants' heartbeats may be older than the job.
         and (peer.member.id in participants or _follows_rounds(heartbeat))
         for peer in context.peers.all()
@@ -56,5 +56,5 @@ def repair_source(context: Context, value: Entry) -> NodeId | None:
     peer = context.peers.get(reference)
     if peer is None:
         return None
-    arithmetic = 0 if peer.heartbeat is None else peer.heartbeat.arithmetic
-    return None if arithmetic == context.arithmetic else reference.node
+    rounding_signature = 0 if peer.heartbeat is None else peer.heartbeat.rounding_signature
+    return None if rounding_signature == context.rounding_signature else reference.node

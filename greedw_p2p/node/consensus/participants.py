@@ -28,10 +28,10 @@ from greedw_p2p.log.entry import Entry
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.open_entry import OpenEntry
-from greedw_p2p.plan.costs.broadcast import arithmetic_of
+from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
 from greedw_p2p.plan.costs.network import unreachable_peers
 from greedw_p2p.plan.plan import Plan
-from greedw_p2p.view import Arithmetic, View
+from greedw_p2p.view import RoundingSignatures, View
 from greedw_p2p.wire.messages import ATTEMPTS_KEPT, Heartbeat, NodePair, Participants
 
 LAG_MAX = 4
@@ -117,23 +117,23 @@ class ParticipantSelection:
         )
         return reports_state or self.is_capable(member)
 
-    def new_arithmetic(self) -> Arithmetic | None:
+    def new_rounding_signatures(self) -> RoundingSignatures | None:
         """Return the rounding signatures for the next entry; None if the view has them already.
 
         Only a capable member's heartbeat is known to describe the running job.
         """
         context, ledger = self._context, self._ledger()
-        job, agreed = ledger.running_job, ledger.view.workload.arithmetic
+        job, agreed = ledger.running_job, ledger.view.workload.rounding_signatures
         if job is None:
             return None
         signatures = {} if agreed is None else agreed.by_node()
         if context.is_capable:
-            signatures[context.me.node] = context.arithmetic
+            signatures[context.me.node] = context.rounding_signature
         for peer in context.peers.all():
             if peer.heartbeat is not None and peer.heartbeat.capable:
-                signatures[peer.member.node] = peer.heartbeat.arithmetic
-        newest = arithmetic_of(signatures, ledger.config.nodes, job.spec.payload_bytes)
-        return None if newest == agreed else newest or Arithmetic()
+                signatures[peer.member.node] = peer.heartbeat.rounding_signature
+        newest = rounding_signatures_of(signatures, ledger.config.nodes, job.spec.payload_bytes)
+        return None if newest == agreed else newest or RoundingSignatures()
 
     def no_round_reason(self) -> str:
         """Return the reason why no node can start a round of the running job, or an empty string.

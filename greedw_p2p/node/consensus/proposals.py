@@ -39,12 +39,12 @@ from greedw_p2p.node.consensus.attempt_plan import validation_error
 from greedw_p2p.node.consensus.participants import ParticipantSelection
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.events import AttemptFinished
-from greedw_p2p.node.jobs.queue_changes import QueueChange
-from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reachability import LeaderReachability
 from greedw_p2p.node.peers.tie_breaker import TieBreaker
+from greedw_p2p.node.scheduling.queue_changes import QueueChange
+from greedw_p2p.node.scheduling.submission import JobSubmission
 from greedw_p2p.plan.fold import preferred_root
 from greedw_p2p.plan.mode import substitutes
 from greedw_p2p.record import Record
@@ -197,8 +197,8 @@ class Proposals:
         return value
 
     def _delta(self, config: Config, reports: tuple[RoundReport, ...]) -> ViewDelta:
-        arithmetic = self._participant_selection.new_arithmetic()
-        return ViewDelta(self._new_link_cells(config), reports, arithmetic)
+        rounding_signatures = self._participant_selection.new_rounding_signatures()
+        return ViewDelta(self._new_link_cells(config), reports, rounding_signatures)
 
     def _entry(
         self,

@@ -39,8 +39,8 @@ from greedw_p2p.node.consensus.parameter_repair import publishes_parameters, rep
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import (
     ApplyResult,
+    CommitResult,
     Committed,
-    FlipState,
     Severity,
     UnloadJob,
 )
@@ -53,8 +53,12 @@ from greedw_p2p.node.events import (
     StateApplied,
     WorkerLost,
 )
-from greedw_p2p.node.jobs.job_logging import log_job_end, log_job_start, log_missing_final_state
 from greedw_p2p.node.open_entry import OpenEntry
+from greedw_p2p.node.scheduling.job_logging import (
+    log_job_end,
+    log_job_start,
+    log_missing_final_state,
+)
 from greedw_p2p.view import View
 from greedw_p2p.wire.messages import Accept, Ack, Nack, Prepare, Promise, Start
 
@@ -465,7 +469,7 @@ class Voting:
             context.state = None
             if self._applying is not None:
                 self._keep_result(entry, value)
-                context.out.emit(FlipState(value.id()))
+                context.out.emit(CommitResult(value.id()))
         self._attempts.cancel(entry)
         before = ledger.running_job
         ledger.commit(value)

@@ -317,7 +317,7 @@ class PeerConnections:
             echo_delay_us=0,
             round_us=estimate[1] if job and estimate and estimate[0] == job.spec.id else 0,
             allowed_percent=context.allowed_percent,
-            arithmetic=context.arithmetic,
+            rounding_signature=context.rounding_signature,
             requests_hold=context.requests_hold,
             held_for=context.held_for,
             device=context.device,

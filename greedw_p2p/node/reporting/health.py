@@ -9,10 +9,10 @@ from greedw_p2p.log.history import JOB_HISTORY_MAX
 from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
-from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.peers.reachability import connectivity_warnings
 from greedw_p2p.node.peers.versions import version_warnings
 from greedw_p2p.node.reporting.report import pause_reason, state_digests
+from greedw_p2p.node.scheduling.submission import JobSubmission
 from greedw_p2p.node.state_sync.replicas import ReplicaChecker
 from greedw_p2p.node.stats.slow_rounds import SUSPENDED_US
 from greedw_p2p.node.status import HealthWarning

@@ -13,7 +13,6 @@ from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.peers import Condition, Peer
 from greedw_p2p.node.consensus.participants import STAR_FROM_ATTEMPT
 from greedw_p2p.node.context import Context
-from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.lineage_state import is_awaiting_recovery, newest_known_config, quorum_needed
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.departure import phase_of
@@ -21,6 +20,7 @@ from greedw_p2p.node.peers.reachability import reachable_through, reaches_quorum
 from greedw_p2p.node.peers.versions import describe_mismatch, upgrade_advice
 from greedw_p2p.node.reporting.member_list import has_restarted, member_statuses, newcomer_statuses
 from greedw_p2p.node.reporting.topology import topology_status
+from greedw_p2p.node.scheduling.submission import JobSubmission
 from greedw_p2p.node.stats.stall_reason import stall_advice
 from greedw_p2p.node.status import (
     EfficiencyStatus,

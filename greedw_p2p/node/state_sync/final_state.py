@@ -26,8 +26,8 @@ from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import InstallState, KeepState, Severity, UnloadJob
 from greedw_p2p.node.events import StateInstalled, StateNotInstalled
-from greedw_p2p.node.jobs.job_logging import log_missing_final_state
 from greedw_p2p.node.peers.reachability import nearest_first
+from greedw_p2p.node.scheduling.job_logging import log_missing_final_state
 from greedw_p2p.node.state_sync.checkpointing import CheckpointScheduler, saves_final_state
 from greedw_p2p.plan.costs.snapshots import slow_disk_us
 from greedw_p2p.wire.messages import Entries, GetSnapshot, SnapshotOffer

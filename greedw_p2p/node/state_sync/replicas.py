@@ -72,14 +72,14 @@ class ReplicaChecker:
         self._unique_signature_job: JobId | None = None
         """The newest job in which this node uses a unique signature (rule 6)."""
 
-    def record_arithmetic(self, job: JobId, arithmetic: int) -> None:
+    def record_rounding_signature(self, job: JobId, rounding_signature: int) -> None:
         """Record a loaded job's signature, unless another job runs or rule 6 has replaced it."""
         ledger = self._context.ledger
         running = None if ledger is None else ledger.running_job
         if job == self._unique_signature_job or (running is not None and running.spec.id != job):
             return
-        if arithmetic != self._context.arithmetic:
-            self._context.arithmetic = arithmetic
+        if rounding_signature != self._context.rounding_signature:
+            self._context.rounding_signature = rounding_signature
             self._send_heartbeats()  # the peers need the signature before the first round ends
 
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
@@ -159,7 +159,7 @@ class ReplicaChecker:
         times = 0
         if self._may_round_differently(ledger):
             self._unique_signature_job = job.spec.id
-            context.arithmetic = int(context.me.node[:SIGNATURE_DIGITS], 16) or 1
+            context.rounding_signature = int(context.me.node[:SIGNATURE_DIGITS], 16) or 1
         else:
             known = self._last_discard
             times = known[1] + 1 if known is not None and known[0] == job.spec.id else 1
@@ -190,7 +190,9 @@ class ReplicaChecker:
         if job is not None and job.spec.has_optimizer:
             return True
         heartbeats = (peer.heartbeat for peer in context.peers.all() if peer.connected)
-        return bool(context.arithmetic) or any(h and h.state and h.arithmetic for h in heartbeats)
+        return bool(context.rounding_signature) or any(
+            h and h.state and h.rounding_signature for h in heartbeats
+        )
 
     def _holders(self, ledger: Ledger) -> dict[StateDigest, list[MemberId]]:
         """Group this node and its reachable peers by their state after the newest entry."""

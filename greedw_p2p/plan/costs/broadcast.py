@@ -11,26 +11,28 @@ from collections.abc import Collection, Mapping
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.view import Arithmetic, Signature
+from greedw_p2p.view import RoundingSignatures, Signature
 
 
-def arithmetic_of(
+def rounding_signatures_of(
     signatures: Mapping[NodeId, int], members: Collection[NodeId], parameter_bytes: int
-) -> Arithmetic | None:
+) -> RoundingSignatures | None:
     """Return the record of the members' signatures, or None if all known signatures are equal."""
     known = tuple(Signature(n, signatures[n]) for n in sorted(signatures) if n in members)
     are_unlike = len({signature.value for signature in known}) > 1
-    return Arithmetic(parameter_bytes, known) if are_unlike else None
+    return RoundingSignatures(parameter_bytes, known) if are_unlike else None
 
 
-def broadcast_ns(network: Network, leader: NodeId, arithmetic: Arithmetic | None) -> int:
+def broadcast_ns(
+    network: Network, leader: NodeId, rounding_signatures: RoundingSignatures | None
+) -> int:
     """Return the time until the nodes that round differently have the leader's parameters.
 
     The receivers share the leader's uplink, and the receivers in one site share the links from the
     leader's site. A node with an unknown signature is assumed to round like the others.
     """
-    signatures = {} if arithmetic is None else arithmetic.by_node()
-    if arithmetic is None or leader not in signatures:
+    signatures = {} if rounding_signatures is None else rounding_signatures.by_node()
+    if rounding_signatures is None or leader not in signatures:
         return 0
     own, root = signatures[leader], network.nodes.index(leader)
     receivers = [r for r, node in enumerate(network.nodes) if signatures.get(node, own) != own]
@@ -44,4 +46,4 @@ def broadcast_ns(network: Network, leader: NodeId, arithmetic: Arithmetic | None
         *(count * network.cuts.costs[site_of[root]][site] for site, count in per_site.items()),
     )
     round_trip_us = max(network.hop_rows[root][rank] for rank in receivers)
-    return ns_per_mib * arithmetic.parameter_bytes // MIB + 1_000 * round_trip_us
+    return ns_per_mib * rounding_signatures.parameter_bytes // MIB + 1_000 * round_trip_us

@@ -6,8 +6,8 @@ from greedw_p2p.ids import StateDigest
 from greedw_p2p.log.job_queue import JobQueue, QueuedJob
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.log.succession import SuccessionBallot
-from greedw_p2p.node.jobs.preparation import Preparation
-from greedw_p2p.node.jobs.queue_changes import QueueChanges
+from greedw_p2p.node.scheduling.preparation import Preparation
+from greedw_p2p.node.scheduling.queue_changes import QueueChanges
 from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 
 # pyright: reportPrivateUsage=false

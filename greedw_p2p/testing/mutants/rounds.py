@@ -9,7 +9,7 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.consensus.voting import Voting
-from greedw_p2p.node.effects import ApplyResult, FlipState
+from greedw_p2p.node.effects import ApplyResult, CommitResult
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.state_sync.catch_up import StateCatchUp
 from greedw_p2p.plan import planner
@@ -58,7 +58,7 @@ _original_commit: Final = Voting._commit
 def _commits_any_kept_result(self: Voting, entry: OpenEntry, value: Entry) -> None:
     """Apply the kept result, regardless of the entry that it belongs to."""
     if entry.kept is not None and entry.kept.id() != value.id():
-        self._context.out.emit(FlipState(entry.kept.id()))
+        self._context.out.emit(CommitResult(entry.kept.id()))
         entry.kept = value
     _original_commit(self, entry, value)
 

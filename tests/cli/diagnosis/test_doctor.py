@@ -20,7 +20,7 @@ from greedw_cli.diagnosis.links import (
     version_finding,
 )
 from greedw_cli.diagnosis.machine import (
-    KernelTrialResult,
+    KernelSelfTest,
     disk_finding,
     evaluate_kernels,
     kernel_findings,
@@ -105,16 +105,16 @@ def test_port_in_use_fails_before_a_daemon_is_started(
     assert "in use" in found.text
 
 
-def test_crash_of_the_kernel_trial_is_reported_as_a_finding() -> None:
+def test_crash_of_the_kernel_self_test_is_reported_as_a_finding() -> None:
     (found,) = kernel_findings(os.abort)
     assert (found.subject, found.verdict) == ("kernels", Verdict.FAIL)
     assert "MemoryDenyWriteExecute" in found.advice
 
 
 def test_missing_kernel_cache_and_fused_multiply_add_are_warnings(tmp_path: Path) -> None:
-    slow = [found.verdict for found in evaluate_kernels(KernelTrialResult(8, 0, "", 0, 900.0))]
+    slow = [found.verdict for found in evaluate_kernels(KernelSelfTest(8, 0, "", 0, 900.0))]
     fast = [
-        found.verdict for found in evaluate_kernels(KernelTrialResult(0, 8, str(tmp_path), 8, 9e4))
+        found.verdict for found in evaluate_kernels(KernelSelfTest(0, 8, str(tmp_path), 8, 9e4))
     ]
     assert (slow, fast) == ([Verdict.WARN] * 2, [Verdict.OK] * 2)
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from greedw_p2p.errors import Exit
-from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.loading.registry import open_data
 
 Run = Callable[..., Any]
 

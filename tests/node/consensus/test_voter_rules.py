@@ -50,14 +50,14 @@ def test_state_of_chosen_round_is_adopted_before_commit_is_reported(voter: Voter
     voter.deliver(voter.accept)
     emitted = voter.deliver(Commit(voter.round))
     kinds = [type(e).__name__ for e in emitted]
-    assert kinds.index("FlipState") < kinds.index("Committed")
+    assert kinds.index("CommitResult") < kinds.index("Committed")
 
 
 def test_state_of_an_accepted_round_is_dropped_when_another_entry_is_chosen(voter: Voter) -> None:
     voter.deliver(voter.accept)
     emitted = voter.deliver(Commit(voter.config_entry()))
     assert any(isinstance(e, effects.Committed) for e in emitted)
-    assert not any(isinstance(e, effects.FlipState) for e in emitted)
+    assert not any(isinstance(e, effects.CommitResult) for e in emitted)
 
 
 def test_round_is_not_acknowledged_without_its_result(voter: Voter) -> None:

@@ -28,8 +28,8 @@ from greedw_daemon.programs.environments.client import BuildReport, BuildRequest
 from greedw_daemon.programs.environments.installer import Choice, Installer
 from greedw_daemon.programs.environments.torch_build import torch_backend
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.programs.distributions import GREEDW, PYTORCH, Inventory, name_of
-from greedw_p2p.programs.packages import (
+from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
+from greedw_p2p.shipping.packages import (
     Package,
     PackageList,
     Pin,

@@ -22,7 +22,7 @@ from greedw_daemon.programs.environments.cache import base_site_code, python_of,
 from greedw_daemon.programs.environments.torch_build import torch_backend
 from greedw_daemon.system.terminal_text import plain
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.programs.distributions import GREEDW, PYTORCH, Inventory, name_of
+from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
 
 _PLACEHOLDER: Final = "greedw-placeholder"
 _ACTIVITY: Final = re.compile(r"(?m)^ *(Downloading|Downloaded|Building|Built) (\S+)(.*)\n")

@@ -5,7 +5,7 @@ import re
 import subprocess
 from typing import Final
 
-from greedw_p2p.programs.distributions import Inventory
+from greedw_p2p.shipping.distributions import Inventory
 
 _INDEX_VARIABLES: Final = (
     "UV_TORCH_BACKEND", "UV_DEFAULT_INDEX", "UV_INDEX", "UV_INDEX_URL", "UV_EXTRA_INDEX_URL",

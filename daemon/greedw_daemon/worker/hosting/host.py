@@ -154,8 +154,8 @@ class Worker:
         self.warning = ""
         """Warning about this machine for the job's user, worded to follow the machine's name."""
 
-        self.arithmetic = 0
-        """Signature of the optimizer's floating-point rounding (``Replica.arithmetic``)."""
+        self.rounding_signature = 0
+        """Signature of the optimizer's floating-point rounding (``Replica.rounding_signature``)."""
 
         self.device = ""
         """Human-readable device of a PyTorch model; empty for other models."""
@@ -353,7 +353,7 @@ class Worker:
         opened = await self._call(request, JobOpened)
         gradient = BucketLayout(opened.buckets, opened.kind, opened.order)
         self.memory.map(JobLayout(gradient, opened.state_bytes))
-        self.arithmetic, self.device = opened.arithmetic, opened.device
+        self.rounding_signature, self.device = opened.rounding_signature, opened.device
         if opened.kind is not ElementKind.FLOAT32:  # that kernel is loaded at startup
             await asyncio.to_thread(load_daemon_kernel, opened.kind)
             if self.has_ended:

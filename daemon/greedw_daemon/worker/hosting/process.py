@@ -15,7 +15,7 @@ import greedw_p2p
 from greedw_daemon.upgrading.installation import DISTRIBUTION
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.programs.errors import install_command
+from greedw_p2p.program_errors import install_command
 
 _THREAD_CAPS: Final = (
     "OMP_NUM_THREADS",

@@ -1,0 +1,1 @@
+"""Prefetches a program's micro-batches, and checks that they fit into memory."""

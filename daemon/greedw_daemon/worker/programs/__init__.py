@@ -1,1 +1,0 @@
-"""Worker support for users' programs: data prefetching and memory checks."""

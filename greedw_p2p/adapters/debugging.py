@@ -1,0 +1,69 @@
+"""Keeps a script from waiting for its user on a member, or in greedw's own calls of its code."""
+
+import bdb
+import builtins
+import getpass
+import pdb
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, Final, NoReturn
+
+from greedw_p2p.programs.host import print_warning
+
+MEMBER_VARIABLES: Final = {
+    "GREEDW_MEMBER": "1",
+    "MPLBACKEND": "agg",
+    "TQDM_DISABLE": "1",
+    "WANDB_MODE": "disabled",
+}
+"""The environment of a script on a member, which libraries read when they are imported."""
+
+_DEBUGGER: Final[Any] = pdb.Pdb
+"""The class is patched, because a script may have imported ``pdb.set_trace`` by name."""
+
+
+def disable_interaction() -> None:
+    """Make breakpoints do nothing and prompts fail, for the rest of a member's process."""
+    sys.breakpointhook = _DEBUGGER.set_trace = _ignore
+    builtins.input = getpass.getpass = _refuse_input
+
+
+@contextmanager
+def without_breakpoints() -> Generator[None]:
+    """Ignore breakpoints during a check, whose samples and weights are not those of a step."""
+    hooks, trace = (sys.breakpointhook, _DEBUGGER.set_trace), sys.gettrace()
+    if sys.breakpointhook is not _ignore:
+        sys.breakpointhook = _DEBUGGER.set_trace = _ignore_with_warning
+    if is_debugged := isinstance(getattr(trace, "__self__", None), bdb.Bdb):
+        sys.settrace(None)
+    try:
+        yield
+    finally:
+        sys.breakpointhook, _DEBUGGER.set_trace = hooks
+        if is_debugged:
+            sys.settrace(trace)
+
+
+def _ignore(*_: object, **__: object) -> None:
+    """Continue after a breakpoint."""
+
+
+def _ignore_with_warning(*_: object, **__: object) -> None:
+    _warn_once()
+
+
+@cache
+def _warn_once() -> None:
+    print_warning(
+        "a breakpoint in the loss or the data set is ignored, because the members compute the "
+        "training steps. To debug a step, run the script with python"
+    )
+
+
+def _refuse_input(*_: object, **__: object) -> NoReturn:
+    raise EOFError(  # as for any empty input, which a script may handle
+        "input() has no terminal on a member. Pass the value as an argument, or skip the question "
+        "if GREEDW_MEMBER is set"
+    )

@@ -1,0 +1,340 @@
+"""The adapter for ``transformers.Trainer`` and its subclasses, such as those of TRL.
+
+It wraps ``train``, adds a callback, and replaces ``training_step``. The recipe's loss is the value
+that the trainer's own ``training_step`` passes to ``accelerator.backward``.
+"""
+
+import math
+import os
+from contextlib import ExitStack, suppress
+from functools import wraps
+from typing import Any, Final
+
+from greedw_p2p.adapters.debugging import without_breakpoints
+from greedw_p2p.adapters.hugging_face_restart import HuggingFaceTrainer, TrainerRestarts
+from greedw_p2p.adapters.recipe import (
+    BatchPosition,
+    Loss,
+    PeriodicScheduler,
+    Recipe,
+    check_release,
+    class_names,
+    reinforcement_error,
+)
+from greedw_p2p.adapters.remote_training import RemoteTraining
+from greedw_p2p.adapters.sample_orders import Loader, SamplerOrders, check_loader
+from greedw_p2p.adapters.session import ScriptSession
+from greedw_p2p.adapters.side_effects import assigned, preserved, seeded
+from greedw_p2p.description.program_settings import Precision, ScriptSettings
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.type_guards import is_mapping
+from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.tensors import Module, Tensor, torch
+
+Package = Any
+
+OLDEST_RELEASE: Final = (4, 57)
+
+_ONLINE_TRAINERS: Final = frozenset(
+    {
+        "AsyncGRPOTrainer",
+        "DistillationTrainer",
+        "GKDTrainer",
+        "GRPOTrainer",
+        "OnlineDPOTrainer",
+        "PPOTrainer",
+        "RLOOTrainer",
+    }
+)
+_UNSUPPORTED_ARGUMENTS: Final = ("auto_find_batch_size", "deepspeed", "fsdp", "ignore_data_skip")
+_MEMBER_ARGUMENTS: Final = {
+    "eval_on_start": False,
+    "output_dir": ".trainer-output",
+    "push_to_hub": False,
+    "report_to": "none",
+}
+"""Training arguments with which a member writes and reports nothing outside the job's directory."""
+
+
+def install_arguments(session: ScriptSession, module: Package) -> None:
+    """On a member, override the training arguments that have outside effects."""
+    finish = module.TrainingArguments.__post_init__
+
+    @wraps(finish)
+    def finish_on_member(arguments: object) -> None:
+        vars(arguments).update(_MEMBER_ARGUMENTS)
+        finish(arguments)
+
+    if session.is_member:
+        module.TrainingArguments.__post_init__ = finish_on_member
+
+
+def install(session: ScriptSession, module: Package) -> None:
+    """Make ``Trainer.train`` run as a job."""
+    train = module.Trainer.train
+
+    @wraps(train)
+    def train_as_job(
+        trainer: HuggingFaceTrainer,
+        resume_from_checkpoint: object = None,
+        *args: object,
+        **kwargs: object,
+    ) -> object:
+        session.claim("Trainer.train()")
+        check_release("transformers", OLDEST_RELEASE)
+        _check_supported(trainer)
+        if session.is_member:  # it gets the checkpoint's state with the job
+            resume_from_checkpoint = None
+        elif session.resume_point is not None:
+            resume_from_checkpoint = session.resume_point.path
+            trainer.args.restore_callback_states_from_checkpoint = True  # as for early stopping
+        adapter = _TrainerAdapter(session, trainer, module.TrainerCallback)
+        trainer.add_callback(adapter.callback)
+        try:
+            with adapter.replacements:
+                adapter.replace_methods()
+                return train(trainer, resume_from_checkpoint, *args, **kwargs)
+        finally:
+            trainer.remove_callback(adapter.callback)
+            if adapter.remote_training is not None:
+                adapter.remote_training.finish()
+
+    module.Trainer.train = train_as_job
+
+
+def _check_supported(trainer: HuggingFaceTrainer) -> None:
+    if online := _ONLINE_TRAINERS & class_names(trainer):
+        raise reinforcement_error(f"the script uses {min(online)}")
+    for name in _UNSUPPORTED_ARGUMENTS:
+        if getattr(trainer.args, name, None):
+            raise ProgramError(f"the training argument {name} is not supported", hint="omit it")
+    if trainer.args.world_size > 1 or trainer.args.n_gpu > 1:
+        raise ProgramError(
+            "the trainer would use several GPUs of this machine, but a daemon uses one",
+            hint="select one GPU with CUDA_VISIBLE_DEVICES, and run a daemon for each GPU",
+        )
+
+
+class _TrainerAdapter:
+    """The replaced methods of one trainer, and its recipe."""
+
+    def __init__(self, session: ScriptSession, trainer: HuggingFaceTrainer, base: type) -> None:
+        self._session, self._trainer = session, trainer
+        self._own_step, self._own_log = trainer.training_step, trainer.log
+        hooks = {
+            "on_train_begin": self._on_train_begin,
+            "on_epoch_begin": self._on_epoch_begin,
+            "on_step_end": self._on_step_end,
+            "on_save": self._on_save,
+        }
+        self.callback: Final = type("GreedwCallback", (base,), hooks)()
+        self.remote_training: RemoteTraining | None = None
+        self._recipe: Recipe | None = None
+        self.replacements: Final = ExitStack()
+        self._restarts: Final = TrainerRestarts(trainer, session.restart_checkpoint)
+        self._has_begun = False
+        self._divides_by_items = self._divides_by_batches = False
+
+    def replace_methods(self) -> None:
+        """Replace the trainer's methods until ``replacements`` is closed."""
+        methods = assigned(self._trainer, training_step=self.training_step, log=self.log)
+        self.replacements.enter_context(methods)
+        self._restarts.prepare(self.replacements)
+
+    def _follow(self, recipe: Recipe) -> None:
+        self.remote_training = self._session.follow(recipe)
+        if self.remote_training is not None:
+            self._restarts.follow(recipe, self.remote_training, self.replacements)
+
+    # -- hooks ------------------------------------------------------------------------------------
+
+    def training_step(
+        self, model: Module, inputs: Batch, num_items_in_batch: object = None
+    ) -> Tensor:
+        """Return a batch's part of the job's loss."""
+        assert self._recipe is not None, "on_train_begin precedes the first step"
+        if not self._has_begun:
+            self._has_begun = True
+            model.train()
+            with without_breakpoints():
+                self._measure_scaling(self._recipe, inputs)
+            if self.remote_training is None:
+                self._follow(self._recipe)
+            else:
+                self.remote_training.accept_set_up()
+        if self.remote_training is None:
+            self._session.record_batch(inputs)
+            return self._own_step(model, inputs, num_items_in_batch)
+        model.train()
+        batches = self._recipe.settings.batches_in(self.remote_training.step)
+        loss = self.remote_training.loss() / batches + self._restarts.pop_unlogged_loss()
+        return torch.tensor(loss, device=self._trainer.args.device)
+
+    def log(self, logs: dict[str, float], *args: object, **kwargs: object) -> None:
+        """Log without the gradient norm, which would be 0 in this process."""
+        logs.pop("grad_norm", None)
+        self._own_log(logs, *args, **kwargs)
+
+    def _on_train_begin(self, *_: object, train_dataloader: Loader, **__: object) -> None:
+        trainer = self._trainer
+        check_loader(train_dataloader)
+        if hasattr(train_dataloader.dataset, "set_epoch"):
+            raise ProgramError(
+                "a data set with set_epoch() is not supported: any sample may be read at any time",
+                hint="draw random transformations in __getitem__",
+            )
+        for owner in (trainer.accelerator, trainer.optimizer):  # the members scale the loss
+            if getattr(owner, "scaler", None) is not None:
+                owner.scaler = torch.amp.GradScaler(enabled=False)
+        optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
+        settings = self._settings(len(train_dataloader))
+        self._recipe = Recipe(
+            trainer.model,
+            train_dataloader,
+            SamplerOrders(train_dataloader, settings.batches_read),
+            optimizer,
+            [PeriodicScheduler(trainer.lr_scheduler)],
+            settings,
+            self._loss,
+            self._batch_factor,
+            owners=[trainer],
+            clips_model_only=True,
+            find_obstacle=lambda: (
+                "each data set has its own loss"
+                if is_mapping(getattr(trainer, "loss", None))
+                else ""
+            ),
+        )
+        self._session.watch_optimizer(optimizer)
+        is_trl = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)  # pyright: ignore[reportUnknownArgumentType]
+        if is_trl and not self._session.is_member:
+            print_warning("TRL's training metrics are not logged, and it counts no tokens")
+        self._restarts.start(self._recipe)
+        if self._session.restart_checkpoint is not None:  # no step may be left
+            self._follow(self._recipe)
+
+    def _on_epoch_begin(self, *_: object, **__: object) -> None:
+        recipe, remote_training = self._recipe, self.remote_training if self._has_begun else None
+        if recipe and remote_training and remote_training.step % recipe.settings.steps_per_epoch:
+            raise ProgramError(
+                f"the script has ended an epoch early, after step {remote_training.step:,}, "
+                "which the members do not repeat",
+                hint="shorten the data set instead",
+            )
+
+    def _on_step_end(self, *_: object, **__: object) -> None:
+        if self.remote_training is not None and self.remote_training.requested_checkpoint():
+            self._trainer.control.should_save = True  # among the script's other checkpoints
+
+    def _on_save(self, *_: object, **__: object) -> None:
+        arguments = self._trainer.args
+        if self.remote_training is not None and not arguments.save_only_model:
+            path = os.path.join(arguments.output_dir, f"checkpoint-{self.remote_training.step}")
+            self.remote_training.record_full_checkpoint(os.path.abspath(path))
+
+    def _settings(self, batches: int) -> ScriptSettings:
+        arguments, state = self._trainer.args, self._trainer.state
+        accumulate = arguments.gradient_accumulation_steps
+        epoch, periods = -(-batches // accumulate), set[int]()
+        for strategy, steps in (
+            (arguments.eval_strategy, state.eval_steps),
+            (arguments.save_strategy, state.save_steps),
+        ):
+            periods |= {int(steps)} if strategy == "steps" else set()
+            periods |= {epoch} if strategy == "epoch" else set()
+        for callback in self._trainer.callback_handler.callbacks:
+            hook = getattr(type(callback), "on_epoch_end", None)  # pyright: ignore[reportUnknownArgumentType]
+            if hook is not None and not hook.__module__.startswith("transformers."):
+                periods.add(epoch)
+        has_scaler = self._trainer.accelerator.scaler is not None
+        return ScriptSettings(
+            steps=state.max_steps,
+            batches=batches,
+            accumulate=accumulate,
+            first_step=state.global_step,
+            keep_every=tuple(sorted(periods)),
+            clip_norm=float(max(arguments.max_grad_norm or 0, 0)),
+            precision=Precision.FLOAT16 if has_scaler else Precision.FLOAT32,
+        )
+
+    # -- the loss ---------------------------------------------------------------------------------
+
+    def _loss(self, batch: Batch, position: BatchPosition) -> Loss:
+        assert self._recipe is not None
+        epoch = position.step / self._recipe.settings.steps_per_epoch
+        with assigned(self._trainer.state, global_step=position.step, epoch=epoch):
+            items = self._count_items(batch)
+            if items is None or not self._divides_by_items:
+                return self._captured_loss(batch, items, 1)
+            divisor = items.clamp(min=1)
+            return self._captured_loss(batch, divisor, 1) * divisor, float(items)
+
+    def _batch_factor(self, batches: int) -> float:
+        return 1 / batches if self._divides_by_batches else 1.0
+
+    def _measure_scaling(self, recipe: Recipe, batch: Batch) -> None:
+        """Find out whether the loss is divided by a step's tokens or by its number of batches.
+
+        Both depend on the model, on the subclass and on the release. Two samples usually show them,
+        at a fraction of a batch's cost.
+        """
+        if recipe.orders.batch_size > 2:
+            with (
+                recipe.dry_run(),
+                uncompiled(),
+                suppress(Exception),
+            ):  # the loss may need more samples
+                recipe.seed(0)
+                samples = [recipe.loader.dataset[number] for number in range(2)]
+                if self._measure_on(recipe.loader.collate_fn(samples)):
+                    return
+        self._measure_on(batch)
+
+    def _measure_on(self, batch: Batch) -> bool:
+        """Set the scaling from one batch, and return whether the result is unambiguous."""
+        items = self._count_items(batch)
+
+        def loss(item_factor: int, batches: int) -> float:
+            scaled = None if items is None else items.clamp(min=1) * item_factor
+            with seeded(0), preserved(self._trainer.model, [self._trainer]), torch.no_grad():
+                return float(self._captured_loss(batch, scaled, batches))
+
+        plain, accumulate = loss(1, 1), self._trainer.args.gradient_accumulation_steps
+        by_items = by_batches = plain
+        self._divides_by_items = self._divides_by_batches = False
+        if items is not None:
+            by_items = loss(2, 1)
+            self._divides_by_items = not math.isclose(by_items, plain, rel_tol=0.05)
+        if not self._divides_by_items and accumulate > 1:
+            by_batches = loss(1, 2)
+            self._divides_by_batches = not math.isclose(by_batches, plain, rel_tol=0.05)
+        has_loss = 0 < abs(plain) < math.inf and (items is None or bool(items > 0))
+        return has_loss and {by_items, by_batches} <= {plain, plain / 2}
+
+    def _count_items(self, batch: Batch) -> Tensor | None:
+        """Return the number of tokens by which the trainer would normalize a batch, if any."""
+        items = self._trainer.get_batch_samples(iter([batch]), 1, self._trainer.args.device)[1]
+        return None if items is None else torch.as_tensor(items)
+
+    def _captured_loss(self, batch: Batch, items: Tensor | None, batches: int) -> Tensor:
+        """Return the loss that ``training_step`` would backpropagate in a step of ``batches``."""
+        trainer, losses = self._trainer, list[Tensor]()
+
+        def capture(loss: Tensor, **_: object) -> None:
+            losses.append(loss)
+
+        with (
+            assigned(trainer.accelerator, backward=capture),
+            assigned(trainer, current_gradient_accumulation_steps=batches),
+        ):
+            self._own_step(trainer.model, copy_batch(batch), items)
+        if len(losses) != 1:
+            raise ProgramError(
+                f"{type(trainer).__name__}.training_step calls accelerator.backward {len(losses)} "
+                "times, which is not supported",
+                hint="return one loss from compute_loss instead",
+            )
+        return losses[0]

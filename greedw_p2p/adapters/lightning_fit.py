@@ -1,0 +1,451 @@
+"""The adapter for Lightning's ``Trainer.fit`` with automatic optimization.
+
+It wraps ``fit``, adds a callback, and replaces the module's ``training_step``. In the user's
+process, that method repeats the calls of ``log`` and ``append`` that the original makes with its
+loss. Other values of ``training_step`` are not available there.
+"""
+
+import inspect
+import math
+import signal
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from importlib import import_module
+from itertools import chain, zip_longest
+from typing import Any, Final
+
+from greedw_p2p.adapters.lightning_restart import (
+    FitRestarts,
+    LightningTrainer,
+    Package,
+    reuse_log_versions,
+)
+from greedw_p2p.adapters.none_returns import may_return_none
+from greedw_p2p.adapters.recipe import (
+    BatchPosition,
+    PeriodicScheduler,
+    Recipe,
+    adversarial_error,
+    check_release,
+    class_names,
+)
+from greedw_p2p.adapters.remote_training import RemoteTraining
+from greedw_p2p.adapters.sample_orders import SamplerOrders, check_loader
+from greedw_p2p.adapters.session import ScriptSession
+from greedw_p2p.adapters.side_effects import assigned, followed_by
+from greedw_p2p.description.program_settings import Precision, ScriptSettings
+from greedw_p2p.program_errors import ProgramError, format_names
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.type_guards import attributes_of, is_mapping
+from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
+
+OLDEST_RELEASE: Final = (2, 4)
+
+_UNSUPPORTED_CALLBACKS: Final = frozenset({
+    "BaseFinetuning", "BatchSizeFinder", "GradientAccumulationScheduler", "LearningRateFinder",
+    "ModelPruning", "StochasticWeightAveraging", "Timer", "WeightAveraging",
+})  # fmt: skip
+"""Callbacks that change the training while it runs, or that need the weights at unknown steps."""
+
+
+def install(session: ScriptSession, package: Package) -> None:
+    """Make ``Trainer.fit`` run as a job."""
+    fit, checkpoint = package.Trainer.fit, session.restart_checkpoint
+    if checkpoint is not None:
+        reuse_log_versions(package, checkpoint)
+
+    @wraps(fit)
+    def fit_as_job(*args: object, **kwargs: object) -> None:
+        session.claim("Trainer.fit()")
+        check_release(package.__name__, OLDEST_RELEASE)
+        call = inspect.signature(fit).bind(*args, **kwargs)
+        trainer, model = call.arguments["self"], call.arguments["model"]
+        module = getattr(model, "_orig_mod", model)  # the argument of torch.compile
+        _check_supported(trainer, module)
+        if session.is_member:  # it gets the checkpoint's state with the job
+            call.arguments["ckpt_path"] = None
+            _silence(trainer, package)
+        elif session.resume_point is not None and checkpoint is None:
+            call.arguments["ckpt_path"] = session.resume_point.path
+        adapter = _FitAdapter(session, trainer, module, package)
+        if adapter.restarts.step:
+            call.arguments["ckpt_path"], trainer.num_sanity_val_steps = None, 0
+        trainer.callbacks.insert(0, adapter.callback)
+        try:
+            with adapter.replacements:
+                fit(*call.args, **call.kwargs)
+        finally:
+            trainer.callbacks.remove(adapter.callback)
+            if adapter.remote_training is not None:
+                adapter.remote_training.finish()
+
+    package.Trainer.fit = fit_as_job
+
+
+def _check_supported(trainer: LightningTrainer, module: Module) -> None:
+    if not module.automatic_optimization:
+        raise adversarial_error("the module uses manual optimization")
+    for callback in trainer.callbacks:
+        if _UNSUPPORTED_CALLBACKS & class_names(callback):
+            name = "max_time" if "Timer" in class_names(callback) else type(callback).__name__
+            raise ProgramError(
+                f"{name} is not supported, because callbacks run only in the user's process",
+                hint="remove it, or run this script with python",
+            )
+    if trainer.world_size > 1:
+        raise ProgramError(
+            "the trainer would use several devices, but a daemon uses one",
+            hint="give it devices=1, and run a daemon for each GPU",
+        )
+    if "dataloader_iter" in inspect.signature(module.training_step).parameters:
+        raise ProgramError("training_step(dataloader_iter) is not supported", hint="take a batch")
+    if trainer.reload_dataloaders_every_n_epochs:
+        raise ProgramError("reload_dataloaders_every_n_epochs is not supported", hint="omit it")
+    if trainer.gradient_clip_val and trainer.gradient_clip_algorithm == "value":
+        raise ProgramError("clipping by value is not supported", hint="clip by norm")
+
+
+def _silence(trainer: LightningTrainer, package: Package) -> None:
+    """Keep a member's trainer from validating, logging and writing files."""
+    trainer.num_sanity_val_steps = 0
+    trainer.loggers = _dummy_loggers(package)
+    own = (one for one in trainer.callbacks if "SaveConfigCallback" not in class_names(one))
+    trainer.callbacks = [c for c in own if not type(c).__module__.startswith(package.__name__)]  # pyright: ignore[reportUnknownArgumentType]
+
+
+def _dummy_loggers(package: Package) -> list[object]:
+    return [import_module(f"{package.__name__}.loggers.logger").DummyLogger()]
+
+
+class _FitAdapter:
+    """The replaced methods of one module and its trainer, and their recipe."""
+
+    def __init__(
+        self, session: ScriptSession, trainer: LightningTrainer, module: Module, package: Package
+    ) -> None:
+        self._session, self._trainer, self._module = session, trainer, module
+        self._own_step, self._own_save = module.training_step, trainer.save_checkpoint
+        self._takes_index = len(inspect.signature(module.training_step).parameters) > 1
+        self._is_overridden = import_module(
+            f"{package.__name__}.utilities.model_helpers"
+        ).is_overridden
+        hooks = {
+            "on_train_start": self._on_train_start,
+            "on_train_batch_start": self._on_batch_start,
+            "on_train_batch_end": self._on_batch_end,
+            "on_validation_end": self._save_if_requested,
+            "on_train_epoch_end": self._save_if_requested,
+            "on_exception": self._on_exception,
+        }
+        self.callback: Final = type("GreedwCallback", (package.Callback,), hooks)()
+        self.replacements: Final = ExitStack()
+        self.restarts: Final = FitRestarts(trainer, package, session.restart_checkpoint)
+        self.remote_training: RemoteTraining | None = None
+        self._recipe: Recipe | None = None
+        self._no_loggers, self._has_begun = _dummy_loggers(package), False
+        self._first_batch: Batch = None
+        self._position = BatchPosition(0, 0)
+        self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
+        self._repeats: list[Callable[[Tensor], object]] = []
+        self._returns_mapping = False
+        self._sigterm_handler: Final = signal.getsignal(signal.SIGTERM)
+        self._exception: BaseException | None = None
+
+    # -- hooks ------------------------------------------------------------------------------------
+
+    def _on_train_start(self, *_: object) -> None:
+        trainer = self._trainer
+        _check_supported(trainer, self._module)  # the module may have added callbacks
+        # Lightning turns SIGTERM into exit code 0, so a reboot would stop the job as if complete.
+        if signal.getsignal(signal.SIGTERM) is not self._sigterm_handler:
+            signal.signal(signal.SIGTERM, self._sigterm_handler or signal.SIG_DFL)
+        loader, (optimizer,) = trainer.train_dataloader, trainer.optimizers
+        check_loader(loader)
+        settings = self._settings()
+        if getattr(trainer.precision_plugin, "scaler", None) is not None:
+            trainer.precision_plugin.scaler = None  # the members scale the loss
+        epoch = settings.steps_per_epoch
+        self._recipe = Recipe(
+            self._module,
+            loader,
+            SamplerOrders(loader, settings.batches_read, is_started=True),
+            optimizer,
+            [
+                PeriodicScheduler(
+                    c.scheduler, c.frequency * (epoch if c.interval == "epoch" else 1)
+                )
+                for c in trainer.lr_scheduler_configs
+            ],
+            settings,
+            self._loss,
+            lambda _: 1 / settings.accumulate,
+            self._prepare,
+            find_obstacle=self._find_obstacle,
+        )
+        self._session.watch_optimizer(optimizer)
+        self.replacements.enter_context(assigned(self._module, training_step=self._training_step))
+        self.replacements.enter_context(assigned(trainer, save_checkpoint=self._save_checkpoint))
+        if not self._session.is_member:  # the strategy's hook is the last one
+            start = partial(self._after_train_start, self._recipe)
+            self.replacements.enter_context(followed_by(trainer.strategy, "on_train_start", start))
+
+    def _after_train_start(self, recipe: Recipe) -> None:
+        self.restarts.start(recipe, self.replacements)
+        if self.restarts.step:  # the next hooks need the weights, and no step may be left
+            self._follow(recipe)
+
+    def _follow(self, recipe: Recipe) -> None:
+        self.remote_training = self._session.follow(recipe)
+        if self.remote_training is not None:
+            self.restarts.follow(recipe, self.remote_training, self.replacements)
+
+    def _on_batch_start(self, _trainer: object, _module: object, batch: Batch, _index: int) -> None:
+        self._first_batch = None if self._has_begun else copy_batch(batch)
+
+    def _on_batch_end(self, *_: object) -> None:
+        self.restarts.complete_epoch_means()
+        if not self._trainer.is_last_batch:  # a restart would end the epoch a second time
+            self._save_if_requested()
+
+    def _save_if_requested(self, *_: object) -> None:
+        if self.remote_training is not None and (
+            path := self.remote_training.requested_checkpoint()
+        ):
+            self._save_checkpoint(path, weights_only=False)
+
+    def _on_exception(self, _trainer: object, _module: object, exception: BaseException) -> None:
+        self._exception = exception
+        if self.remote_training is not None:
+            self.remote_training.allow_cleanup()
+
+    def _training_step(self, batch: Batch, batch_idx: int) -> object:
+        assert self._recipe is not None, "on_train_start precedes the first step"
+        if not self._has_begun:
+            self._has_begun = True
+            if not _are_equal(batch, self._first_batch):
+                raise ProgramError(
+                    "on_train_batch_start changes the batch, which the members do not repeat",
+                    hint="move that code to on_after_batch_transfer or training_step",
+                )
+            if not self._session.is_member:
+                self._find_repeats(self._recipe, batch)
+            if self.remote_training is None:
+                self._follow(self._recipe)
+            else:
+                self.remote_training.accept_set_up()
+        if self.remote_training is None:
+            self._session.record_batch(batch)
+            output = self._call_own_step(batch, batch_idx)
+            return self._recipe.substitute_loss() if output is None else output
+        settings, step = self._recipe.settings, self.remote_training.step
+        if batch_idx // settings.accumulate != step % settings.steps_per_epoch:
+            raise ProgramError(
+                f"the script has skipped batches before step {step + 1:,}, which the members do "
+                "not repeat",
+                hint="shorten the data set instead, or resume from the end of an epoch",
+            )
+        mean = self.remote_training.loss() * settings.accumulate / settings.batches_in(step)
+        if self.remote_training.is_skipped:
+            return None
+        loss = torch.tensor(mean, device=self._module.device, requires_grad=True)
+        for repeat in self._repeats:
+            repeat(loss.detach())
+        return {"loss": loss} if self._returns_mapping else loss
+
+    def _save_checkpoint(
+        self, filepath: object, weights_only: object = None, **more: object
+    ) -> None:
+        if (
+            self._exception is not None
+            and self.remote_training
+            and self.remote_training.is_outdated
+        ):
+            print_warning(
+                f"{filepath} is not written, because the job has not kept the weights of step "
+                f"{self.remote_training.step:,}"
+            )
+            raise self._exception  # after a return, the callback would delete an older checkpoint
+        self.restarts.record_file(str(filepath))
+        self._own_save(filepath, weights_only, **more)
+        if self.remote_training is not None and not weights_only:
+            self.remote_training.record_full_checkpoint(str(filepath))
+
+    def _settings(self) -> ScriptSettings:
+        trainer = self._trainer
+        if not math.isfinite(steps := trainer.estimated_stepping_batches):
+            raise ProgramError("the training has no end", hint="set max_epochs or max_steps")
+        batches, accumulate = int(trainer.num_training_batches), trainer.accumulate_grad_batches
+        periods, in_epoch = {-(-batches // accumulate)}, 0
+        # ModelCheckpoint has no public attribute for its every_n_train_steps argument.
+        periods |= {getattr(one, "_every_n_train_steps", 0) for one in trainer.checkpoint_callbacks}
+        interval = trainer.val_check_batch if trainer.enable_validation else None
+        if interval and trainer.check_val_every_n_epoch is not None:
+            in_epoch = int(interval)
+        elif interval:
+            periods.add(int(interval) // accumulate)
+        has_scaler = getattr(trainer.precision_plugin, "scaler", None) is not None
+        return ScriptSettings(
+            steps=int(steps),
+            batches=batches,
+            accumulate=accumulate,
+            first_step=self.restarts.step or trainer.global_step,
+            keep_every=tuple(sorted(periods - {0})),
+            keep_every_batches=in_epoch,
+            clip_norm=float(max(trainer.gradient_clip_val or 0, 0)),
+            precision=Precision.FLOAT16 if has_scaler else Precision.FLOAT32,
+        )
+
+    # -- the loss ---------------------------------------------------------------------------------
+
+    def _prepare(self, batch: Batch, position: BatchPosition) -> Batch:
+        trainer, hook = self._trainer, "on_before_batch_transfer"
+        is_in_data = trainer.datamodule is not None and self._is_overridden(
+            hook, trainer.datamodule
+        )
+        with self._at(position):
+            batch = trainer.precision_plugin.convert_input(batch)
+            batch = getattr(trainer.datamodule if is_in_data else self._module, hook)(batch, 0)
+            return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+
+    def _loss(self, batch: Batch, position: BatchPosition) -> Tensor | None:
+        output = self._output(batch, position)
+        return None if output is None else _loss_in(output)
+
+    def _find_obstacle(self) -> str:
+        assert self._recipe is not None
+        with self._recipe.dry_run(), uncompiled():
+            may_skip = may_return_none(partial(self._output, *next(self._recipe.dry_run_batches())))
+        return "training_step may skip a batch by returning None" if may_skip else ""
+
+    def _output(self, batch: Batch, position: BatchPosition) -> object:
+        precision = self._trainer.precision_plugin.train_step_context()
+        with self._at(position), precision, self._without_metrics():
+            return self._call_own_step(batch, position.batch)
+
+    def _call_own_step(self, batch: Batch, index: int) -> object:
+        return self._own_step(batch, index) if self._takes_index else self._own_step(batch)
+
+    @contextmanager
+    def _at(self, position: BatchPosition) -> Generator[None]:
+        """Make the trainer report a position, and log nothing."""
+        trainer, self._position = self._trainer, position
+        own_class, own_loggers = trainer.__class__, trainer.loggers
+        trainer.__class__, trainer.loggers = self._clocked_class, self._no_loggers
+        try:
+            yield
+        finally:
+            trainer.__class__, trainer.loggers = own_class, own_loggers
+
+    def _with_clock(self, own_class: type) -> type:
+        def epoch(_: object) -> int:
+            assert self._recipe is not None
+            return self._position.step // self._recipe.settings.steps_per_epoch
+
+        step = property(lambda _: self._position.step)
+        members = {"global_step": step, "current_epoch": property(epoch)}
+        return type(own_class.__name__, (own_class,), members)
+
+    @contextmanager
+    def _without_metrics(self) -> Generator[None]:
+        """Discard what ``training_step`` records, because no end of an epoch would clear it."""
+        lists = [(one, len(one)) for one in self._lists().values()]
+        with ExitStack() as stack:
+            stack.enter_context(assigned(self._module, log=_ignore, log_dict=_ignore))
+            for metric in self._metrics().values():
+                stack.enter_context(assigned(metric, forward=_zero, update=_ignore, compute=_zero))
+            try:
+                yield
+            finally:
+                for items, length in lists:
+                    del items[length:]
+
+    def _lists(self) -> dict[str, list[Any]]:
+        return {name: one for name, one in attributes_of(self._module).items() if type(one) is list}
+
+    def _metrics(self) -> dict[str, Module]:
+        """Return the module's torchmetrics, except those that may be part of the loss."""
+        named = self._module.named_modules()
+        metrics = ((name, one) for name, one in named if hasattr(type(one), "is_differentiable"))  # pyright: ignore[reportUnknownArgumentType]
+        return {name: one for name, one in metrics if not one.is_differentiable}
+
+    def _find_repeats(self, recipe: Recipe, batch: Batch) -> None:
+        """Call ``training_step`` until it has a loss, and find the places where it records that."""
+        module, logged = self._module, list[tuple[str, object, tuple[Any, ...], dict[str, Any]]]()
+        lengths = {name: len(items) for name, items in self._lists().items()}
+        counts = {name: metric.update_count for name, metric in self._metrics().items()}
+
+        def log(name: str, value: object, *args: object, **kwargs: object) -> None:
+            logged.append((name, value, args, kwargs))
+
+        batches = chain([(copy_batch(batch), BatchPosition(0, 0))], recipe.dry_run_batches())
+        with recipe.dry_run(), assigned(module, log=log):
+            output = None
+            while output is None:
+                logged.clear()
+                tried, position = next(batches)
+                with self._at(position):
+                    output = self._call_own_step(tried, position.batch)
+            added = [
+                (n, v) for n, items in self._lists().items() for v in items[lengths.get(n, 0) :]
+            ]
+            missing = [n for n, m in self._metrics().items() if m.update_count != counts.get(n)]
+        loss = float(_loss_in(output).detach())
+        self._returns_mapping = is_mapping(output)
+
+        def is_loss(value: Any) -> bool:  # noqa: ANN401
+            if isinstance(value, torch.Tensor) and value.numel() == 1:
+                value = float(value.detach())
+            return isinstance(value, float) and value == loss
+
+        for name, value, args, kwargs in logged:
+            if is_loss(value):
+                self._repeats.append(partial(_log_again, module, name, args, kwargs))
+        for name, value in added:
+            if is_loss(value):
+                self._repeats.append(partial(_append_again, module, name, isinstance(value, float)))
+        missing += (str(one[0]) for one in (*logged, *added) if not is_loss(one[1]))
+        if missing:
+            print_warning(
+                "training_step runs on the members, and only its loss is available here. "
+                f"{format_names(list(dict.fromkeys(missing)))} will not be recorded"
+            )
+
+
+def _are_equal(batch: Batch, other: Batch) -> bool:
+    tensors = ([t for t in flatten_arguments(one) if torch.is_tensor(t)] for one in (batch, other))
+    return all(
+        one is not None and two is not None and are_same(one, two)
+        for one, two in zip_longest(*tensors)
+    )
+
+
+def _loss_in(output: Any) -> Tensor:  # noqa: ANN401
+    loss = output.get("loss") if is_mapping(output) else output
+    if not isinstance(loss, torch.Tensor):
+        raise ProgramError(
+            "training_step has returned no loss",
+            hint='return a tensor, a dict with the key "loss", or None to skip the batch',
+        )
+    return loss
+
+
+def _log_again(
+    module: Module, name: str, args: tuple[Any, ...], kwargs: dict[str, Any], loss: Tensor
+) -> None:
+    module.log(name, loss, *args, **kwargs)
+
+
+def _append_again(module: Module, name: str, is_float: bool, loss: Tensor) -> None:  # noqa: FBT001
+    getattr(module, name).append(float(loss) if is_float else loss)
+
+
+def _ignore(*_: object, **__: object) -> None:
+    """Discard a value that would be logged."""
+
+
+def _zero(*_: object, **__: object) -> Tensor:
+    return torch.zeros(())

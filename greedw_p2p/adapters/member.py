@@ -1,0 +1,364 @@
+"""A script as a program: it runs in a thread up to its first training step, and stays there.
+
+The thread is suspended, not unwound, because an exception would run the script's ``finally`` blocks
+and delete its temporary directories. No loop runs on a member, so any step can be repeated, and
+nothing after the training call is executed.
+"""
+
+import copy
+import os
+import queue
+import signal
+import sys
+import threading
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property, wraps
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from greedw_p2p.adapters.debugging import MEMBER_VARIABLES, disable_interaction
+from greedw_p2p.adapters.first_step import check_first_step
+from greedw_p2p.adapters.recipe import (
+    BatchPosition,
+    Loss,
+    Optimizer,
+    Recipe,
+    step_schedulers,
+)
+from greedw_p2p.adapters.recipe_summary import (
+    ScriptLaunch,
+    load_start,
+    optimizer_state_of,
+    set_optimizer_state,
+)
+from greedw_p2p.adapters.running import run_on_member
+from greedw_p2p.adapters.session import ScriptSession
+from greedw_p2p.adapters.side_effects import assigned
+from greedw_p2p.description.program_settings import (
+    ZERO_LOSS,
+    LossKind,
+    ProgramFindings,
+    ScriptSettings,
+)
+from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.program_errors import ProgramError, format_names
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.observations import Inspection
+from greedw_p2p.programs.program import Batch, Functions, Program, SampleOrders
+from greedw_p2p.programs.seeding import seed_global_generators
+from greedw_p2p.programs.type_guards import attributes_of, is_pair
+from greedw_p2p.pytorch.tensors import Module, torch
+from greedw_p2p.record import unpack
+
+_CHECKED_EPOCHS: Final = 3
+"""Epochs after the first whose batch sizes are checked before the job starts."""
+
+
+class ScriptProgram(Program):
+    """The program whose functions come from a script's recipe."""
+
+    creates_models = may_skip_steps = False
+    sets_module_modes = declares_weight = True
+    zero_loss = ZERO_LOSS
+
+    def _load(self, path: Path) -> Functions:
+        try:
+            launch = unpack(path.read_bytes(), ScriptLaunch)
+        except (OSError, MalformedMessageError) as error:
+            raise ProgramError(f"the script's description cannot be read: {error}") from error
+        self.name, self._recipe_summary = launch.name, launch.recipe_summary
+        self._start_file = self.directory / os.fsdecode(launch.start_file)
+        working_directory = self.directory / os.fsdecode(launch.working_directory)
+        working_directory.mkdir(parents=True, exist_ok=True)
+        os.chdir(working_directory)
+        self._preloaded_modules = set(sys.modules) - {"__main__"}
+        self._thread = _ScriptThread(launch, self.directory)
+        self._initial_state: dict[str, Any] | None = None
+        """The state of the optimizer and the schedulers, unless it is in the start file."""
+
+        with self.wrap_errors("the set-up"):
+            recipe = self._recipe = self._thread.start()
+            self._recipe_summary.check_structure(recipe)
+            if launch.start_file:
+                load_start(recipe, self._start_file, with_model=True)
+            else:
+                self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
+            self._recipe_summary.check_hyperparameters(recipe)
+            self.batch_size = recipe.orders.batch_size
+        settings = self._recipe_summary.settings
+        self.first_step = settings.first_step
+        self.late_step = settings.steps - 1 if recipe.loss_uses_position else 0
+        self._is_verified = False
+        self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
+        self._is_dry_run = True
+        """Whether the model is being examined, which needs a loss even for a skipped batch."""
+
+        return Functions(
+            model=self._model,
+            data=lambda: (recipe.loader.dataset, list[object]()),
+            collate=recipe.loader.collate_fn,
+            loss=self._loss,
+            optimizer=self._optimizer,
+        )
+
+    @property
+    def epoch_samples(self) -> int:
+        """The number of samples that the script's sampler draws per epoch."""
+        return self._recipe.orders.samples
+
+    def orders(self, seed: int) -> SampleOrders:
+        """Return the orders of the script's sampler."""
+        del seed
+        return self._recipe.orders
+
+    @cached_property
+    def checksum(self) -> int:
+        """CRC-32 of a few samples and of the first epoch's order."""
+        return zlib.crc32(self._recipe.orders.checksum.to_bytes(4), super().checksum)
+
+    def locate(self, step: int, positions: range, part: range, kind: LossKind) -> None:
+        """Set the position of the next micro-batch, and its weight within its step.
+
+        The framework gives each batch of a step the same factor, also a short one at the end of an
+        epoch, whereas the job averages over the step's samples.
+        """
+        size = self._recipe.orders.batch_size
+        self._position = BatchPosition(step, part.start // size)
+        samples = min(size, positions.stop - part.start // size * size)
+        self._is_dry_run, self._is_whole_batch = False, len(part) == samples
+        self._scale = self._recipe.batch_factor(-(-len(positions) // size))
+        if kind is LossKind.MEAN:
+            self._scale *= len(positions) / samples
+
+    def reset(self) -> None:
+        """Return to the position before the first step."""
+        super().reset()
+        self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
+        self._is_dry_run = True
+
+    def verify(self) -> None:
+        """Compare this process with the user's, and the recipe's gradient with the framework's."""
+        if self._is_verified:
+            return
+        with self.wrap_errors("the first step"):
+            self._recipe_summary.check_values(self._recipe)
+            settings = self._recipe_summary.settings
+            self._recipe.orders.of(
+                min((settings.steps - 1) // settings.steps_per_epoch, _CHECKED_EPOCHS)
+            )
+            check_first_step(self._recipe, self._thread.compute_first_step)
+            self.obstacle = self._recipe.splitting_obstacle()
+        self._is_verified = True
+
+    def check_unreplicated(self, names: Sequence[str]) -> None:
+        """Raise ProgramError, because the script's own process would miss the changes."""
+        raise ProgramError(
+            f"the loss changes {format_names(names)}, but each machine "
+            "would have its own copy, and the script's process none",
+            hint="keep such state in a buffer of the model: register_buffer(). Compute "
+            "statistics of the training from the losses that the script gets",
+        )
+
+    def complete_findings(self, findings: ProgramFindings) -> ProgramFindings:
+        """Add the script's settings."""
+        settings, batch_factor = self._recipe_summary.settings, self._recipe.batch_factor
+        last_batches = settings.batches_in(settings.steps_per_epoch - 1)
+        factor = batch_factor(last_batches) / batch_factor(settings.accumulate)
+        script = msgspec.structs.replace(
+            settings, batch_size=self.batch_size, last_step_factor=factor
+        )
+        # The script's own process checks its optimizer, before ``_optimizer`` wraps it.
+        return msgspec.structs.replace(findings, script=script, averaging_obstacle="")
+
+    def notes(self, inspection: Inspection) -> Iterator[str]:
+        """Yield a note on a script whose result depends on the size of its forward passes."""
+        if inspection.has_flexible_micro_batch:
+            return
+        splitting, options = inspection.splitting, inspection.options
+        accumulate = self._recipe_summary.settings.accumulate
+        cause = splitting.obstacle or splitting.uncertainty
+        cause = cause or ("the model has batch normalization" if splitting.has_batch_norm else "")
+        if options.micro_batch is None:
+            yield (
+                f"{cause or 'the loss changes buffers or variables'}, so batches stay whole, and "
+                f"at most {accumulate} of the machines can compute a step. --micro-batch N "
+                "splits them anyway, which changes the result"
+            )
+        elif cause and options.micro_batch < self.batch_size:
+            yield (
+                f"{cause}, so parts of {options.micro_batch} samples train differently from the "
+                f"script's batches of {self.batch_size}"
+            )
+
+    def variables(self) -> Iterator[tuple[object, str, Any]]:
+        """Yield the functions, which reach the training call's objects, and then the globals."""
+        functions = self._functions._asdict().items()
+        yield from ((self._functions, name, one) for name, one in functions if one is not None)
+        yield from self._module_variables()
+
+    def _own_prefix(self, name: str) -> str:
+        del name
+        return f"{self.directory}{os.sep}"
+
+    def _model(self) -> Module:
+        trained = set(map(id, self._recipe.trained))
+        for parameter in self._recipe.module.parameters():
+            parameter.requires_grad = id(parameter) in trained
+        return self._recipe.module
+
+    def _loss(self, _model: Module, batch: Batch) -> Loss:
+        found: Any = self._recipe.loss(self._recipe.prepare(batch, self._position), self._position)
+        if found is None:
+            return self._recipe.substitute_loss() if self._is_dry_run else self._skipped_loss()
+        return found if is_pair(found) or self._scale == 1 else found * self._scale
+
+    def _skipped_loss(self) -> Loss:
+        """Return a loss without a gradient. The optimizer and the schedulers still take a step."""
+        if not self._is_whole_batch:
+            raise ProgramError(
+                "training_step has returned None for a part of a batch. To keep batches whole, "
+                f"use --micro-batch {self._recipe.orders.batch_size}"
+            )
+        return torch.zeros((), device=self._recipe.trained[0].device)
+
+    def _optimizer(self, _model: Module, steps: int) -> tuple["_Clipping", Optimizer, "_Schedule"]:
+        del steps
+        if self._initial_state is None:
+            load_start(self._recipe, self._start_file, with_model=False)
+        else:
+            set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
+        schedule = _Schedule(self._recipe, self._recipe_summary.settings)
+        return _Clipping(self._recipe), self._recipe.optimizer, schedule
+
+
+class _Clipping:
+    """Clips a step's gradient as the script would, as a part of ``optimizer()``."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self.step = recipe.clip
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        del state
+
+
+class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
+    """Steps a script's schedulers at their intervals, as a part of ``optimizer()``.
+
+    The base class only marks it as a scheduler, which local SGD advances by all machines' steps.
+    """
+
+    def __init__(self, recipe: Recipe, settings: ScriptSettings) -> None:
+        self.optimizer = recipe.optimizer
+        self._schedulers, self._steps_done = recipe.schedulers, settings.first_step
+
+    def step(self) -> None:
+        self._steps_done += 1
+        step_schedulers(self._schedulers, self._steps_done)
+
+    def state_dict(self) -> dict[str, Any]:
+        states = [scheduler.state_dict() for scheduler, _ in self._schedulers]
+        return {"steps_done": self._steps_done, "schedulers": states}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._steps_done = state["steps_done"]
+        for (scheduler, _), stored in zip(self._schedulers, state["schedulers"], strict=True):
+            scheduler.load_state_dict(stored)
+
+
+class _ScriptThread:
+    """The thread that runs a script. It never runs at the same time as its caller."""
+
+    def __init__(self, launch: ScriptLaunch, directory: Path) -> None:
+        self._launch, self._directory = launch, directory
+        self._events: queue.Queue[Recipe | BaseException | None] = queue.Queue()
+        self._may_continue = threading.Event()
+        self._batches: list[Batch] = []
+        self._hook: Any = None
+        self._seed_batch: Callable[[int], None] = seed_global_generators
+
+    def start(self) -> Recipe:
+        """Run the script until it is about to compute its first batch."""
+        os.environ.update(MEMBER_VARIABLES)
+        disable_interaction()
+        _disable_loader_workers()
+        threading.Thread(target=self._run, name="script", daemon=True).start()
+        recipe = self._wait()
+        assert recipe is not None, "a recipe precedes the first optimizer step"
+        self._hook.remove()
+        return recipe
+
+    def compute_first_step(self, optimizer: Optimizer) -> list[Batch]:
+        """Let the framework compute its first gradient, and return the batches that it used.
+
+        Before each batch, the generators are seeded with the batch's index.
+        """
+        assert not self._may_continue.is_set(), "the thread stays suspended after its first step"
+        self._watch_optimizer(optimizer)
+        self._may_continue.set()
+        try:
+            self._wait()
+        finally:
+            self._hook.remove()
+        batches, self._batches = self._batches, []
+        return batches
+
+    def _wait(self) -> Recipe | None:
+        # The signal handlers and the number of threads belong to the worker.
+        threads = torch.get_num_threads()
+        with assigned(signal, signal=_ignore_handler):
+            event = self._events.get()
+        torch.set_num_threads(threads)
+        if isinstance(event, BaseException):
+            raise event
+        return event
+
+    def _run(self) -> None:
+        session = ScriptSession(True, self._begin, self._watch_optimizer, self._record_batch)  # noqa: FBT003
+        try:
+            run_on_member(session, self._launch, self._directory)
+        except BaseException as error:  # noqa: BLE001 - raised again by ``_wait``
+            self._events.put(error)
+        else:
+            self._events.put(ProgramError(f"{self._launch.name} has ended without training"))
+
+    def _begin(self, recipe: Recipe) -> None:
+        self._seed_batch = recipe.seed
+        self._events.put(recipe)
+        self._may_continue.wait()
+
+    def _record_batch(self, batch: Batch) -> None:
+        self._batches.append(copy_batch(batch))
+        self._seed_batch(len(self._batches) - 1)
+
+    def _watch_optimizer(self, optimizer: Optimizer) -> None:
+        self._hook = optimizer.register_step_pre_hook(self._suspend_before_step)
+
+    def _suspend_before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: Any) -> None:  # noqa: ANN401
+        # Lightning computes the gradient in a closure. The first argument is the optimizer.
+        for closure in filter(None, (*args[1:], kwargs.get("closure"))):
+            closure()
+        self._events.put(None)
+        threading.Event().wait()
+
+
+def _ignore_handler(*_: object) -> signal.Handlers:
+    return signal.SIG_DFL
+
+
+def _disable_loader_workers() -> None:
+    """Keep a script's loaders from starting processes, which would stay idle during the job."""
+    initialize = torch.utils.data.DataLoader.__init__
+
+    @wraps(initialize)
+    def without_workers(loader: Any, *args: object, **kwargs: object) -> None:  # noqa: ANN401
+        initialize(loader, *args, **kwargs)
+        attributes_of(loader).update(num_workers=0, persistent_workers=False, timeout=0)
+        loader.prefetch_factor = loader.multiprocessing_context = None
+
+    torch.utils.data.DataLoader.__init__ = without_workers

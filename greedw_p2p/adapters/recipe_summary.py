@@ -1,0 +1,264 @@
+"""The facts about a script's training that must be equal in all processes that run it."""
+
+import math
+import os
+import zlib
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Self
+
+import msgspec
+
+from greedw_p2p.adapters.invocation import EntryPointKind, Invocation
+from greedw_p2p.adapters.recipe import Optimizer, Recipe
+from greedw_p2p.adapters.side_effects import seeded
+from greedw_p2p.analysis import fingerprint
+from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.type_guards import is_list_or_tuple
+from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
+from greedw_p2p.pytorch.tensors import Module, Tensor, projection, torch
+from greedw_p2p.record import Record
+
+_HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
+_WEIGHTS_TOLERANCE: Final = 1e-3
+_LOSS_TOLERANCE: Final = 3e-3
+"""Relative difference of a loss in bfloat16 between processes with unequal numbers of threads."""
+
+_DIFFERENCE_HINT: Final = (
+    "the members run the script with the same arguments. Pass the environment variables that it "
+    "reads with --env, do not seed it from the time, and sort directory listings"
+)
+
+
+class RecipeSummary(Record, frozen=True):
+    """A summary of the recipe in the user's process.
+
+    ``names`` is a checksum of the trained parameters' names and shapes, and ``weights`` a scalar
+    projection of all parameters. ``loss`` is the result of ``Recipe.probe``, and ``seed`` the
+    script's PyTorch seed.
+    """
+
+    settings: ScriptSettings
+    optimizer: str
+    hyperparameters: tuple[float, ...]
+    names: int
+    weights: float
+    loss: float
+    samples: int
+    data: Fingerprint
+    seed: int
+
+    @classmethod
+    def of(cls, recipe: Recipe) -> Self:
+        """Summarize a recipe before its first step.
+
+        Raises:
+            ProgramError: the loss of a batch is not repeatable.
+        """
+        data, loss = recipe.loader.dataset, recipe.first_probe.loss
+        if not is_same_loss(recipe.probe(), loss, _LOSS_TOLERANCE):
+            raise ProgramError(
+                "the loss of the same samples differs from one call to the next, with equal seeds",
+                hint="keep the loss's state in buffers of the model, and draw random numbers from "
+                "random, numpy or torch",
+            )
+        with seeded(0), recipe.generators.restoring():
+            data_fingerprint = fingerprint.fingerprint_of(partial(_read, recipe, []), len(data))
+        return cls(
+            recipe.settings,
+            type(recipe.optimizer).__name__,
+            hyperparameters_of(recipe.optimizer),
+            _names_checksum(recipe),
+            projection(recipe.module.parameters()),
+            loss,
+            len(data),
+            data_fingerprint,
+            recipe.orders.seed,
+        )
+
+    def check_structure(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe describes another training run."""
+        own, expected = recipe.settings, self.settings
+        for subject, found, submitted in (
+            ("number of samples", len(recipe.loader.dataset), self.samples),
+            ("number of batches per epoch", own.batches, expected.batches),
+            ("gradient accumulation", own.accumulate, expected.accumulate),
+            ("number of steps", own.steps, expected.steps),
+            ("gradient clipping", own.clip_norm, expected.clip_norm),
+            ("optimizer", type(recipe.optimizer).__name__, self.optimizer),
+            ("checksum of the trained parameters' names", _names_checksum(recipe), self.names),
+        ):
+            if found != submitted:
+                raise _difference_error(f"its {subject} is {found} instead of {submitted}")
+
+    def check_hyperparameters(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe starts with other settings of the optimizer."""
+        if not are_close(hyperparameters_of(recipe.optimizer), self.hyperparameters):
+            raise _difference_error("its learning rate or another optimizer setting differs")
+
+    def check_samples(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe has other samples."""
+        errors: list[Exception] = []
+        with seeded(0), recipe.generators.restoring():
+            read = partial(_read, recipe, errors)
+            difference = fingerprint.difference(self.data, read, self.samples)
+        if difference > fingerprint.DECODING_TOLERANCE:
+            raise errors[0] if errors else _difference_error("its samples differ")
+
+    def check_values(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe has other samples, initial weights or losses."""
+        self.check_samples(recipe)
+        weights = projection(recipe.module.parameters())
+        if not math.isclose(weights, self.weights, abs_tol=_WEIGHTS_TOLERANCE):
+            raise _difference_error("its initial weights differ")
+        if not is_same_loss(loss := recipe.probe(), self.loss, _LOSS_TOLERANCE):
+            raise _difference_error(f"the loss of a batch is {loss:.5g} instead of {self.loss:.5g}")
+
+
+class ScriptLaunch(Record, frozen=True):
+    """The main file of a script's job. Its paths are relative to the job's directory.
+
+    ``start_file`` is the file of ``save_start`` if the script has resumed from a checkpoint.
+    ``seed`` initializes the global generators, so that a script that sets no seed still splits its
+    data and initializes its model in the same way everywhere.
+
+    The other fields are those of ``Invocation``, with the paths of the submitting machine. A job of
+    version 0.3 has none of them.
+    """
+
+    path: bytes
+    working_directory: bytes
+    seed: int
+    recipe_summary: RecipeSummary
+    start_file: bytes = b""
+    kind: EntryPointKind = EntryPointKind.FILE
+    target: bytes = b""
+    entry_name: bytes = b""
+    search_path: tuple[bytes, ...] | None = None
+    python_path: bytes = b""
+
+    @classmethod
+    def of(
+        cls,
+        invocation: Invocation,
+        root: Path,
+        main: str,
+        seed: int,
+        recipe_summary: RecipeSummary,
+        start_file: bytes = b"",
+    ) -> Self:
+        """Describe this process. The job's directory is a copy of ``root``, and has ``main``."""
+        kind, target = invocation.portable_entry()
+        return cls(
+            os.fsencode(main),
+            os.fsencode(invocation.working_directory.relative_to(root)),
+            seed,
+            recipe_summary,
+            start_file,
+            kind,
+            os.fsencode(target),
+            os.fsencode(invocation.name),
+            tuple(map(os.fsencode, invocation.search_path)),
+            os.fsencode(invocation.python_path),
+        )
+
+    @property
+    def name(self) -> str:
+        """The name of the script or the module, for messages."""
+        return os.fsdecode(self.entry_name or os.path.basename(self.path))
+
+
+def hyperparameters_of(optimizer: Optimizer) -> tuple[float, ...]:
+    """Return the settings of an optimizer's groups that a script or a scheduler may change."""
+    return hyperparameters_in(optimizer.param_groups)
+
+
+def hyperparameters_in(groups: Sequence[dict[str, Any]]) -> tuple[float, ...]:
+    """Return the settings of parameter groups as numbers."""
+    values = (group[name] for group in groups for name in _HYPERPARAMETERS if name in group)
+    parts: Any = (value if is_list_or_tuple(value) else [value] for value in values)
+    return tuple(float(number) for part in parts for number in part if number is not None)
+
+
+def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
+    """Return whether two sets of hyperparameters are equal within rounding."""
+    pairs = zip(one, other, strict=False)
+    return len(one) == len(other) and all(math.isclose(a, b, rel_tol=1e-6) for a, b in pairs)
+
+
+def is_same_loss(one: float, other: float, tolerance: float) -> bool:
+    """Return whether two losses are equal within a relative tolerance, or both undefined."""
+    return math.isclose(one, other, rel_tol=tolerance) or (math.isnan(one) and math.isnan(other))
+
+
+def named_tensors(module: Module) -> dict[str, Tensor]:
+    """Return a model's parameters and buffers under all their names."""
+    parameters = module.named_parameters(remove_duplicate=False)
+    return dict(parameters) | dict(module.named_buffers(remove_duplicate=False))
+
+
+def optimizer_state_of(recipe: Recipe) -> dict[str, Any]:
+    """Return the states of the optimizer and the schedulers, without copying their tensors."""
+    schedulers = [scheduler.state_dict() for scheduler, _ in recipe.schedulers]
+    return {"optimizer": recipe.optimizer.state_dict(), "schedulers": schedulers}
+
+
+def set_optimizer_state(recipe: Recipe, state: dict[str, Any]) -> None:
+    """Load the result of ``optimizer_state_of``. The optimizer takes over its tensors."""
+    recipe.optimizer.state.clear()
+    load_optimizer(recipe.optimizer, state["optimizer"], keeps_rates=False)
+    for (scheduler, _), stored in zip(recipe.schedulers, state["schedulers"], strict=True):
+        scheduler.load_state_dict(stored)
+
+
+def save_start(recipe: Recipe, path: Path) -> None:
+    """Write the state of a script that has resumed from a checkpoint of its own."""
+    trained = set(map(id, recipe.trained))
+    tensors = {n: p.detach() for n, p in recipe.module.named_parameters() if id(p) in trained}
+    tensors |= dict(recipe.module.named_buffers())
+    torch.save({"tensors": tensors, **optimizer_state_of(recipe)}, path)
+
+
+def load_start(recipe: Recipe, path: Path, *, with_model: bool) -> None:
+    """Load the file of ``save_start``."""
+    state = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+    tensors = named_tensors(recipe.module)
+    for name, values in state["tensors"].items() if with_model else ():
+        tensors[name].detach().copy_(values)
+    set_optimizer_state(recipe, state)
+    # PyTorch moves the moments to their parameters' devices.
+    recipe.optimizer.load_state_dict(recipe.optimizer.state_dict())
+
+
+def with_kept_steps(settings: ScriptSettings, period: int) -> ScriptSettings:
+    """Return settings that also keep the state after every ``period`` steps, unless that is 0."""
+    periods = tuple(sorted({*settings.keep_every, period} - {0}))
+    return msgspec.structs.replace(settings, keep_every=periods)
+
+
+def _read(recipe: Recipe, errors: list[Exception], numbers: Sequence[int]) -> list[Any]:
+    """Read samples for a fingerprint. A damaged one fails only the step that reaches it."""
+    samples: list[Any] = []
+    for number in numbers:
+        recipe.seed(number)
+        try:
+            samples.append(recipe.loader.dataset[number])
+        except Exception as error:
+            errors[:] = errors or [error]
+            raise ProgramError(f"sample {number} cannot be read") from error
+    return samples
+
+
+def _names_checksum(recipe: Recipe) -> int:
+    trained = set(map(id, recipe.trained))
+    named = recipe.module.named_parameters()
+    return zlib.crc32(repr([(n, tuple(p.shape)) for n, p in named if id(p) in trained]).encode())
+
+
+def _difference_error(difference: str) -> ProgramError:
+    return ProgramError(
+        f"the script does not repeat the training that was submitted: {difference}",
+        hint=_DIFFERENCE_HINT,
+    )

@@ -1,0 +1,106 @@
+"""Contexts that undo the side effects of greedw's own calls into a script."""
+
+import operator
+import random
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from typing import Any, Final, cast
+
+import numpy as np
+
+from greedw_p2p.programs.seeding import seed_global_generators
+from greedw_p2p.programs.type_guards import attributes_of
+from greedw_p2p.pytorch.tensors import Module, torch
+
+_DEPTH_MAX: Final = 3
+"""Depth to which the lists and dicts in an object's attributes are restored."""
+
+_ITEMS_MAX: Final = 10_000
+"""A longer list or dict is assumed to hold samples, and its items are not searched."""
+
+_TENSOR_ELEMENTS_MAX: Final = 2**22
+"""A larger tensor is assumed to be data or a cache, and its values are not restored."""
+
+
+@contextmanager
+def seeded(seed: int) -> Generator[None]:
+    """Seed the global generators, and restore their states afterward."""
+    states = random.getstate(), np.random.get_state()  # noqa: NPY002
+    devices = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else ()
+    try:
+        with torch.random.fork_rng(list(devices), device_type="cuda"):
+            seed_global_generators(seed)
+            yield
+    finally:
+        random.setstate(states[0])
+        np.random.set_state(states[1])  # noqa: NPY002
+
+
+@contextmanager
+def preserved(module: Module, owners: Iterable[object] = ()) -> Generator[None]:
+    """Restore the attributes and buffers of a model and of other objects, but not parameters."""
+    objects = [*module.modules(), *owners]
+    actions = [action for one in objects for action in _undo_actions(attributes_of(one), 0)]
+    try:
+        yield
+    finally:
+        for action in actions:
+            action()
+
+
+@contextmanager
+def assigned(owner: object, **values: object) -> Generator[None]:
+    """Set attributes of an object for the duration of the context."""
+    attributes = attributes_of(owner)
+    before = {name: attributes[name] for name in values if name in attributes}
+    attributes.update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            attributes.pop(name, None)
+        attributes.update(before)
+
+
+def followed_by(
+    owner: object, name: str, action: Callable[..., None]
+) -> AbstractContextManager[None]:
+    """Return a context in which ``action`` runs after a method, with the same arguments."""
+    method = getattr(owner, name)
+
+    def call(*args: object, **kwargs: object) -> object:
+        result = method(*args, **kwargs)
+        action(*args, **kwargs)
+        return result
+
+    return assigned(owner, **{name: call})
+
+
+def _undo_actions(value: Any, depth: int) -> Iterator[Callable[[], object]]:  # noqa: ANN401
+    """Yield the actions that return a container or a tensor to its current content."""
+    if isinstance(value, torch.Tensor):
+        is_plain = type(value) is torch.Tensor and not value.requires_grad
+        if is_plain and not value.is_inference() and value.numel() <= _TENSOR_ELEMENTS_MAX:
+            yield partial(_restore_tensor, value, value.clone())
+    elif isinstance(value, dict | list) and depth <= _DEPTH_MAX:
+        container = cast("Any", value)
+        if len(container) <= _ITEMS_MAX:
+            content = container.copy()
+            yield partial(_restore_container, container, content)
+            items: Any = content.values() if isinstance(value, dict) else content
+            for item in items:
+                yield from _undo_actions(item, depth + 1)
+
+
+def _restore_tensor(tensor: Any, values: Any) -> None:  # noqa: ANN401
+    if tensor.shape == values.shape and not torch.equal(tensor, values):
+        tensor.detach().copy_(values)
+
+
+def _restore_container(container: Any, content: Any) -> None:  # noqa: ANN401
+    is_dict = hasattr(container, "update")
+    now, before = (container.values(), content.values()) if is_dict else (container, content)
+    if len(now) != len(before) or any(map(operator.is_not, now, before)):
+        container.clear()
+        (container.update if is_dict else container.extend)(content)

@@ -1,0 +1,215 @@
+"""The analysis of a program on the machine that starts its job."""
+
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+
+import msgspec
+
+from greedw_p2p.analysis import fingerprint
+from greedw_p2p.analysis.job_checks import program_info, sample_readers
+from greedw_p2p.analysis.splitting import analyze_splitting
+from greedw_p2p.description.kinds import MICRO_BATCH
+from greedw_p2p.description.program_settings import (
+    LossKind,
+    Precision,
+    ProgramFindings,
+    ProgramOptions,
+)
+from greedw_p2p.jobs.job import DataSetInfo
+from greedw_p2p.program_errors import LossError, ProgramError, format_names, is_out_of_memory
+from greedw_p2p.programs.flat_layout import FlatLayout
+from greedw_p2p.programs.model_backend import ModelBackend
+from greedw_p2p.programs.model_recipe import DRY_RUN_SAMPLES, ModelRecipe
+from greedw_p2p.programs.observations import Inspection, LossCall, Observation, SplitAnalysis
+from greedw_p2p.programs.program import Batch, Program
+
+BuildModel = Callable[[ModelRecipe], tuple[Program, ModelBackend]]
+"""Returns a model that has passed its dry run. An equal recipe gives the previous model."""
+
+
+def inspect_program(
+    path: str, options: ProgramOptions, load: Callable[[str], Program], build_model: BuildModel
+) -> DataSetInfo:
+    """Inspect a program for a new job. The result's ``description`` has notes for the user.
+
+    Raises:
+        ProgramError: the program cannot be trained with these options.
+    """
+    program, notes = load(path), list[str]()
+    program.verify()
+    # Only the samples of one batch can interact.
+    options = msgspec.structs.replace(options, batch=program.batch_size or options.batch)
+    batch = min(options.batch, program.epoch_samples)
+    recipe = find_working_recipe(program, path, options, build_model)
+    program, backend = build_model(recipe)
+    if backend.initialises and program.creates_models:
+        dry_run_batch = _read_batch(
+            program,
+            backend,
+            options.seed,
+            range(recipe.first_batch_size or min(DRY_RUN_SAMPLES, batch)),
+        )
+        samples_that_fit = backend.host.measure_headroom(
+            partial(backend.dry_run, dry_run_batch, options.seed)
+        )
+        recipe = replace(
+            recipe,
+            first_batch_size=int(
+                min(batch, max(samples_that_fit, DRY_RUN_SAMPLES, recipe.first_batch_size))
+            ),
+        )
+        if recipe.first_batch_size < batch:
+            notes.append(
+                f"the model initializes itself from its first {recipe.first_batch_size} samples: a "
+                f"batch of {batch} may not fit in memory"
+            )
+        del backend
+        program, backend = build_model(recipe)
+    _check_options(program, options)
+    with program.watch_files():
+        splitting = _detect_splitting(program, backend, options.seed, batch)
+        train, held_out = (fingerprint.fingerprint_of(*one) for one in sample_readers(program))
+        steps = options.steps or options.epochs * -(-program.epoch_samples // batch)
+        state_bytes, obstacle = (
+            (0, "") if program.optimizer is None else backend.inspect_optimizer(steps, recipe.seed)
+        )
+        findings = ProgramFindings(
+            splitting.kind,
+            not splitting.obstacle,
+            recipe.first_batch_size,
+            train,
+            held_out,
+            has_optimizer=program.optimizer is not None,
+            optimizer_state_bytes=state_bytes,
+            has_flexible_micro_batch=options.micro_batch is None
+            and _has_flexible_micro_batch(splitting, backend),
+            metric_names=_metric_names(program, backend, recipe),
+            averaging_obstacle=obstacle,
+        )
+    findings = program.complete_findings(findings)
+    micro_batch = options.micro_batch or (batch if splitting.obstacle else MICRO_BATCH)
+    layout = FlatLayout.from_arrays(backend.buffers, backend.trained)
+    notes += backend.notes
+    notes += program.notes(
+        Inspection(
+            options, batch, micro_batch, findings.has_flexible_micro_batch, splitting, layout
+        )
+    )
+    notes += _launch_notes(program)
+    if not (train.sketch and held_out.sketch):
+        notes.append(
+            "a sample differs each time that it is read, so the machines' data cannot be compared"
+            " in full, and loaders may repeat each other's draws. Draw from random, numpy.random"
+            " or torch, or keep your generator in the data set"
+        )
+    description = tuple(f"note: {note}" for note in notes)
+    return replace(program_info(program, backend), findings=findings, description=description)
+
+
+def find_working_recipe(
+    program: Program, path: str, options: ProgramOptions, build_model: BuildModel
+) -> ModelRecipe:
+    """Perform a dry run on two samples. If the loss fails, retry on a whole micro-batch.
+
+    Raises:
+        ProgramError: both dry runs fail.
+    """
+    recipe = ModelRecipe(path, options.seed, options.precision)
+    try:
+        build_model(recipe)
+    except LossError as error:
+        batch = min(program.batch_size or options.batch, program.epoch_samples)
+        samples = min(batch, options.micro_batch or MICRO_BATCH)
+        if samples <= DRY_RUN_SAMPLES:
+            raise
+        first_error = LossError(
+            str(error), hint=error.hint
+        )  # drops the traceback, which holds the model
+    else:
+        return recipe
+    recipe = replace(recipe, first_batch_size=samples)
+    try:
+        build_model(recipe)
+    except LossError as error:
+        raise first_error if is_out_of_memory(error) else error from None
+    return recipe
+
+
+def _read_batch(program: Program, backend: ModelBackend, seed: int, positions: range) -> Batch:
+    numbers = program.orders(seed).at(0, positions)
+    samples = program.samples(program.train, numbers, seed, 0, "training")
+    with program.wrap_errors("collate()"):
+        return (program.collate or backend.collate)(samples)
+
+
+def _detect_splitting(
+    program: Program, backend: ModelBackend, seed: int, batch: int
+) -> SplitAnalysis:
+    with backend.observing() as observer:
+
+        def observe(positions: range, call: LossCall) -> Observation:
+            return observer(_read_batch(program, backend, seed, positions), len(positions), call)
+
+        analyze = partial(analyze_splitting, program, observe, batch, backend.host.measure_headroom)
+        analysis = analyze()
+        if program.obstacle and analysis is not None:
+            analysis = replace(analysis, obstacle=program.obstacle)
+        if program.late_step and analysis is not None and not analysis.obstacle:
+            # A loss that knows its step may have a term that starts late.
+            program.locate(program.late_step, range(batch), range(batch), LossKind.MEAN)
+            late = analyze() or analysis
+            program.reset()
+            change = (
+                "" if late.kind is analysis.kind else "the loss changes its form during training"
+            )
+            analysis = replace(analysis, obstacle=late.obstacle or change)
+    is_weighted = program.declares_weight and backend.declared_kind is LossKind.WEIGHTED
+    if is_weighted and analysis is not None and analysis.kind is not LossKind.WEIGHTED:
+        obstacle = analysis.obstacle or "the loss is not a sum that its weight divides"
+        analysis = replace(analysis, kind=LossKind.WEIGHTED, obstacle=obstacle)
+    uncertainty = "loss() failed or was not finite on the samples that were tried"
+    return analysis or SplitAnalysis(backend.declared_kind, uncertainty=uncertainty)
+
+
+def _has_flexible_micro_batch(splitting: SplitAnalysis, backend: ModelBackend) -> bool:
+    """Return whether micro-batches of any size give the same result, except for random draws."""
+    has_doubts = splitting.obstacle or splitting.uncertainty or splitting.has_batch_norm
+    return not has_doubts and backend.allows_any_size
+
+
+def _metric_names(program: Program, backend: ModelBackend, recipe: ModelRecipe) -> tuple[str, ...]:
+    if program.metrics is None or not len(program.held_out):
+        return ()
+    count = min(max(DRY_RUN_SAMPLES, recipe.first_batch_size), len(program.held_out))
+    samples = program.samples(program.held_out, range(count), recipe.seed, 0, "held-out")
+    with program.wrap_errors("collate()"):
+        batch = (program.collate or backend.collate)(samples)
+    with backend.observing():  # restores the initial state
+        return tuple(backend.score(batch, count, recipe.seed).named)
+
+
+def _check_options(program: Program, options: ProgramOptions) -> None:
+    if options.precision is not Precision.FLOAT32 and program.gradient is not None:
+        raise ProgramError(
+            f"--precision is PyTorch's autocast, and {program.name} computes its own gradient",
+            hint="omit --precision",
+        )
+    if "target-accuracy" in options.option_names and not (
+        program.correct and len(program.held_out)
+    ):
+        raise ProgramError(
+            f"--target-accuracy can never be reached: {program.name} has no accuracy",
+            hint="define correct(model, batch), and hold samples out in data()",
+        )
+
+
+def _launch_notes(program: Program) -> Iterator[str]:
+    if missing := program.files.describe_unsent():
+        yield missing
+    if inherited := program.launch.inherited_variables(os.environ):
+        yield (
+            f"{program.name} reads {format_names(inherited)} from each daemon's own environment;"
+            f" --env {inherited[0]} gives all machines the value of this shell"
+        )

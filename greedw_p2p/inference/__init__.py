@@ -1,0 +1,1 @@
+"""Trained models outside a job, for ``greedw predict`` and ``greedw export``."""

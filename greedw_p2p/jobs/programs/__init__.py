@@ -1,1 +1,0 @@
-"""Training and inference for user programs."""

@@ -1,1 +1,0 @@
-"""The replica of a PyTorch program, whose state stays on the model's device."""

@@ -1,0 +1,138 @@
+"""Loads a process's program and model once, for its analysis and for each opening of its job."""
+
+import gc
+import os
+from typing import Any, Final
+
+from greedw_p2p.analysis.inspection import find_working_recipe, inspect_program
+from greedw_p2p.analysis.job_checks import check_data, check_model, program_info
+from greedw_p2p.description.program_settings import (
+    ProgramOptions,
+    ProgramSettings,
+)
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.jobs.job import DataSetInfo
+from greedw_p2p.loading.main_file import load
+from greedw_p2p.program_errors import (
+    ProgramError,
+    explain_device_assertion,
+    format_names,
+)
+from greedw_p2p.programs.host import ProgramHost
+from greedw_p2p.programs.model_backend import ModelBackend
+from greedw_p2p.programs.model_recipe import ModelRecipe, dry_run_samples
+from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.stored_model import save_model_file
+from greedw_p2p.programs.type_guards import is_mapping
+
+
+class ProgramLoader:
+    """Keeps one program and its model, because both load slowly and a script can run only once.
+
+    The methods raise ProgramError if the program has an error, or if something that it needs is
+    missing on this machine. All except ``load`` invalidate the replica of an earlier ``open``.
+    """
+
+    def __init__(self, host: ProgramHost | None = None) -> None:
+        self.host: Final = host or ProgramHost()
+        self._recipe: ModelRecipe | None = None
+        self._built: tuple[Program, ModelBackend] | None = None
+        self._is_inspected = False
+        """Whether the job's fingerprints come from the program in ``_built``."""
+
+    def load(self, path: str) -> Program:
+        """Import a program and read its data, or run a script up to its first step."""
+        if self._built and self._recipe and self._recipe.path == path:
+            return self._built[0]
+        with explain_device_assertion():
+            return load(path)
+
+    def prepare(self, path: str, options: ProgramOptions) -> None:
+        """Build the model that a job will probably have, while another machine inspects it."""
+        with explain_device_assertion():
+            self._reset()
+            find_working_recipe(self.load(path), path, options, self.build)
+
+    def inspect(self, path: str, options: ProgramOptions | None) -> DataSetInfo:
+        """Analyze a program for a new job. Without options, only build its model, as 0.2.0 did."""
+        with explain_device_assertion():
+            self._reset()
+            if options is None:
+                info = program_info(*self.build(ModelRecipe(path, is_from_0_2=True)))
+            else:
+                info = inspect_program(path, options, self.load, self.build)
+        self._is_inspected = True
+        return info
+
+    def open(self, spec: JobSpec) -> tuple[Program, ModelBackend]:
+        """Return a job's program, and its model in the initial state.
+
+        Raises:
+            DataSetError: the data or the model differs from that of the submitting machine.
+        """
+        with explain_device_assertion():
+            self._reset()
+            program, backend = self.build(ModelRecipe.from_spec(spec))
+            check_data(spec, program, self.host.warn, reads_samples=not self._is_inspected)
+            check_model(spec, program, backend)
+        findings = (spec.program or ProgramSettings()).findings
+        backend.set_loss_kind(backend.declared_kind if findings is None else findings.loss)
+        if not spec.metric_names:
+            program.metrics = None
+        if not self._is_inspected and (inherited := program.launch.inherited_variables(os.environ)):
+            self.host.warn(
+                f"has its own value of {format_names(inherited)}, which {program.name} reads"
+            )
+        save_model_file(spec, program, backend)
+        return program, backend
+
+    def build(self, recipe: ModelRecipe) -> tuple[Program, ModelBackend]:
+        """Return the model of a recipe, which has passed a dry run."""
+        if self._built is not None and recipe == self._recipe:
+            return self._built
+        self._built, self._is_inspected = None, False
+        gc.collect()  # a module and its hooks form a cycle, and two models may not fit in memory
+        program = load(recipe.path)
+        program.reset()
+        model = program.model(recipe.seed)
+        with program.watch_files():
+            backend = _create_backend(program, model, recipe, self.host)
+        if backend.has_global_state and program.creates_models:
+            load.cache_clear()
+        self._recipe, self._built = recipe, (program, backend)
+        return self._built
+
+    def _reset(self) -> None:
+        self.host.close_job()
+        for part in self._built or ():
+            part.reset()
+
+
+def _create_backend(
+    program: Program,
+    model: Any,  # noqa: ANN401
+    recipe: ModelRecipe,
+    host: ProgramHost,
+) -> ModelBackend:
+    # Imported lazily: the framework is a dependency of the program, not of greedw.
+    if is_mapping(model):
+        from greedw_p2p.programs.numpy_backend import NumpyBackend  # noqa: PLC0415
+
+        return NumpyBackend(program, model, dry_run_samples(program, recipe), recipe.seed, host)
+    if any(kind.__module__.startswith("torch.nn.") for kind in type(model).__mro__):  # pyright: ignore[reportUnknownArgumentType]
+        from greedw_p2p.pytorch.torch_backend import TorchBackend  # noqa: PLC0415
+
+        samples = dry_run_samples(program, recipe)
+        return TorchBackend(
+            program,
+            model,
+            samples,
+            recipe.seed,
+            host,
+            precision=recipe.precision,
+            is_from_0_2=recipe.is_from_0_2,
+        )
+    raise ProgramError(
+        f"model() in {program.name} returned {type(model).__name__}",  # pyright: ignore[reportUnknownArgumentType]
+        hint="return a torch.nn.Module, or a dict of numpy arrays",
+    )

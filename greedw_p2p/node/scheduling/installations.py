@@ -1,0 +1,72 @@
+"""Tracks which nodes are installing a job's packages, and which have failed to.
+
+An installing node reports its activity to all members every second. The reports only inform the
+user and extend the timeout of a submission; the leader waits for such a node as for any member that
+is loading a program.
+"""
+
+from typing import Final
+
+from greedw_p2p.ids import JobId, MemberId
+from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
+from greedw_p2p.node.context import Context
+from greedw_p2p.node.events import InstallProgress
+from greedw_p2p.node.scheduling.job_data import REPORT_TTL_US, join_names
+from greedw_p2p.wire.messages import InstallStatus
+
+INSTALLING: Final = "installing packages"
+"""Text that is part of a job's reason while a node installs its packages."""
+
+
+class Installations:
+    """Sends this node's installation reports, and keeps those of all nodes."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._activities: dict[tuple[JobId, MemberId], tuple[str, int]] = {}
+        """The newest activity of each installation, and the time at which it expires."""
+
+        self._failures: dict[tuple[JobId, MemberId], str] = {}
+
+    def report(self, event: InstallProgress) -> None:
+        """Send the daemon's report to all members, including this node."""
+        me, config = self._context.id, self._context.config
+        members = () if config is None else config.ids
+        texts = event.activity[:TEXT_CHARS_MAX], event.failure[:TEXT_CHARS_MAX]
+        recipients = members if me in members else (*members, me)
+        self._context.out.send_all(recipients, InstallStatus(event.job, *texts))
+
+    def on_status(self, sender: MemberId, message: InstallStatus) -> None:
+        """Record a node's report."""
+        key = message.job, sender
+        self._activities.pop(key, None)
+        if message.activity:
+            self._activities[key] = message.activity, self._context.now_us + REPORT_TTL_US
+        if message.failure:
+            self._failures[key] = message.failure
+            if len(self._failures) > MEMBERS_MAX:
+                del self._failures[next(iter(self._failures))]
+
+    def tick(self) -> None:
+        """Expire the reports of nodes that have stopped sending them."""
+        now_us = self._context.now_us
+        self._activities = {k: one for k, one in self._activities.items() if now_us < one[1]}
+
+    def describe_progress(self, job: JobId) -> str:
+        """Describe the installations for a job; empty if there are none."""
+        names: dict[str, list[str]] = {}
+        for (of, member), (activity, _) in sorted(self._activities.items()):
+            if of == job:
+                names.setdefault(activity, []).append(self._context.name_of(member.node))
+        return "; ".join(
+            f"{INSTALLING} on {join_names(sorted(group))}: {activity}"
+            for activity, group in names.items()
+        )
+
+    def warnings_of(self, job: JobId) -> tuple[str, ...]:
+        """Return a warning for each node that a job runs without, because it lacks packages."""
+        return tuple(
+            f"{self._context.name_of(member.node)} cannot run it: {failure}"
+            for (of, member), failure in self._failures.items()
+            if of == job
+        )

@@ -1,0 +1,106 @@
+"""Collects the members' reasons for refusing a job into one message, with equal reasons grouped."""
+
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from greedw_p2p.description.kinds import PROGRAM, training_kinds
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.ids import MemberId
+from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.node.context import Context
+from greedw_p2p.node.scheduling.job_data import join_names
+from greedw_p2p.node.scheduling.lost_workers import exclusion_error
+
+ANSWER_WAIT_US: Final = 2_000_000
+"""Time that the leader waits for the other members' answers after the first refusal."""
+
+LOADING_WAIT_US: Final = 60_000_000
+"""Time that the leader waits for members that are loading a user's program or data. A member that
+is not permitted to run programs refuses immediately, but a missing file is detected only after
+PyTorch has been imported."""
+
+_OVERHEAD_CHARS: Final = 100
+"""Characters reserved for the text around each reason, excluding the names."""
+
+_PROGRAM_DIRECTORY: Final = re.compile(r"/[^\s'\"]*/programs/[0-9a-f]{32}/files/")
+"""Directory of a program's files. It is in the state directory, so it differs between members."""
+
+
+def needs_all_answers(spec: JobSpec) -> bool:
+    """Return whether a job has a program or data of its own, which any member may lack."""
+    return spec.kind == PROGRAM or bool(spec.data_dir)
+
+
+@dataclass(slots=True)
+class Refusals:
+    """The members that cannot run a submitted job, with their reasons."""
+
+    reasons: dict[MemberId, str] = field(default_factory=dict[MemberId, str])
+    _first_refusal_us: int = 0
+
+    def add(self, member: MemberId, reason: str, now_us: int) -> None:
+        """Record a member's refusal."""
+        if not self.reasons:
+            self._first_refusal_us = now_us
+        self.reasons[member] = reason
+
+    def should_decline(self, awaited: Sequence[MemberId], now_us: int, *, is_loading: bool) -> bool:
+        """Return whether to decline the job now.
+
+        ``is_loading`` means that an awaited member is still loading the job.
+        """
+        has_timed_out = now_us - self._first_refusal_us >= (
+            LOADING_WAIT_US if is_loading else ANSWER_WAIT_US
+        )
+        return bool(self.reasons) and (has_timed_out or not awaited)
+
+    def text(
+        self, context: Context, spec: JobSpec, origin: MemberId, awaited: Sequence[MemberId]
+    ) -> str:
+        """Return the refusal for the job's user; the ``awaited`` members have not answered."""
+        groups = _grouped(sorted((context.name_of(m.node), r) for m, r in self.reasons.items()))
+        ending = _exclusion_hint(context, spec, origin, self.reasons)
+        if awaited and needs_all_answers(spec):
+            names = join_names(sorted(context.name_of(member.node) for member in awaited))
+            ending = f"\nNot checked (no answer in time): {names}{ending}"
+        chars_per_group = (TEXT_CHARS_MAX - len(ending)) // len(groups)
+        lines = [
+            (
+                f"{names} cannot run it: "
+                f"{reason[: max(chars_per_group - len(names) - _OVERHEAD_CHARS, 0)]}"
+            )
+            for names, reason in groups
+        ]
+        return ("\n".join(lines) + ending)[:TEXT_CHARS_MAX]
+
+
+def _grouped(reasons: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Merge (name, reason) pairs that differ only in the member's name or directory."""
+    plain = [_PROGRAM_DIRECTORY.sub("", reason) for _, reason in reasons]
+    groups: dict[str, list[tuple[str, str]]] = {}
+    for (name, reason), text in zip(reasons, plain, strict=True):
+        # A name may also be an ordinary word, such as "a". A text that several members share cannot
+        # contain a member's name.
+        own_name = rf"(?:^|(?<=\bon )|(?<=\band )){re.escape(name)}(?=[ :;,.]|$)"
+        general = text if plain.count(text) > 1 else re.sub(own_name, "each", text)
+        groups.setdefault(general, []).append((name, reason))
+    return [
+        (join_names([name for name, _ in group]), general if len(group) > 1 else group[0][1])
+        for general, group in groups.items()
+    ]
+
+
+def _exclusion_hint(
+    context: Context, spec: JobSpec, origin: MemberId, refused: Collection[MemberId]
+) -> str:
+    """Return a hint to train without the refusing members, if the job allows that."""
+    config = context.config
+    supports_exclusion = spec.kind in {*training_kinds(), PROGRAM} and origin not in refused
+    without = {*spec.excluded_nodes, *(member.node for member in refused)}
+    if config is None or not supports_exclusion or exclusion_error(config, without, str):
+        return ""
+    names = sorted(context.name_of(member.node) for member in refused)
+    pronoun = "it" if len(names) == 1 else "them"
+    return f"\nOr train without {pronoun}: {' '.join(f'--without {name}' for name in names)}"

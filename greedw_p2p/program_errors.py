@@ -1,0 +1,213 @@
+"""Errors in user programs, with hints and with tracebacks limited to the user's files."""
+
+import os
+import re
+import shlex
+import sys
+import tomllib
+import traceback
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from greedw_p2p.errors import DataSetError
+
+_FRAMES_MAX: Final = 6
+"""Maximum frames shown from the user's files, innermost last. Recursion can produce hundreds."""
+
+_CHARS_MAX: Final = 1000
+"""Maximum length of an exception's message. Some exceptions list every valid value."""
+
+_LISTED_MAX: Final = 3
+
+CONVERSION_HINT: Final = """\
+greedw run takes a script that uses transformers.Trainer or Lightning unchanged. In any other, \
+replace the loops over epochs and batches, with their backward() and step(), by these lines:
+
+    import greedw
+
+    def loss_fn(model, batch):  # the loop's forward pass
+        inputs, targets = batch
+        return criterion(model(inputs), targets)
+
+    for step in greedw.train(model, loader, optimizer, loss_fn, epochs=10):
+        if step.ends_epoch:
+            ...  # evaluate and save as before
+"""
+
+_USAGE_ERROR: Final = 2
+"""The exit code of argparse and click."""
+
+BASE_FILE: Final = "greedw-base"
+"""File in a job environment that names the interpreter whose packages the environment extends."""
+
+_UV_FIELDS: Final = frozenset({"name", "extras", "specifier", "directory", "path", "url"})
+
+
+class ProgramError(DataSetError):
+    """An error in a user program. ``hint`` says what to change.
+
+    It is a ``DataSetError`` because opening a job handles both alike: each node checks its own copy
+    and rejects the job.
+    """
+
+
+class LossError(ProgramError):
+    """``loss()`` failed while the program was checked, possibly because it needs a larger batch."""
+
+
+class UnsupportedError(ProgramError):
+    """A program does something that cannot be trained correctly. Skipping a round does not help."""
+
+
+@contextmanager
+def wrap_user_errors(directory: Path, operation: str, hint: str = "") -> Generator[None]:
+    """Convert an exception from user code into a ProgramError with the user's frames.
+
+    Args:
+        directory: the directory of the program's files.
+        operation: the operation that failed, used at the start of the message.
+        hint: what to do. A ProgramError passes through with its own hint.
+    """
+    try:
+        yield
+    except ProgramError:
+        raise
+    except (Exception, SystemExit) as error:
+        message = "".join(traceback.format_exception_only(error)).strip()
+        if isinstance(error, SyntaxError) and error.filename:
+            message = format_syntax_error(error, directory)
+        if isinstance(error, ModuleNotFoundError) and error.name:
+            package = error.name.partition(".")[0]  # usually the same as the distribution name
+            hint = f"install it: {install_command([package])}"
+        if isinstance(error, SystemExit) and error.code == _USAGE_ERROR:
+            hint = "if it parses its command line, give its arguments after --: FILE -- --its args"
+        lines = "".join(f"\n{line}" for line in _user_frames(error, directory))
+        raise ProgramError(f"{operation} failed: {_truncate(message)}{lines}", hint=hint) from error
+
+
+def install_command(requirements: Sequence[str], python: str = sys.executable) -> str:
+    """Return the shell command that installs packages for an interpreter.
+
+    Environments created by uv have no pip. Also, when uv or pipx reinstalls a tool, it removes
+    packages that were not added with its own command.
+    """
+    prefix = Path(python).parent.parent
+    if (prefix / BASE_FILE).is_file():  # a job environment is only a cache
+        python = os.fsdecode((prefix / BASE_FILE).read_bytes())
+        prefix = Path(python).parent.parent
+    try:
+        settings = (prefix / "pyvenv.cfg").read_text(errors="replace")
+    except OSError:  # no virtual environment
+        settings = ""
+    shares_pip = re.search(r"^include-system-site-packages *= *true", settings, re.MULTILINE)
+    if settings and (prefix / "pipx_metadata.json").is_file():
+        command = ["pipx", "inject", prefix.name, *requirements]
+    elif settings and (tool := _uv_tool_arguments(prefix, requirements)):
+        command = ["uv", "tool", "install", *tool]
+    elif not settings and any(prefix.glob("lib/*/EXTERNALLY-MANAGED")):
+        command = [python, "-m", "pip", "install", "--break-system-packages", *requirements]
+    elif any(prefix.glob("lib/*/site-packages/pip")):
+        command = [python, "-m", "pip", "install", *requirements]
+    elif any(prefix.glob("lib/*/site-packages/uv")):  # greedw's own; the shell may have none
+        command = [python, "-m", "uv", "pip", "install", "--python", python, *requirements]
+    elif re.search(r"^uv *=", settings, re.MULTILINE):
+        command = ["uv", "pip", "install", "--python", python, *requirements]
+    else:
+        pip = [python, "-m", "pip"] if shares_pip or not settings else ["pip", "--python", python]
+        command = [*pip, "install", *requirements]
+    return shlex.join(command)
+
+
+def _uv_tool_arguments(prefix: Path, added: Sequence[str]) -> list[str]:
+    """Return the arguments that reinstall a uv tool with additional packages.
+
+    ``uv tool install`` removes the packages that it is not given again. The result is empty if
+    ``prefix`` is not a uv tool, or if its receipt has a setting that this function cannot
+    reproduce, such as an index.
+    """
+    try:
+        receipt = tomllib.loads((prefix / "uv-receipt.toml").read_text())["tool"]
+        tool, *others = map(_uv_requirement, receipt["requirements"])
+    except (OSError, ValueError, KeyError):
+        return []
+    if not all((tool, *others)) or set(receipt) - {"requirements", "python", "entrypoints"}:
+        return []
+    python = ["--python", receipt["python"]] if "python" in receipt else []
+    return [*python, *(word for each in (*others, *added) for word in ("--with", each)), tool]
+
+
+def _uv_requirement(entry: dict[str, Any]) -> str:
+    """Convert a uv receipt entry to a requirement; empty if it cannot be reproduced."""
+    path = entry.get("directory") or entry.get("path")
+    if set(entry) - _UV_FIELDS or (path and not Path(path).exists()):
+        return ""
+    extras = f"[{','.join(entry['extras'])}]" if entry.get("extras") else ""
+    source = path or entry.get("url")
+    version = f" @ {source}" if source else entry.get("specifier", "")
+    return f"{entry['name']}{extras}{version}"
+
+
+def format_names(names: Sequence[str]) -> str:
+    """Format up to ``_LISTED_MAX`` names for a message, and count the rest."""
+    more = f" and {len(names) - _LISTED_MAX:,} more" if len(names) > _LISTED_MAX else ""
+    return ", ".join(names[:_LISTED_MAX]) + more
+
+
+@contextmanager
+def explain_device_assertion() -> Generator[None]:
+    """Convert a device-side assert during a program's dry runs into an UnsupportedError.
+
+    Every later use of the device fails too, so the exception may come from greedw's own cleanup.
+    """
+    try:
+        yield
+    except (ProgramError, RuntimeError) as error:
+        if "device-side assert" not in str(error):
+            raise
+        raise UnsupportedError(
+            "the program triggered a device-side assert on the samples that were tried",
+            hint="look for a label or an index that is out of range. On the CPU, PyTorch names "
+            "the operation: GREEDW_DEVICE=cpu greedw check FILE",
+        ) from error
+
+
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Return whether an error or one of its causes is a CPU or GPU out-of-memory error."""
+    while error is not None:
+        # PyTorch raises OutOfMemoryError on a GPU, and a plain RuntimeError on the CPU.
+        if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":
+            return True
+        if isinstance(error, RuntimeError) and "can't allocate memory" in str(error):
+            return True
+        error = error.__cause__
+    return False
+
+
+def format_syntax_error(error: SyntaxError, directory: Path) -> str:
+    """Format a syntax error with its file, line and reason."""
+    name = relative_name(error.filename or "", directory) or error.filename
+    line = f": {error.text.strip()}" if error.text else ""
+    return f"{name}, line {error.lineno}: {error.msg}{line}"
+
+
+def relative_name(filename: str, directory: Path) -> str | None:
+    """Return a program file's path relative to ``directory``, or None for other files."""
+    path = Path(filename)
+    return path.relative_to(directory).as_posix() if path.is_relative_to(directory) else None
+
+
+def _user_frames(error: BaseException, directory: Path) -> list[str]:
+    """Return an error's traceback frames in the program's files, in Python's format."""
+    shown: list[str] = []
+    for frame in traceback.extract_tb(error.__traceback__):
+        name = relative_name(frame.filename, directory)
+        if name is not None:
+            source = f"\n    {frame.line}" if frame.line else ""
+            shown.append(f'  File "{name}", line {frame.lineno}, in {frame.name}{source}')
+    return shown[-_FRAMES_MAX:]
+
+
+def _truncate(text: str) -> str:
+    return text if len(text) <= _CHARS_MAX else f"{text[:_CHARS_MAX]} ..."

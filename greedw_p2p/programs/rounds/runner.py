@@ -1,0 +1,290 @@
+"""Runs a program on the samples of its job, micro-batch by micro-batch.
+
+If the micro-batch size affects the result, or the user has set it, a round is split into
+micro-batches of ``JobSpec.micro_batch_size`` samples, at boundaries that depend only on the round.
+Each is one forward pass, with a random seed derived from its position, so batch normalization and
+dropout behave the same on whichever node computes it.
+
+Otherwise each machine computes its whole share in one pass, or in parts that fit into its memory.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from greedw_p2p.data.permutation import EpochOrders
+from greedw_p2p.description.kinds import MICRO_BATCH
+from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
+from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
+from greedw_p2p.programs.model_recipe import DRY_RUN_SAMPLES, ModelRecipe
+from greedw_p2p.programs.program import Batch, Program, format_samples
+from greedw_p2p.programs.reading import HELD_OUT, MicroBatch
+from greedw_p2p.programs.rounds.share_tracker import ShareTracker
+from greedw_p2p.programs.seeding import seed_of
+from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, MetricSums
+
+ResultT = TypeVar("ResultT")
+
+
+@dataclass(frozen=True, slots=True)
+class SampleBatch:
+    """A micro-batch that has been read. ``is_last`` marks the last one of the requested range."""
+
+    content: Batch
+    samples: int
+    seed: int
+    round_samples: int
+    is_last: bool
+
+
+class ProgramRunner:
+    """Reads a job's samples, passes them to the model, and keeps count of failed rounds."""
+
+    def __init__(self, spec: JobSpec, program: Program, backend: ModelBackend) -> None:
+        """Use a model that has passed its dry run."""
+        self._spec, self._program, self._backend = spec, program, backend
+        self._size_limit = program.batch_size or spec.batch
+        is_old = ModelRecipe.from_spec(spec).is_from_0_2
+        self._orders = EpochOrders(spec.seed, spec.samples) if is_old else program.orders(spec.seed)
+        self._share_tracker = ShareTracker(spec, program.batch_size)
+        self._reader = backend.host.open_reader(self._read)
+        self._largest_size = 0
+        """The largest micro-batch of the newest call of ``run``."""
+
+        self._last_failed_round, self._consecutive_faults = -1, 0
+        self._has_fit_in_memory = False
+        """Whether a full micro-batch has ever been computed, which shows that one fits in memory.
+        """
+
+    @property
+    def size_limit(self) -> int:
+        """The largest micro-batch on this machine."""
+        if self._spec.has_flexible_micro_batch:
+            return min(self._size_limit, self._backend.host.micro_batch_max)
+        return self._spec.unit_samples
+
+    def warm(self) -> None:
+        """Perform dry runs on short micro-batches and on held-out samples.
+
+        Raises:
+            ProgramError: the program fails on one of these batches.
+        """
+        spec = self._spec
+        for number in sorted({0, spec.rounds_per_epoch - 1}):
+            start, stop = spec.batch_range(number)
+            if not spec.has_flexible_micro_batch and (size := (stop - start) % spec.unit_samples):
+                self._try_short_batch(MicroBatch(0, stop - size, stop))
+        if spec.held_out:
+            size = min(
+                max(
+                    DRY_RUN_SAMPLES,
+                    min(ModelRecipe.from_spec(spec).first_batch_size, spec.unit_samples),
+                ),
+                spec.held_out,
+            )
+            self._backend.score(self._read(MicroBatch(HELD_OUT, 0, size)), size, 0)
+
+    def _try_short_batch(self, micro_batch: MicroBatch) -> None:
+        """Perform a dry run on the short micro-batch at the end of a round."""
+        try:
+            self._backend.dry_run(self._read(micro_batch), self._seed(0, micro_batch.start))
+        except ProgramError as error:
+            raise ProgramError(
+                f"a round ends with a micro-batch of size {micro_batch.stop - micro_batch.start}, "
+                "which fails: "
+                f"{error}",
+                hint=(
+                    "choose --batch or --micro-batch so that the last micro-batch is larger: "
+                    "batch normalization, for example, needs at least two samples"
+                ),
+            ) from error
+
+    def run(
+        self, round_number: int, positions: range, compute: Callable[[SampleBatch], ResultT]
+    ) -> list[ResultT]:
+        """Call ``compute`` on each micro-batch of a range of positions in a round.
+
+        Raises:
+            ProgramError: a sample cannot be read or computed. The message names the samples.
+        """
+        if not positions:
+            return []
+        micro_batches = self._share_tracker.split(round_number, positions, self.size_limit)
+        self._share_tracker.record(round_number, positions)
+        self._largest_size = min(len(positions), self.size_limit)
+        batches = self._reader.batches(micro_batches, self._upcoming())
+        whole_round, results = range(*self._spec.batch_range(round_number)), list[ResultT]()
+        round_samples = len(whole_round)
+        for micro_batch, content in zip(micro_batches, batches, strict=True):
+            seed = self._seed(round_number, micro_batch.start)
+            count, is_last = micro_batch.stop - micro_batch.start, micro_batch is micro_batches[-1]
+            self._locate(round_number, whole_round, micro_batch)
+            try:
+                results.append(compute(SampleBatch(content, count, seed, round_samples, is_last)))
+            except UnsupportedError:
+                raise
+            except ProgramError as error:
+                context = format_samples(self._sample_indices(micro_batch))
+                raise ProgramError(f"{context}: {error}", hint=error.hint) from error
+            self._has_fit_in_memory |= (
+                self._spec.has_flexible_micro_batch or count == self._spec.unit_samples
+            )
+        return results
+
+    def read_aside(self, round_number: int, positions: range) -> Iterator[SampleBatch]:
+        """Yield micro-batches as ``run`` does, but leave the prefetched ones in place."""
+        whole_round = range(*self._spec.batch_range(round_number))
+        for part in self._share_tracker.split(round_number, positions, self.size_limit):
+            content, seed = self._read(part), self._seed(round_number, part.start)
+            self._locate(round_number, whole_round, part)
+            yield SampleBatch(content, part.stop - part.start, seed, len(whole_round), False)  # noqa: FBT003
+
+    def halve_micro_batches(self) -> bool:
+        """Halve the micro-batch size after running out of memory; return False if impossible."""
+        if not self._spec.has_flexible_micro_batch or self._largest_size <= 1:
+            return False
+        self._size_limit = -(-self._largest_size // 2)
+        return True
+
+    def fault_metrics(self, round_number: int, samples: int, fault: ProgramError) -> MetricSums:
+        """Return the metrics of samples that failed, which make the cluster skip their round.
+
+        Raises:
+            ProgramError: this machine cannot continue the job (``_record_fault``).
+        """
+        self._record_fault(round_number, fault)
+        return MetricSums(samples, math.nan, 0, fault=_summarize_error(fault))
+
+    def evaluate(self, start: int, count: int) -> MetricSums:
+        """Evaluate held-out samples. Those with a non-finite loss are excluded and reported.
+
+        Raises:
+            ProgramError: the program fails on a held-out sample.
+        """
+        total, stop = MetricSums(0, 0.0, 0), start + count
+        size = (
+            min(MICRO_BATCH, self.size_limit)
+            if self._spec.has_flexible_micro_batch
+            else self.size_limit
+        )
+        micro_batches = [
+            MicroBatch(HELD_OUT, first, min(first + size, stop))
+            for first in range(start, stop, size)
+        ]
+        batches, skipped = (
+            self._reader.batches(micro_batches, self._upcoming()),
+            list[int](),
+        )
+        for micro_batch in micro_batches:
+            numbers = self._sample_indices(micro_batch)
+            try:
+                scored = loss = self._backend.score(
+                    next(batches), len(numbers), self._seed(-1, micro_batch.start)
+                )
+                if not math.isfinite(scored.loss_sum):
+                    loss = self._score_finite_samples(numbers, skipped)
+            except ProgramError as error:
+                context = f"held-out {format_samples(numbers)} cannot be scored"
+                raise ProgramError(f"{context}: {error}", hint=error.hint) from error
+            sums = len(numbers), loss.loss_sum, scored.correct, loss.weight
+            total = total.plus(MetricSums(*sums, named=self._named_sums(loss)))
+        verb = "has" if len(skipped) == 1 else "have"
+        fault = (
+            f"held-out {format_samples(skipped)} {verb} a loss that is not finite"
+            if skipped
+            else ""
+        )
+        return total.plus(MetricSums(0, 0.0, 0, 0.0, len(skipped), fault))
+
+    def _score_finite_samples(self, numbers: Sequence[int], skipped: list[int]) -> BatchScore:
+        """Evaluate the samples whose loss is finite, and add the others to ``skipped``."""
+
+        def score(some: Sequence[int]) -> BatchScore:
+            seed = self._seed(-1, numbers[0])
+            return self._backend.score(self._batch_of(some, HELD_OUT), len(some), seed)
+
+        # Each sample is duplicated, because some models fail on a batch of one.
+        finite = [number for number in numbers if math.isfinite(score([number] * 2).loss_sum)]
+        scored = score(finite) if finite else BatchScore(math.nan)
+        if not math.isfinite(scored.loss_sum):
+            finite, scored = [], BatchScore(0.0)
+        skipped += sorted(set(numbers) - set(finite))
+        return scored
+
+    def _named_sums(self, score: BatchScore) -> tuple[tuple[float, float], ...]:
+        """Return a batch's metrics in the job's order. A missing metric gets weight 0."""
+        names = self._spec.metric_names
+        if names and (unknown := sorted(score.named.keys() - set(names))):
+            raise ProgramError(
+                f"metrics() returned {unknown[0]}, which it did not on the first held-out samples",
+                hint="return the same names for every batch; (0, 0) gives a value no weight",
+            )
+        return tuple(score.named.get(name, (0.0, 0.0)) for name in names)
+
+    def _locate(self, round_number: int, whole_round: range, micro_batch: MicroBatch) -> None:
+        part = range(micro_batch.start, micro_batch.stop)
+        self._program.locate(round_number, whole_round, part, self._spec.loss_kind)
+
+    def _upcoming(self) -> Iterator[MicroBatch]:
+        return self._share_tracker.upcoming(self.size_limit)
+
+    def _read(self, micro_batch: MicroBatch) -> Batch:
+        return self._batch_of(self._sample_indices(micro_batch), micro_batch.epoch)
+
+    def _batch_of(self, numbers: Sequence[int], epoch: int) -> Batch:
+        """Read samples and collate them into a batch."""
+        program, is_held_out = self._program, epoch == HELD_OUT
+        data, split = (program.held_out, "held-out") if is_held_out else (program.train, "training")
+        samples = program.samples(data, numbers, self._spec.seed, max(epoch, 0), split)
+        collate = program.collate or self._backend.collate
+        with program.wrap_errors(f"collate() of {format_samples(numbers)}"):
+            return collate(samples)
+
+    def _sample_indices(self, micro_batch: MicroBatch) -> Sequence[int]:
+        positions = range(micro_batch.start, micro_batch.stop)
+        return (
+            positions
+            if micro_batch.epoch == HELD_OUT
+            else self._orders.at(micro_batch.epoch, positions)
+        )
+
+    def _seed(self, round_number: int, position: int) -> int:
+        """Return a micro-batch's random seed, which is the same on every node."""
+        return seed_of(self._spec.seed, round_number, position)
+
+    def _record_fault(self, round_number: int, fault: ProgramError) -> None:
+        """Count a round that failed on this machine.
+
+        Raises:
+            ProgramError: ``CONSECUTIVE_SKIPS_MAX`` consecutive rounds failed, the first full
+                micro-batch did not fit in memory, or the program does something unsupported. This
+                machine then leaves the job and reports the error. If all machines leave, the job
+                fails with that error.
+        """
+        if isinstance(fault, UnsupportedError):
+            raise ProgramError(f"round {round_number + 1}: {fault}. {fault.hint}") from fault
+        if not self._has_fit_in_memory and is_out_of_memory(fault):
+            context = f"{self._spec.unit_samples} samples at a time do not fit in memory"
+            hint = "try a smaller --micro-batch"
+            if self._spec.has_flexible_micro_batch:
+                context, hint = "a single sample does not fit in memory", "use a smaller model"
+            raise ProgramError(f"{context}: {fault}", hint=hint) from fault
+        last, self._last_failed_round = self._last_failed_round, round_number
+        if round_number != last:
+            self._consecutive_faults = (
+                self._consecutive_faults + 1 if round_number == last + 1 else 1
+            )
+        if self._consecutive_faults >= CONSECUTIVE_SKIPS_MAX:
+            raise ProgramError(f"round {round_number + 1}: {fault}", hint=fault.hint) from fault
+
+
+def _summarize_error(error: ProgramError) -> str:
+    """Return an error's first line and innermost frame, truncated to ``FAULT_CHARS_MAX``."""
+    text = str(error).encode(errors="replace").decode()
+    line, (_, mark, last) = text.partition("\n")[0], text.rpartition('\n  File "')
+    fitting = (one for one in (last, last.partition("\n")[0]) if len(one) < FAULT_CHARS_MAX // 2)
+    frame = next((mark + one for one in fitting if mark), "")
+    return line[: FAULT_CHARS_MAX - len(frame)] + frame

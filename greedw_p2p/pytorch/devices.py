@@ -1,0 +1,220 @@
+"""Selects the PyTorch device of this machine, and explains the errors that devices cause."""
+
+import os
+import re
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.program_errors import ProgramError, is_out_of_memory
+from greedw_p2p.programs.host import ProgramHost
+from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.seeding import add_device_generator
+from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.sizes import format_size
+
+Device = Any
+
+_GPU_TYPES: Final = ("cuda", "xpu", "mps")
+"""The device types that ``auto`` tries, in order. AMD's GPUs also have the type ``cuda``."""
+
+_NVIDIA_DRIVER: Final = Path("/sys/module/nvidia")
+"""Exists if NVIDIA's driver is loaded, even where systemd hides the device files."""
+
+_CPU_SETTING: Final = 'set device = "cpu" for greedwd'
+
+_DEVICE_MISTAKES: Final = (
+    (
+        re.compile(r"can't convert \S+ device type tensor to numpy"),
+        "call .cpu() before .numpy()",
+    ),
+    (
+        re.compile(r"should be a 1D CPU int64 tensor"),
+        "greedw moves the whole batch, so pass lengths.cpu()",
+    ),
+    (
+        re.compile(
+            r"same device|two devices|Input type .* and (weight|bias) type|device type for gen"
+            r"|indices should be either on cpu|Placeholder storage has not been allocated"
+        ),
+        "greedw moves only the model and the batch, so move other tensors to the batch's device",
+    ),
+)
+"""Patterns of PyTorch's messages for code that works only on a CPU, each with its remedy."""
+
+
+def select_device(host: ProgramHost) -> Device:
+    """Return the configured device, and make it PyTorch's current device of its type.
+
+    ``auto`` selects the first GPU that can run a kernel, or else the CPU. It warns if the machine
+    has a GPU that cannot be used. Sets ``host.device_description``.
+
+    Raises:
+        DataSetError: the configured device is not ``auto`` and does not work.
+    """
+    if host.device == "auto":
+        return _select_automatically(host)
+    try:
+        return _activate(host.device, host)
+    except Exception as error:  # the type depends on the device and on PyTorch's build
+        raise DataSetError(
+            f"PyTorch cannot compute on {host.device!r} here: {_first_line(error)}",
+            hint="set the device to auto, or to cpu",
+        ) from error
+
+
+def _select_automatically(host: ProgramHost) -> Device:
+    # PyTorch reports a driver that is too old as a warning, and then finds no GPU.
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", UserWarning)
+        available = _available_types()
+    failures = [_first_line(warning.message) for warning in caught]
+    for name in available:
+        try:
+            return _activate(name, host)
+        except Exception as error:  # noqa: BLE001 - the type depends on the device
+            failures.insert(0, f"{name} failed: {_first_line(error)}")
+    reason = failures[0] if failures else _reason_for_no_gpu()
+    if failures or (_NVIDIA_DRIVER.exists() and "CUDA_VISIBLE_DEVICES" not in os.environ):
+        host.warn(
+            f"computes on the CPU, although this machine has a GPU: {reason}. "
+            f"To use the CPU without this warning, {_CPU_SETTING}"
+        )
+    host.device_description = f"cpu ({reason})"
+    return torch.device("cpu")
+
+
+def _available_types() -> list[str]:
+    """Return the types of the devices that PyTorch finds, including a plug-in's accelerator."""
+    names = [name for name in _GPU_TYPES if torch.get_device_module(name).is_available()]
+    if torch.accelerator.is_available():
+        names.append(torch.accelerator.current_accelerator().type)
+    return list(dict.fromkeys(names))
+
+
+def _reason_for_no_gpu() -> str:
+    if not torch.backends.cuda.is_built() and not getattr(torch.version, "xpu", None):
+        return "PyTorch has no CUDA support"
+    if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
+        return f"PyTorch finds no GPU with CUDA_VISIBLE_DEVICES={visible!r}"
+    if _NVIDIA_DRIVER.exists() and not os.access("/dev/nvidiactl", os.R_OK | os.W_OK):
+        return "this process has no access to /dev/nvidiactl"
+    return "PyTorch finds no GPU"
+
+
+def _activate(name: str, host: ProgramHost) -> Device:
+    """Make a device current, run a kernel on it, and return it with its index."""
+    device = torch.device(name)
+    if str(device) != name:  # PyTorch stores the index in 8 bits, so cuda:256 would be cuda:0
+        raise ValueError("the device index is out of range")
+    if device.type == "cpu":
+        host.device_description = "cpu"
+        return torch.device("cpu")
+    module = torch.get_device_module(device)
+    # Set the device before creating a tensor, or CUDA would also allocate a context on GPU 0.
+    if device.index is not None and hasattr(module, "set_device"):
+        module.set_device(device.index)
+    device = _run_kernel(device)
+    if device.type != "cuda":  # ``seeding.py`` always seeds CUDA
+        add_device_generator(getattr(module, "manual_seed_all", None) or module.manual_seed)
+    host.device_description = _describe(device, module)
+    return device
+
+
+def _run_kernel(device: Device) -> Device:
+    """Run a kernel and wait for it, which raises pending errors. Return the device that ran it."""
+    result = torch.ones(2, device=device).sum()
+    result.item()
+    return result.device
+
+
+def _describe(device: Device, module: Any) -> str:  # noqa: ANN401
+    if not hasattr(module, "get_device_properties"):
+        return str(device)
+    properties = module.get_device_properties(device.index)
+    return f"{device} ({properties.name}, {format_size(properties.total_memory)})"
+
+
+def _first_line(error: object) -> str:
+    return str(error).strip().partition("\n")[0].removesuffix(".") or type(error).__name__
+
+
+def place_model(program: Program, model: Any, device: Device) -> Any:  # noqa: ANN401
+    """Move a model to a device. A model that was loaded with a ``device_map`` stays where it is.
+
+    Raises:
+        ProgramError: the model does not fit on the device, or cannot be moved.
+    """
+    if any(getattr(part, "hf_device_map", None) for part in model.modules()):
+        return model
+    hint = f"let model() return a model on the CPU with all its weights, or {_CPU_SETTING}"
+    try:
+        with program.wrap_errors(f"moving the model to {device}", hint):
+            model.to(device)
+    except ProgramError as error:
+        if not is_out_of_memory(error):
+            raise
+        tensors = (*model.parameters(), *model.buffers())
+        size = sum(tensor.nbytes for tensor in tensors if not torch.nn.parameter.is_lazy(tensor))
+        raise ProgramError(
+            f"the model's {format_size(size)} do not fit in the free memory of "
+            f"{_describe(device, torch.get_device_module(device))}",
+            hint=f"free memory on the device, use a smaller model, or {_CPU_SETTING}",
+        ) from error
+    return model
+
+
+def is_lost(device: Device) -> bool:
+    """Return whether a fault has made a device unusable until the process is restarted.
+
+    A failed assertion in a kernel, such as a label out of range, has this effect on CUDA.
+    """
+    try:
+        _run_kernel(device)
+    except RuntimeError as error:
+        return not is_out_of_memory(error)
+    return False
+
+
+def request_determinism(device: Device) -> None:
+    """Ask a GPU for reproducible results in full float32 precision, for the rest of the process.
+
+    An operation without a deterministic implementation still runs, with a warning from PyTorch.
+    Call this before the first matrix product, because cuBLAS reads its variable only once.
+    """
+    if device.type == "cpu":
+        return
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    torch.set_float32_matmul_precision("highest")
+    torch.backends.cudnn.allow_tf32 = torch.backends.cudnn.benchmark = False
+    torch.use_deterministic_algorithms(mode=True, warn_only=True)
+
+
+def device_hint(error: BaseException, device: Device) -> str:
+    """Return a hint if a program's error shows that it was written for a CPU; otherwise ``""``."""
+    if device.type == "cpu":
+        return ""
+    for pattern, remedy in _DEVICE_MISTAKES:
+        if pattern.search(str(error)):
+            return f"this machine computes on {device}: {remedy}; or {_CPU_SETTING}"
+    return ""
+
+
+def start_copy_to_host(tensor: Tensor) -> Callable[[], Tensor]:
+    """Start copying a tensor to the host. Return a function that waits for the copy.
+
+    On a GPU, PyTorch queues the copy in the current stream, and allocates pinned memory for it.
+    """
+    if tensor.device.type not in {"cuda", "xpu"}:
+        copied = tensor.cpu()
+        return lambda: copied
+    pinned = tensor.to("cpu", non_blocking=True)
+    event = torch.get_device_module(tensor.device).current_stream(tensor.device).record_event()
+
+    def wait() -> Tensor:
+        event.synchronize()
+        return pinned
+
+    return wait

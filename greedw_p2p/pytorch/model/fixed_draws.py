@@ -1,0 +1,146 @@
+"""Makes a sample's output independent of its position in the batch.
+
+This lets ``splitting.py`` compare the gradient of a group of samples with those of its halves.
+
+Dropout is disabled, and batch normalization uses its running statistics. The draws of PyTorch's
+random functions are recorded for a group of samples, and each half of the group replays its part.
+The model's own ``training`` flags stay unchanged, because losses have branches that run only in
+training.
+"""
+
+from collections.abc import Generator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, torch
+
+_RANDOM_LAYERS: Final = ("Dropout", "MultiheadAttention", "RNN", "LSTM", "GRU", "RReLU")
+_RANDOM_FUNCTIONS: Final = {
+    "bernoulli", "bernoulli_", "exponential_", "multinomial", "normal", "normal_", "poisson",
+    "rand", "rand_like", "randint", "randint_like", "randn", "randn_like", "random_", "uniform_",
+}  # fmt: skip
+
+
+@dataclass(slots=True)
+class DrawRecording:
+    """The random draws for a group of samples. ``is_usable`` is cleared if a replay differs."""
+
+    samples: int = 0
+    draws: list[tuple[object, Tensor]] = field(default_factory=list[tuple[object, Tensor]])
+    is_usable: bool = True
+
+
+class FixedDraws:
+    """Fixes the random draws of one loss call.
+
+    It also records whether the call uses batch normalization, class weights or half precision.
+    """
+
+    def __init__(self, model: Module, recording: DrawRecording, part: range | None) -> None:
+        """Replay the draws for ``part`` of the recorded samples. If it is None, record them."""
+        self._model, self._recording, self._part = model, recording, part
+        self._draw_count = 0
+        self.has_batch_norm = False
+        self.has_class_weights = False
+        self.has_half_precision = False
+
+    @contextmanager
+    def active(self) -> Generator[None]:
+        """Return a context in which the draws are fixed."""
+        # Scripted modules and fused kernels make no calls that could be intercepted.
+        layers = [
+            module
+            for module in self._model.modules()
+            if module.training and self._must_disable(module)
+        ]
+        with ExitStack() as stack:
+            for module in layers:
+                module.training = False
+                stack.callback(setattr, module, "training", True)  # noqa: FBT003
+            with intercepting(self._call):
+                yield
+        self._recording.is_usable &= self._draw_count == len(self._recording.draws)
+
+    def _must_disable(self, module: Module) -> bool:
+        names = [k.__name__ for k in type(module).__mro__ if k.__module__.startswith("torch.nn.")]  # pyright: ignore[reportUnknownArgumentType]
+        names.append(getattr(module, "original_name", ""))
+        is_batch_norm = any("BatchNorm" in name for name in names)
+        self.has_batch_norm |= is_batch_norm
+        return is_batch_norm or any(word in name for name in names for word in _RANDOM_LAYERS)
+
+    def _call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
+        name: str = getattr(function, "__name__", "")
+        if function is torch.Tensor.backward and all(
+            v is None or v is False for v in kwargs.values()
+        ):
+            self._backward(args[0])
+            return None
+        if "dropout" in name and name != "native_dropout" and args:
+            return args[0]
+        if name == "scaled_dot_product_attention":
+            args = (*args[:4], 0.0, *args[5:]) if len(args) > 4 else args
+            kwargs = kwargs if len(args) > 4 else kwargs | {"dropout_p": 0.0}
+        elif name == "batch_norm" and kwargs.get("training"):
+            self.has_batch_norm = True
+            ones = args[0].new_ones(args[0].shape[1])
+            args, kwargs = (args[0], 0 * ones, ones), kwargs | {"training": False}
+        elif name in {"cross_entropy", "nll_loss"} and kwargs.get("weight") is not None:
+            is_mean = kwargs.get("reduction") == "mean" and not args[1].is_floating_point()
+            self.has_class_weights |= is_mean and len(kwargs["weight"].unique()) > 1
+        result = function(*args, **kwargs)
+        if not isinstance(result, torch.Tensor):
+            return result
+        self.has_half_precision |= result.dtype in {torch.float16, torch.bfloat16}
+        if name == "randperm":  # a group's permutation cannot be split between its halves
+            result.copy_(torch.arange(len(result)))
+        elif name in _RANDOM_FUNCTIONS:
+            bounds = [value for value in args if type(value) is int] if "int" in name else []
+            self._record_or_replay((name, bounds, kwargs.get("high")), result.detach())
+        return result
+
+    def _record_or_replay(self, call: object, result: Tensor) -> None:
+        """Record a draw, or replace it by the recorded one."""
+        recording, part, self._draw_count = self._recording, self._part, self._draw_count + 1
+        if part is None:
+            recording.draws.append((call, result.clone()))
+            return
+        recorded_call, values = next(iter(recording.draws[self._draw_count - 1 :]), (None, result))
+        sizes = list(zip(values.shape, result.shape, strict=False))
+        batch_dimensions = [
+            d for d, pair in enumerate(sizes) if pair == (recording.samples, len(part))
+        ]
+        # Other dimensions may be smaller too, because fewer samples can need less padding.
+        is_part = (
+            len(batch_dimensions) == 1
+            and values.ndim == result.ndim
+            and all(a >= b for a, b in sizes)
+        )
+        if recorded_call != call or not (is_part or values.shape == result.shape):
+            recording.is_usable = False
+        elif values.shape == result.shape:
+            if recording.is_usable:
+                result.copy_(values)
+        else:
+            values = values.narrow(batch_dimensions[0], part.start, len(part))
+            result.copy_(values[tuple(slice(size) for size in result.shape)])
+
+    def _backward(self, loss: Tensor) -> None:
+        """Run the backward pass with fixed draws, for activation checkpointing's recomputation.
+
+        This calls the autograd engine directly, because the public functions disable interception
+        until they return.
+        """
+        engine = torch.autograd.Variable._execution_engine  # noqa: SLF001
+        arguments = (loss,), (torch.ones_like(loss),), False, False, ()
+        with intercepting(self._call):
+            engine.run_backward(*arguments, allow_unreachable=True, accumulate_grad=True)
+
+
+def uncompiled() -> AbstractContextManager[object]:
+    """Return a context that disables ``torch.compile``, which would recompile per batch size."""
+    is_used = "_dynamo" in vars(torch) and hasattr(torch.compiler, "set_stance")
+    context: AbstractContextManager[object] = (
+        torch.compiler.set_stance("force_eager") if is_used else nullcontext()
+    )
+    return context

@@ -1,0 +1,1 @@
+"""A model's parameters, buffers, gradient sums and optimizer state on its device."""

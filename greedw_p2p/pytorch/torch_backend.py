@@ -1,0 +1,396 @@
+"""The model backend for a PyTorch module, whose own tensors hold the job's state.
+
+Rules:
+
+1. Every micro-batch starts from the agreed buffers, so its effect does not depend on the machine.
+2. Gradients are summed on the device over the micro-batches of a share. During the last one, each
+   bucket is written as soon as it is final.
+3. The program's own writes to tensors are summed as changes (``replicated_tensors.py``).
+"""
+
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import numpy as np
+
+from greedw_p2p.description.program_settings import LossKind, Precision
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.models.layout import Shapes
+from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
+from greedw_p2p.programs.batches import to_device
+from greedw_p2p.programs.buffers import CHANGE_SUFFIX
+from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, ArrayLocation, FlatLayout, TrainedArray
+from greedw_p2p.programs.host import ProgramHost
+from greedw_p2p.programs.model_backend import BatchScore, Observer
+from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.observations import LossCall, Observation, perturbed, subsample
+from greedw_p2p.programs.program import Batch, Program
+from greedw_p2p.pytorch.devices import is_lost
+from greedw_p2p.pytorch.export.saving import describe_model
+from greedw_p2p.pytorch.model.dry_run import ModelDryRun
+from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, uncompiled
+from greedw_p2p.pytorch.model.replicated_slots import is_statistic
+from greedw_p2p.pytorch.state.model_state import ModelState
+from greedw_p2p.pytorch.state.program_optimizer import OptimizerProbe, ProgramOptimizer
+from greedw_p2p.pytorch.state.share_sums import BucketSink, ShareSums
+from greedw_p2p.pytorch.tensors import Module, Tensor, TensorSlot, floats_of, torch
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatchLoss:
+    """A micro-batch's loss, still on the device. ``second`` is the other value of a pair."""
+
+    value: Tensor
+    second: float | None
+    samples: int
+    has_gradient: bool = False
+
+
+class TorchBackend:
+    """The PyTorch model backend.
+
+    Implements :class:`greedw_p2p.programs.model_backend.ModelBackend`.
+    """
+
+    def __init__(
+        self,
+        program: Program,
+        module: Module,
+        samples: list[object],
+        seed: int,
+        host: ProgramHost,
+        *,
+        precision: Precision,
+        is_from_0_2: bool,
+    ) -> None:
+        """Validate the result of ``model()`` and perform a dry run on ``samples``.
+
+        Raises:
+            ProgramError: the model cannot be trained as it is.
+            DataSetError: this machine does not have the configured device.
+        """
+        dry_run = self._dry_run = ModelDryRun(
+            program, module, samples, seed, host, precision, is_from_0_2
+        )
+        self.host: Final = host
+        self._loss: Final = dry_run.loss
+        self.trained: Final[Sequence[TrainedArray]] = dry_run.arrays
+        self.frozen_projection: Final = dry_run.frozen_projection
+        self.notes: Final = dry_run.notes
+        self.declared_kind: Final = (
+            LossKind.WEIGHTED if dry_run.loss.returns_pair else LossKind.MEAN
+        )
+        self.initialises: Final = dry_run.writes.initialises
+        self.has_global_state: Final = dry_run.has_global_state
+        self.is_repeatable: Final = dry_run.writes.is_repeatable and not dry_run.writes.unreplicated
+        """Whether an additional call of the loss leaves all later calls unchanged."""
+
+        self.allows_any_size: Final = self.is_repeatable and not dry_run.writes.written
+        self.buffers: Final[Shapes] = tuple(
+            (slot.name + CHANGE_SUFFIX * (slot in dry_run.trained), tuple(slot.storage.shape))
+            for slot in dry_run.replicated
+        )
+        flat = FlatLayout.from_arrays(self.buffers, self.trained)
+        self.state: Final = ModelState(dry_run, flat, program.directory)
+        self.sums: Final = ShareSums(self.state)
+        self.rounds_done = 0
+        """The value of the batch counters in a job of version 0.2.0."""
+
+        self._program = program
+        self._optimizer_probe: OptimizerProbe | None = None
+        self._accumulation_counts = [0] * len(self.trained)
+        self._multi_part_gradients: set[int] = set()
+        self._backward_target: tuple[float, BucketSink | None] | None = None
+        """The gradients' scale factor and destination, set only during greedw's own backward pass.
+        """
+
+        self._scores_with_gradients = False
+        self._written_by_scoring: set[TensorSlot] = set()
+        for number, slot in enumerate(dry_run.trained):
+            hook = partial(self._on_grad_accumulated, number)
+            slot.tensor.register_post_accumulate_grad_hook(hook)
+        # One backward pass finds the gradients that are accumulated in several parts.
+        self._backward(self._forward(dry_run.batch, seed)[0], 1.0, None)
+        self.state.guard.check()
+        self.sums.clear()
+        del dry_run.batch
+
+    def set_loss_kind(self, kind: LossKind) -> None:
+        """Set how the loss is scaled."""
+        self._loss.kind = kind
+
+    def reset(self) -> None:
+        """Return to the state after the dry run, for another job."""
+        self._loss.kind, self.rounds_done = LossKind.MEAN, 0
+        self.sums.clear()
+        self.sums.gradients.reset_scale()
+        self.state.restore_initial()
+        self._reset()
+
+    def is_device_lost(self) -> bool:
+        """Return whether a fault has made the device unusable for this process."""
+        return is_lost(self.state.device)
+
+    @contextmanager
+    def device_errors(self) -> Generator[None]:
+        """Convert the device's errors, which may surface after the program's call has returned."""
+        try:
+            yield
+        except RuntimeError as error:
+            if not is_out_of_memory(error) and not self.is_device_lost():
+                raise
+            with self._program.wrap_errors("loss()"):
+                raise
+
+    # -- the program's optimizer -------------------------------------------------------------------
+
+    def program_optimizer(self, steps: int, seed: int) -> ProgramOptimizer:
+        """Return the program's ``optimizer()`` for a job of ``steps`` steps."""
+        return ProgramOptimizer(
+            self._program, self._dry_run.model, self.state, steps=steps, seed=seed
+        )
+
+    def optimizer_probe(self, optimizer: ProgramOptimizer) -> OptimizerProbe:
+        """Return the result of the optimizer's probe, which runs once per model."""
+        self._optimizer_probe = self._optimizer_probe or optimizer.run_probe()
+        return self._optimizer_probe
+
+    def inspect_optimizer(self, steps: int, seed: int) -> tuple[int, str]:
+        """Try the program's ``optimizer()``; return its state's size and ``averaging_obstacle``."""
+        probe = self.optimizer_probe(self.program_optimizer(steps, seed))
+        return probe.state_bytes, probe.averaging_obstacle
+
+    # -- training ----------------------------------------------------------------------------------
+
+    def collate(self, samples: list[object]) -> Batch:
+        """Collate samples as a DataLoader does by default."""
+        return torch.utils.data.default_collate(samples)
+
+    def dry_run(self, batch: Batch, seed: int) -> None:
+        """Compute the loss of a batch as a dry run."""
+        self._forward(to_device(batch, self._dry_run.device), seed)
+
+    def gradient(
+        self, batch: Batch, samples: int, seed: int, round_samples: int, sink: BucketSink | None
+    ) -> MicroBatchLoss:
+        """Add a micro-batch to ``sums``. The last one has a sink for the final buckets."""
+        batch, sums = to_device(batch, self._dry_run.device), self.sums
+        loss, second = self._forward(batch, seed)
+        result = MicroBatchLoss(loss.detach(), second, samples, loss.requires_grad)
+        weight = (second or 0.0) if self._loss.kind is LossKind.WEIGHTED else 0.0
+        # The root of the all-reduce divides by the round's sample count.
+        factors = {LossKind.MEAN: samples, LossKind.SUM: round_samples}
+        # Gradient hooks must see the gradient of sum / weight, as in a plain loop.
+        divisor = weight or 1.0
+        factor = factors.get(self._loss.kind, WEIGHT_UNIT * divisor)
+        loss = loss / divisor if weight else loss
+        sums.gradients.add_all(factor)  # gradients from a backward pass inside the loss
+        sums.add_forward(samples, weight)
+        if not self._dry_run.writes.in_backward:
+            sums.add_changes(samples, sink)
+        if self._loss.precision is Precision.FLOAT16:
+            recompute = lambda: self._forward(batch, seed)[0] * (factor / divisor)  # noqa: E731
+            sums.gradients.add_scaled(loss * factor, self._loss.backward, recompute)
+        else:
+            self._backward(loss, factor, sink)
+        if self._dry_run.writes.in_backward:
+            sums.add_changes(samples, sink)
+        return result
+
+    def total_of(self, losses: Sequence[MicroBatchLoss]) -> BatchScore:
+        """Return the sum of the losses, which takes one copy from the device."""
+        scalars = [one.value.reshape(()) for one in losses]
+        values: list[float] = torch.stack(scalars).tolist() if scalars else []
+        kind, total, weight = self._loss.kind, 0.0, 0.0
+        for value, one in zip(values, losses, strict=True):
+            total += value * one.samples if kind is LossKind.MEAN else value
+            weight += (one.second or 0.0) if kind is LossKind.WEIGHTED else 0.0
+        return BatchScore(total, weight=weight)
+
+    def _forward(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
+        self._reset()
+        return self._loss.for_training(batch, seed)
+
+    def _reset(self) -> None:
+        """Reset the tensors that the program may write to the agreed values."""
+        self.state.buffers.reset()
+        for counter in self._dry_run.round_counters:
+            counter.tensor.fill_(self.rounds_done)
+
+    def _backward(self, loss: Tensor, factor: float, sink: BucketSink | None) -> None:
+        self._backward_target, self._accumulation_counts = (factor, sink), [0] * len(self.trained)
+        try:
+            self._loss.backward(loss)
+        finally:
+            self._backward_target = None
+
+    def _on_grad_accumulated(self, number: int, _parameter: Tensor) -> None:
+        """Add a gradient to its sum, and mark the sum as final if it is.
+
+        A gradient that is accumulated in several parts is final only after the backward pass.
+        """
+        if self._backward_target is None:
+            return
+        factor, sink = self._backward_target
+        self.sums.gradients.add(number, factor)
+        self._accumulation_counts[number] += 1
+        if self._accumulation_counts[number] > 1 and number not in self._multi_part_gradients:
+            self._multi_part_gradients.add(number)
+            if sink is not None:
+                raise ProgramError(
+                    f"the gradient of {self.trained[number].name} came in parts for the first time",
+                    hint="torch.utils.checkpoint does that unless it has use_reentrant=False",
+                )
+        if sink is not None and number not in self._multi_part_gradients:
+            self.sums.mark_final(number, sink)
+
+    # -- evaluation --------------------------------------------------------------------------------
+
+    @contextmanager
+    def scoring(self, *, is_dry_run: bool = False) -> Generator[None]:
+        """Return a context for calls of ``score``, which discards the program's writes.
+
+        Only the trained parameters that a dry-run evaluation (``is_dry_run``) has written are
+        backed up. If the dry run itself writes any, the initial state is restored.
+
+        Raises:
+            UnsupportedError: the program has written another trained parameter.
+        """
+        backups = {slot: slot.storage.clone() for slot in self._written_by_scoring}
+        try:
+            yield
+        except ProgramError:
+            if not self.is_device_lost():
+                self._discard_writes(backups, is_dry_run=is_dry_run)
+            raise
+        self._discard_writes(backups, is_dry_run=is_dry_run)
+
+    def _discard_writes(self, backups: dict[TensorSlot, Tensor], *, is_dry_run: bool) -> None:
+        written = set(self.state.guard.written()) & set(self.state.slots)
+        if is_dry_run and written:
+            self._written_by_scoring |= written
+            self.state.restore_initial()
+        elif unexpected := sorted(slot.name for slot in written - backups.keys()):
+            raise UnsupportedError(
+                f"the evaluation writes to {unexpected[0]}, although it did not on the first batch",
+                hint="evaluate a copy of the parameter",
+            )
+        for slot, values in backups.items():
+            slot.set(values)
+        self.state.guard.accept()
+
+    def score(self, batch: Batch, samples: int, seed: int) -> BatchScore:
+        """Evaluate held-out samples."""
+        batch = to_device(batch, self._dry_run.device)
+        try:
+            return self._score(batch, samples, seed)
+        except ProgramError as error:
+            if self._scores_with_gradients or "require grad" not in str(error):
+                raise
+            self._scores_with_gradients = True  # the loss differentiates the model itself
+            return self._score(batch, samples, seed)
+
+    def _score(self, batch: Batch, samples: int, seed: int) -> BatchScore:
+        self._reset()
+        with self._dry_run.modes.evaluating(), torch.set_grad_enabled(self._scores_with_gradients):
+            loss, second = self._loss(batch, seed)
+            total = self.total_of([MicroBatchLoss(loss.detach(), second, samples)])
+            named = self._loss.metrics(batch, samples)
+            return BatchScore(
+                total.loss_sum, self._loss.correct(batch, samples), total.weight, named
+            )
+
+    # -- inspection and export ---------------------------------------------------------------------
+
+    @contextmanager
+    def observing(self) -> Generator[Observer]:
+        """Yield a function that computes losses at a perturbed initial state, with fixed draws."""
+        precision = self._loss.precision
+        if all(
+            slot.tensor.dtype not in {torch.float16, torch.bfloat16} for slot in self._dry_run.slots
+        ):
+            self._loss.precision = Precision.FLOAT32
+        try:
+            with uncompiled():
+                yield partial(self._observe, [], DrawRecording())
+        finally:
+            self._loss.precision = precision
+            self.sums.clear()
+            self.state.restore_initial()
+
+    def _set_observed_state(self, perturbed_values: list[Floats], call: LossCall) -> None:
+        """Set the parameters and the step counters for a call. Fills ``perturbed_values`` once."""
+        state = self.state
+        is_perturbed = call.is_negated or not call.is_initial
+        if not perturbed_values or not is_perturbed:
+            state.restore_initial()
+        if not perturbed_values:
+            perturbed_values += perturbed(floats_of(slot.storage) for slot in state.slots)
+        self._reset()
+        if is_perturbed:
+            for slot, values in zip(state.slots, perturbed_values, strict=True):
+                slot.set(torch.from_numpy(np.asarray(-values) if call.is_negated else values))
+        for slot in self._dry_run.writes.step_counters & set(self._dry_run.replicated):
+            slot.set(slot.storage + call.step_offset)
+        for slot, values in self._dry_run.writes.pre_saturation_values.items():
+            slot.set(values)
+        state.guard.accept()
+
+    def _observe(
+        self,
+        perturbed_values: list[Floats],
+        recording: DrawRecording,
+        batch: Batch,
+        samples: int,
+        call: LossCall,
+    ) -> Observation:
+        if call.part is None:
+            recording.samples, recording.draws, recording.is_usable = samples, [], True
+        draws, replicated = (
+            FixedDraws(self._dry_run.model, recording, call.part),
+            self._dry_run.replicated,
+        )
+        self.sums.clear()
+        self._set_observed_state(perturbed_values, call)
+        before = [floats_of(slot.current) for slot in replicated]
+        with draws.active():
+            loss, second = self._loss.for_training(
+                to_device(batch, self._dry_run.device), call.seed
+            )
+            if not call.is_forward_only:
+                self._backward(loss, 1.0, None)
+        self.sums.gradients.add_all(1.0)
+        self.state.guard.check()
+        gradients: list[Floats] = []
+        for number, array in enumerate(self.trained):
+            total, _ = self.sums.gradients.pop(number)
+            values = np.zeros(array.shape, np.float32) if total is None else total.cpu().numpy()
+            gradients.append(subsample(values))
+        writes = {
+            slot.name: (values, floats_of(slot.current))
+            for slot, values in zip(replicated, before, strict=True)
+            if slot.has_original_shape and not is_statistic(slot)
+        }
+        # GPUs may multiply float32 as TF32, which has a 10-bit mantissa.
+        tolerance = 3e-2 if draws.has_half_precision else 1e-3 if loss.is_cpu else 1e-2
+        uses = draws.has_batch_norm, draws.has_class_weights, self._loss.value_count > 1
+        return Observation(
+            float(loss.detach()),
+            np.concatenate(gradients),
+            second,
+            writes,
+            tolerance,
+            *uses,
+            self._loss.second_has_gradient,
+        )
+
+    def model_file(self, locations: Sequence[ArrayLocation]) -> ModelFile:
+        """Describe the model. ``locations`` are the locations of its arrays in the state."""
+        dry_run = self._dry_run
+        arrays = dict(zip((*dry_run.replicated, *dry_run.trained), locations, strict=True))
+        return describe_model(
+            dry_run.model, dry_run.slots, arrays, dry_run.round_counters, dry_run.writes.set_once
+        )

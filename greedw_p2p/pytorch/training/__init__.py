@@ -1,0 +1,1 @@
+"""Optimizer steps of a PyTorch model, and its replica for each execution mode."""

@@ -1,0 +1,24 @@
+"""Creation of the replica for a PyTorch program's job."""
+
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.jobs.replica import Replica
+from greedw_p2p.programs.model_backend import ModelBackend
+from greedw_p2p.programs.program import Program
+from greedw_p2p.pytorch.torch_backend import TorchBackend
+from greedw_p2p.pytorch.training.local_sgd import LocalSgdTorchReplica
+from greedw_p2p.pytorch.training.replica import ExactTorchReplica, TorchReplica
+from greedw_p2p.pytorch.training.trainer import Trainer
+
+
+def torch_replica(
+    spec: JobSpec, inner: JobSpec, program: Program, backend: ModelBackend
+) -> Replica:
+    """Return a job's replica. In the spec ``inner``, each round is one optimizer step."""
+    assert isinstance(backend, TorchBackend), "the model is not a dict of numpy arrays"
+    trainer = Trainer(inner, program, backend, spec.optimizer_steps)
+    if spec.mode.local is not None:
+        return LocalSgdTorchReplica(spec, trainer)
+    return (ExactTorchReplica if spec.mode.reduction is Reduction.EXACT else TorchReplica)(
+        spec, trainer
+    )

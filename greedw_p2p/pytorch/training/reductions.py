@@ -1,0 +1,161 @@
+"""Copying of a PyTorch replica's sums to the reduced vector, and of a result to the device.
+
+Each bucket crosses between host and device in one copy. On the CPU, there is no copy.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import numpy as np
+
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.jobs.job import Gradient
+from greedw_p2p.jobs.wrappers.exact_sums import RANGE, fraction_bits, mean_divisor
+from greedw_p2p.kernels import fixed_point
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.pytorch.devices import start_copy_to_host
+from greedw_p2p.pytorch.state.model_state import ModelState
+from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.training.tensor_updates import divide, widest_float
+
+
+class VectorSink:
+    """A ``BucketSink`` that writes into a float32 vector on the host.
+
+    A bucket's copy from a device is awaited only when the next bucket is complete, so that the
+    device has work queued in the meantime.
+    """
+
+    def __init__(self, state: ModelState, vector: Floats, ready: Callable[[int], None]) -> None:
+        self.next_bucket = 0
+        self._state, self._vector, self._ready = state, torch.from_numpy(vector), ready
+        self._is_on_host = state.device.type == "cpu"
+        self._copies: deque[Callable[[], Tensor]] = deque()
+        """The copies of the newest buckets, which have not been reported."""
+
+    def target(self) -> Tensor:
+        """Return the tensor for the next bucket."""
+        part = self._vector[self._state.flat.slice_of(self.next_bucket)]
+        return part if self._is_on_host else torch.empty_like(part, device=self._state.device)
+
+    def put(self, values: Tensor) -> None:
+        """Start copying a bucket to the host, and report the buckets that have arrived."""
+        if self._is_on_host:
+            self.next_bucket += 1
+            self._ready(self.next_bucket - 1)
+            return
+        self._copies.append(start_copy_to_host(values))
+        self.next_bucket += 1
+        is_last = self.next_bucket == len(self._state.flat.buckets)
+        while len(self._copies) > (0 if is_last else 1):
+            bucket = self.next_bucket - len(self._copies)
+            self._vector[self._state.flat.slice_of(bucket)].copy_(self._copies[0]())
+            self._copies.popleft()
+            self._ready(bucket)
+
+    def abort(self) -> None:
+        """Write zeros for the buckets that have not been reported."""
+        for bucket in range(self.next_bucket - len(self._copies), len(self._state.flat.buckets)):
+            self._vector[self._state.flat.slice_of(bucket)].zero_()
+            self._ready(bucket)
+
+
+class FixedPointSink:
+    """A ``BucketSink`` that adds micro-batches to int64 sums on the device (``exact_sums.py``)."""
+
+    def __init__(self, spec: JobSpec, state: ModelState) -> None:
+        self.next_bucket = 0
+        self._spec, self._state = spec, state
+        self._scale: Final = 2.0 ** fraction_bits(spec)
+        self._total: Final = torch.zeros(
+            state.flat.elements, dtype=torch.int64, device=state.device
+        )
+        self._fits: list[Tensor | bool] = []
+        self._output: tuple[Tensor, Callable[[int], None]] | None = None
+        fixed_point.warm()
+
+    def clear(self) -> None:
+        """Start a new share."""
+        self._total.zero_()
+        self._fits = []
+
+    def begin(self, gradient: Gradient | None, ready: Callable[[int], None]) -> None:
+        """Start a micro-batch. The last one passes ``gradient``, which receives the sums."""
+        self.next_bucket, self._output = 0, None
+        if gradient is not None:
+            self._output = torch.from_numpy(gradient.view(np.int64)), ready
+
+    def target(self) -> Tensor:
+        """Return the tensor for the next bucket."""
+        elements = self._state.flat.buckets[self.next_bucket]
+        return torch.empty(elements, dtype=torch.float32, device=self._state.device)
+
+    def put(self, values: Tensor) -> None:
+        """Round a micro-batch's bucket and add it. A value out of range counts as 0."""
+        span, limit = self._state.flat.slice_of(self.next_bucket), self._scale * RANGE
+        total = self._total[span]
+        if total.is_cpu:
+            bounds = np.float32(self._scale), np.float32(limit)
+            self._fits.append(fixed_point.add_fixed(total.numpy(), values.numpy(), *bounds, True))  # noqa: FBT003
+        else:
+            fits = values.mul_(self._scale).abs() <= limit
+            total.add_(values.masked_fill_(~fits, 0).round_().long())
+            self._fits.append(fits.all())
+        self.next_bucket += 1
+        if self._output is not None:
+            self._output[0][span].copy_(total)
+            self._output[1](self.next_bucket - 1)
+
+    def abort(self) -> None:
+        """Write zeros for the remaining buckets of the last micro-batch."""
+        if self._output is not None:
+            for bucket in range(self.next_bucket, len(self._state.flat.buckets)):
+                self._output[0][self._state.flat.slice_of(bucket)].zero_()
+                self._output[1](bucket)
+
+    def overflowed_bucket(self) -> int | None:
+        """Return a bucket that has had a value out of range since the last call, or None."""
+        fits, self._fits = self._fits, []
+        if fits and not isinstance(fits[0], bool):
+            stacked = torch.stack(fits)
+            fits = list[Tensor]() if stacked.all() else stacked.tolist()
+        return fits.index(False) % len(self._state.flat.buckets) if False in fits else None
+
+    def means(self, round_number: int) -> Iterator[Tensor]:
+        """Yield the buckets of the mean, rounded as a data-parallel round rounds them."""
+        device, divisor = self._state.device, mean_divisor(self._spec, round_number)
+        place = device if widest_float(device) is torch.float64 else "cpu"
+        for bucket in range(len(self._state.flat.buckets)):
+            total = self._total[self._state.flat.slice_of(bucket)].to(place).double()
+            yield divide(total, divisor, out=total).float().to(device)
+
+
+def split_result(
+    state: ModelState, buckets: Iterator[Tensor], *, must_copy: bool
+) -> tuple[Tensor, list[Tensor | None]]:
+    """Return the mean change of the buffers, and each parameter's gradient on the device.
+
+    Args:
+        state: the model's state.
+        buckets: the buckets of the mean, on the host or on the device.
+        must_copy: whether the gradients must not share memory with the buckets.
+    """
+    flat, change = state.flat, state.buffers.stored
+    gradients: dict[int, Tensor] = {}
+    for bucket, values in enumerate(buckets):
+        if not bucket and flat.buffer_elements:
+            change = values.to(state.device)
+            continue
+        first, arrays = flat.slice_of(bucket).start, flat.bucket_arrays[bucket]
+        indices = torch.from_numpy(flat.metadata_indices[bucket][: len(arrays) + 1] - first)
+        *counts, weight = values[indices].tolist()
+        moved = values.to(state.device)
+        is_shared = moved is values
+        for location, count in zip(arrays, counts, strict=True):
+            part = moved[location.start - first : location.stop - first]
+            if count and weight:
+                gradients[location.start] = divide(part, weight, out=None if is_shared else part)
+            elif count:
+                gradients[location.start] = part.clone() if is_shared and must_copy else part
+    return change, [gradients.get(location.start) for location in state.locations]

@@ -1,0 +1,254 @@
+"""The replica of a PyTorch program in data-parallel and single-node mode.
+
+The reduced vector has the layout of the model (``FlatLayout``). For a buffer, it holds the sum of
+the micro-batches' changes, weighted by sample count. In single-node mode, no gradient and no
+parameter leaves the device.
+"""
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import msgspec
+import xxhash
+
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.ids import StateDigest
+from greedw_p2p.jobs.job import Gradient, JobLayout
+from greedw_p2p.jobs.wrappers import exact_sums
+from greedw_p2p.jobs.wrappers.quantized_sums import Quantizer
+from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.optim.schedule import learning_rate_of
+from greedw_p2p.program_errors import explain_device_assertion
+from greedw_p2p.programs.flat_layout import FlatLayout
+from greedw_p2p.programs.rounds.numpy_job import layout_of
+from greedw_p2p.pytorch.devices import request_determinism
+from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.training.optimizers import StepPosition
+from greedw_p2p.pytorch.training.reductions import FixedPointSink, VectorSink
+from greedw_p2p.pytorch.training.trainer import Trainer
+from greedw_p2p.reduction.layout import BucketLayout
+from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
+from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
+
+
+class FloatSums:
+    """The conversion between float32 sums and the reduced vector, which may be quantized."""
+
+    def __init__(self, spec: JobSpec, flat: FlatLayout) -> None:
+        self.layout = JobLayout(BucketLayout(flat.buckets), layout_of(spec).state_bytes)
+        self._quantizer = None
+        if spec.mode.reduction is Reduction.INT8:
+            self._quantizer = Quantizer(self.layout, flat.non_gradient_indices)
+            self.layout = self._quantizer.layout
+
+    def output(
+        self, gradient: Gradient, ready: Callable[[int], None]
+    ) -> tuple[Floats, Callable[[int], None]]:
+        """Return the vector to write sums to, and the callback for its final buckets."""
+        return (
+            (gradient, ready)
+            if self._quantizer is None
+            else self._quantizer.output(gradient, ready)
+        )
+
+    def mean_of(self, result: Gradient) -> Floats:
+        """Return the float32 mean that a result holds."""
+        return result if self._quantizer is None else self._quantizer.mean_of(result)
+
+
+class TorchReplica:
+    """Implements :class:`greedw_p2p.jobs.replica.Replica` with float32 or int8 sums."""
+
+    accumulates = True
+
+    def __init__(self, spec: JobSpec, trainer: Trainer) -> None:
+        self.trainer: Final = trainer
+        self._spec, self._state = spec, trainer.state
+        self._sums: Final = FloatSums(spec, trainer.state.flat)
+        self.layout = self._sums.layout
+        self.rounding_signature = 0
+        self._rounds_done = spec.first_round
+
+    def warm(self) -> None:
+        """Probe the optimizer, and try short micro-batches and held-out samples."""
+        self.rounding_signature = self.trainer.optimizer.rounding_signature()
+        with explain_device_assertion(), self.trainer.backend.scoring(is_dry_run=True):
+            self.trainer.runner.warm()
+
+    def initialize(self) -> None:
+        """Set the initial state."""
+        self.trainer.initialize()
+
+    def digest(self) -> StateDigest:
+        """Return the fingerprint of the parameters and the buffers."""
+        identity = self.trainer.optimizer.identity
+        return StateDigest(xxhash.xxh3_128_digest(self._state.fingerprint() + identity))
+
+    def snapshot(self, *, parameters_only: bool = False) -> SnapshotContent:
+        """Describe the state; raises CheckpointError if the program has corrupted it."""
+        if not self.trainer.is_intact:
+            raise CheckpointError("the program failed while it was changing the state")
+        optimizer = SnapshotContent(()) if parameters_only else self.trainer.optimizer.snapshot()
+        return SnapshotContent([self._state.array(), *optimizer.arrays], optimizer.metadata)
+
+    def load(self, snapshot: Snapshot, on_piece: OnPiece, *, parameters_only: bool = False) -> None:
+        """Replace the state, or only the parameters and the buffers."""
+        self.trainer.begin()
+        self._state.load(snapshot, on_piece)
+        if not parameters_only:
+            self.trainer.optimizer.load(snapshot, on_piece)
+            self.trainer.is_intact = True
+
+    def observe(self, evaluation: HeldOutLoss | None) -> None:
+        """Record the newest held-out loss."""
+        self.trainer.optimizer.observe(evaluation)
+
+    def begin_share(self, samples: int, step_done: Callable[[], None], *, extends: bool) -> None:
+        """Discard the sums. If the share is extended, the caller adds the new sums to the old."""
+        del samples, step_done, extends
+        self.trainer.begin()
+
+    def compute(
+        self,
+        round_number: int,
+        start: int,
+        count: int,
+        *,
+        gradient: Gradient | None,
+        ready: Callable[[int], None],
+    ) -> MetricSums:
+        """Add a piece to the sums on the device, and write them if it is the last one."""
+        sink, guarded = None, _GuardedCallback(ready)
+        if gradient is not None:
+            sink = VectorSink(self._state, *self._sums.output(gradient, guarded))
+        metrics = self.trainer.accumulate(round_number, range(start, start + count), sink)
+        guarded.reraise()
+        if gradient is not None:
+            self.trainer.begin()
+        return metrics
+
+    def apply(self, round_number: int, result: Gradient) -> None:
+        """Take one step with the mean gradient, and add the mean change to each buffer."""
+        self._apply(round_number, self._buckets_of(self._sums.mean_of(result)))
+
+    def train(self, round_number: int) -> MetricSums:
+        """Compute and apply a whole round. Its gradient is not quantized, as it is not sent."""
+        positions = range(*self._spec.batch_range(round_number))
+        metrics = self.trainer.train(round_number, positions, self._position(round_number))
+        self._rounds_done = round_number + 1
+        return metrics
+
+    def evaluate(self, start: int, count: int) -> MetricSums:
+        """Evaluate held-out samples."""
+        return self.trainer.evaluate(self._rounds_done, start, count)
+
+    def is_device_lost(self) -> bool:
+        """Return whether the device has become unusable for this process."""
+        return self.trainer.backend.is_device_lost()
+
+    def _apply(self, round_number: int, buckets: Iterator[Tensor]) -> None:
+        self.trainer.apply(buckets, self._position(round_number))
+        self._rounds_done = round_number + 1
+
+    def _position(self, round_number: int) -> StepPosition:
+        return StepPosition(round_number, learning_rate_of(self._spec, round_number))
+
+    def _buckets_of(self, mean: Floats) -> Iterator[Tensor]:
+        yield from torch.from_numpy(mean).split(self._state.flat.buckets)
+
+
+class ExactTorchReplica(TorchReplica):
+    """The replica for exact sums, which rounds each micro-batch to fixed point on the device."""
+
+    def __init__(self, spec: JobSpec, trainer: Trainer) -> None:
+        super().__init__(spec, trainer)
+        request_determinism(trainer.state.device)
+        self.layout = exact_sums.exact_layout(self.layout)
+        self._sink: Final = FixedPointSink(spec, trainer.state)
+        self._mean: Final = aligned_floats(trainer.state.flat.elements)
+
+    def begin_share(self, samples: int, step_done: Callable[[], None], *, extends: bool) -> None:
+        """Discard the sums."""
+        super().begin_share(samples, step_done, extends=extends)
+        self._sink.clear()
+
+    def compute(
+        self,
+        round_number: int,
+        start: int,
+        count: int,
+        *,
+        gradient: Gradient | None,
+        ready: Callable[[int], None],
+    ) -> MetricSums:
+        """Add whole micro-batches to the int64 sums, and write them if these are the last ones.
+
+        Raises:
+            JobError: a gradient is out of range although the loss is finite.
+        """
+        batches = exact_sums.micro_batches(self._spec, start, count) or [(start, 0)]
+        partials, guarded = list[MetricSums](), _GuardedCallback(ready)
+        for first, size in batches:
+            self._sink.begin(gradient if first + size == start + count else None, guarded)
+            self.trainer.begin()
+            positions = range(first, first + size)
+            partials.append(self.trainer.accumulate(round_number, positions, self._sink))
+            guarded.reraise()
+        metrics = exact_sums.sum_metrics(self._spec, partials, self._spec.batch)
+        if (
+            math.isfinite(metrics.loss_sum)
+            and (bucket := self._sink.overflowed_bucket()) is not None
+        ):
+            raise exact_sums.range_error(round_number, bucket)
+        return metrics
+
+    def apply(self, round_number: int, result: Gradient) -> None:
+        """Convert the sum to a float32 mean with a single rounding, and apply it."""
+        exact_sums.write_mean(self._spec, round_number, result, self._mean)
+        self._apply(round_number, self._buckets_of(self._mean))
+
+    def train(self, round_number: int) -> MetricSums:
+        """Compute and apply a whole round, bit-identically to a data-parallel round."""
+        start, stop = self._spec.batch_range(round_number)
+        self._sink.clear()
+        metrics = self.compute(round_number, start, stop - start, gradient=None, ready=_ignore)
+        if not metrics.is_usable:
+            return msgspec.structs.replace(metrics, loss_sum=math.nan)
+        self._apply(round_number, self._sink.means(round_number))
+        return metrics
+
+    def evaluate(self, start: int, count: int) -> MetricSums:
+        """Evaluate held-out samples, with a sum that is independent of the shares."""
+        evaluate = super().evaluate
+        partials = [evaluate(*one) for one in exact_sums.micro_batches(self._spec, start, count)]
+        return exact_sums.sum_metrics(self._spec, partials, self._spec.held_out)
+
+
+class _GuardedCallback:
+    """The worker's callback for final buckets, which is invoked from inside user code.
+
+    An exception from it is recorded and raised afterward, because user code could catch it.
+    """
+
+    def __init__(self, ready: Callable[[int], None]) -> None:
+        self._ready = ready
+        self._error: BaseException | None = None
+
+    def __call__(self, bucket: int) -> None:
+        if self._error is None:
+            try:
+                self._ready(bucket)
+            except BaseException as error:  # noqa: BLE001 - ``reraise`` raises it
+                self._error = error
+
+    def reraise(self) -> None:
+        """Raise the recorded exception, if any."""
+        if self._error is not None:
+            raise self._error
+
+
+def _ignore(_bucket: int) -> None:
+    """Ignore a finished bucket: single-node mode sends no gradients."""

@@ -1,0 +1,210 @@
+"""Gradients and optimizer steps of a PyTorch program, without any copy of its state."""
+
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.jobs.wrappers.noise_probe import noise_between, probe_stride
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
+from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.rounds.runner import ProgramRunner, SampleBatch
+from greedw_p2p.pytorch.state.share_sums import BucketSink
+from greedw_p2p.pytorch.tensors import Tensor, floats_of, torch
+from greedw_p2p.pytorch.torch_backend import MicroBatchLoss, TorchBackend
+from greedw_p2p.pytorch.training.optimizers import StepPosition, optimizer_of
+from greedw_p2p.pytorch.training.reductions import split_result
+from greedw_p2p.reduction.parts import MetricSums
+
+
+class Trainer:
+    """A program's model, data and optimizer. Each round of ``spec`` is one optimizer step."""
+
+    def __init__(self, spec: JobSpec, program: Program, backend: TorchBackend, steps: int) -> None:
+        """Prepare for a job of ``steps`` optimizer steps in total."""
+        self.program: Final = program
+        self.backend: Final = backend
+        self.state: Final = backend.state
+        self.runner: Final = ProgramRunner(spec, program, backend)
+        self.optimizer: Final = optimizer_of(spec, backend, steps)
+        self.is_intact = True
+        """False once the program has changed the state in an unknown way."""
+
+        self._spec = spec
+        self._pieces: list[range] = []
+
+    def initialize(self) -> None:
+        """Set the initial state."""
+        self.begin()
+        self.optimizer.clear()
+        self.state.restore_initial()
+        self.optimizer.reset()
+        self.is_intact = True
+
+    def begin(self) -> None:
+        """Discard the sums, for a new share."""
+        self.backend.sums.clear()
+        self._pieces = []
+
+    def accumulate(
+        self, round_number: int, positions: range, sink: BucketSink | None
+    ) -> MetricSums:
+        """Add a piece of a share to the sums. If ``sink`` is given, write the sums to it.
+
+        If a sample cannot be computed, the loss is NaN, and the sums are meaningless.
+
+        Raises:
+            ProgramError: this machine cannot continue the job (``ProgramRunner.fault_metrics``).
+        """
+        self._pieces.append(positions)
+        self.backend.rounds_done = round_number
+        try:
+            return self._compute_within_memory(round_number, sink)
+        except ProgramError as fault:
+            self.is_intact &= not isinstance(fault, UnsupportedError)
+            metrics = self.runner.fault_metrics(round_number, len(positions), fault)
+        self.begin()
+        if sink is not None:
+            sink.abort()
+        return metrics
+
+    def train(
+        self,
+        round_number: int,
+        positions: range,
+        position: StepPosition,
+        *,
+        is_probed: bool = False,
+    ) -> MetricSums:
+        """Compute samples and take one step. If the loss is NaN, the state has not changed.
+
+        With ``is_probed``, the step's gradient is compared with that of the next round's samples.
+        """
+        probe = self._probe(round_number + 1) if is_probed and self.backend.is_repeatable else None
+        self.begin()
+        metrics, sums = self.accumulate(round_number, positions, None), self.backend.sums
+        gradients = sums.pop_means() if metrics.is_usable else []
+        if not metrics.is_usable or not _are_finite([*gradients, change := sums.mean_change()]):
+            self.begin()
+            return msgspec.structs.replace(metrics, loss_sum=math.nan)
+        if probe is not None:
+            noise = noise_between(probe, self._subsample(gradients))
+            metrics = msgspec.structs.replace(metrics, noise=noise)
+        self._step(None if sums.micro_batches == 1 else change, gradients, position)
+        return metrics
+
+    def apply(self, buckets: Iterator[Tensor], position: StepPosition) -> None:
+        """Take one step with the buckets of a mean gradient, without modifying them."""
+        self.begin()
+        must_copy = self.optimizer.modifies_gradients
+        self._step(*split_result(self.state, buckets, must_copy=must_copy), position)
+
+    def evaluate(self, rounds_done: int, start: int, count: int) -> MetricSums:
+        """Evaluate held-out samples; raises ProgramError."""
+        self.backend.rounds_done = rounds_done
+        try:
+            with self.backend.scoring():
+                return self.runner.evaluate(start, count)
+        except UnsupportedError:
+            self.is_intact = False
+            raise
+
+    def _probe(self, round_number: int) -> Floats | None:
+        """Return a subsample of a round's gradient; None if the program fails on its samples.
+
+        The step that trains on these samples reports the failure.
+        """
+        self.begin()
+        with suppress(ProgramError), self.backend.device_errors():
+            positions = range(*self._spec.batch_range(round_number))
+            for batch in self.runner.read_aside(round_number, positions):
+                self.backend.gradient(
+                    batch.content, batch.samples, batch.seed, batch.round_samples, None
+                )
+            return self._subsample(self.backend.sums.pop_means())
+        return None
+
+    def _subsample(self, gradients: Sequence[Tensor | None]) -> Floats:
+        """Return evenly spaced elements of the gradients, with zeros for unused parameters."""
+        stride = probe_stride(self.state.flat.parameter_count)
+        parts = [
+            torch.zeros(-(-slot.tensor.numel() // stride), dtype=torch.float32, device="cpu")
+            if gradient is None
+            else gradient.flatten()[::stride].cpu()
+            for slot, gradient in zip(self.state.slots, gradients, strict=True)
+        ]
+        return floats_of(torch.cat(parts))
+
+    def _step(
+        self, change: Tensor | None, gradients: list[Tensor | None], position: StepPosition
+    ) -> None:
+        """Update the buffers (None keeps the last micro-batch's values), then the parameters."""
+        self.is_intact = False
+        if change is None:
+            self.state.buffers.keep_last()
+        else:
+            self.state.buffers.add(change)
+        self.optimizer.step(gradients, position)
+        self.is_intact = True
+
+    def _compute_within_memory(self, round_number: int, sink: BucketSink | None) -> MetricSums:
+        """Compute the newest piece. If memory runs out, redo the share in smaller passes.
+
+        The failed backward pass has already changed some sums. Buckets that the sink has received
+        are complete, and are not written again.
+        """
+        pieces = self._pieces[-1:]
+        while True:
+            try:
+                for piece in pieces[:-1]:
+                    self._compute(round_number, piece, None)
+                return self._compute(round_number, pieces[-1], sink)
+            except ProgramError as error:
+                if not is_out_of_memory(error) or not self.runner.halve_micro_batches():
+                    raise
+            # Retry outside the ``except`` block, where the traceback cannot keep activations alive.
+            self.backend.sums.clear()
+            pieces = self._pieces
+
+    def _compute(self, round_number: int, positions: range, sink: BucketSink | None) -> MetricSums:
+        def gradient(batch: SampleBatch) -> MicroBatchLoss:
+            with self.backend.device_errors():
+                return self.backend.gradient(
+                    batch.content,
+                    batch.samples,
+                    batch.seed,
+                    batch.round_samples,
+                    sink if batch.is_last else None,
+                )
+
+        try:
+            losses = self.runner.run(round_number, positions, gradient)
+        except ProgramError as error:
+            if not isinstance(error, UnsupportedError) and not self.backend.is_device_lost():
+                self.state.guard.check()
+            raise
+        with self.backend.device_errors():
+            total = self.backend.total_of(losses)
+            self.state.guard.check()
+            self.state.buffers.warn()
+            if sink is not None:
+                self.backend.sums.flush(sink)
+        loss_sum = total.loss_sum
+        if not loss_sum:
+            loss_sum = self.program.zero_loss * sum(
+                loss.samples for loss in losses if loss.has_gradient
+            )
+        return MetricSums(len(positions), loss_sum, 0, total.weight)
+
+
+def _are_finite(tensors: Sequence[Tensor | None]) -> bool:
+    """Return whether all elements are finite, waiting for the device only once."""
+    used = [tensor for tensor in tensors if tensor is not None and tensor.numel()]
+    # A sum is faster than a test of each element, which is needed only if a sum overflows.
+    if not used or torch.stack([t.sum().to(used[0].device) for t in used]).isfinite().all():
+        return True
+    return all(bool(tensor.isfinite().all()) for tensor in used)

@@ -1,0 +1,1 @@
+"""The files, arguments and packages that a job sends to the members."""

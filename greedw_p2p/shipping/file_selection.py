@@ -1,0 +1,389 @@
+"""Selection of the files that are sent with a program, besides its source code.
+
+Rules:
+
+1. The paths of ``--with`` are sent.
+2. The files that a run of the program read or tested are sent, and so are the directories that it
+   listed and the paths that its arguments name. A directory is sent recursively.
+3. If samples come from several files, the directory that holds all of those files is sent.
+4. The program's own directory is never sent whole. If it is listed or holds samples, its files
+   with the same suffixes as the files that were read are sent.
+5. The run's outputs are not sent. Listing or naming a directory that the run wrote to does not send
+   the directory, which probably holds the outputs of earlier runs.
+6. Hidden files, credentials and Python environments are sent only if ``--with`` names them. An
+   empty hidden file that the run used is a marker, and is sent.
+7. A path that the program spells out as an absolute path is not sent, because the program would
+   not read the copy. This does not apply within a script's project (``script_files.py``).
+"""
+
+import ast
+import os
+import re
+import stat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from greedw_p2p.description.program_settings import SCRIPT_FILE
+from greedw_p2p.program_errors import ProgramError, format_names
+from greedw_p2p.shipping.bundle import DEPTH_MAX, NAME_BYTES_MAX, Bundle, is_valid_name
+from greedw_p2p.shipping.credentials import is_credential
+from greedw_p2p.shipping.file_access import FileAccesses
+from greedw_p2p.shipping.file_layout import LAYOUT_FILE
+from greedw_p2p.shipping.launch import LAUNCH_FILE
+from greedw_p2p.shipping.manifest import DATA_FILES_MAX, MANIFEST_FILE
+from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
+
+_SAMPLE_FILES_MIN: Final = 3
+"""Number of sampled files that indicates a file per sample or shard, and not one per split."""
+
+_ENVIRONMENT_MARKERS: Final = ("pyvenv.cfg", "conda-meta", "node.key")
+"""Entries of a virtual environment, a conda environment and a node's state directory."""
+
+_GENERATED_SUFFIXES: Final = ("__pycache__", ".egg-info", ".dist-info")
+RESERVED_NAMES: Final = (LAUNCH_FILE, LAYOUT_FILE, MANIFEST_FILE, PACKAGE_LIST_FILE, SCRIPT_FILE)
+
+PRIVATE_NOTE: Final = (
+    "hidden files and possible credentials are not sent: {names}. To send one to all members: "
+    "--with {first}"
+)
+_OUTPUT: Final = (
+    "the program writes to {names}, so only the files that it opened there are sent. To send all: "
+    "--with {first}"
+)
+_ABSOLUTE: Final = (
+    "files that the program reads by an absolute path are not sent, so every member needs {names}. "
+    "To send them, use a path relative to the program's directory"
+)
+_UNUSABLE: Final = "unreadable files, special files and cyclic links are not sent: {names}"
+
+
+@dataclass(frozen=True, slots=True)
+class FileSelection:
+    """The files to send, with paths relative to the program's directory."""
+
+    sizes: Mapping[str, int]
+    directories: tuple[str, ...]
+    """Directories that the program needs even if no file in them is sent."""
+
+    notes: tuple[str, ...]
+    """Notes for the user on files that are withheld."""
+
+
+def select_files(
+    source: Bundle,
+    directory: Path,
+    extra: Iterable[Path],
+    arguments: Sequence[str],
+    accesses: FileAccesses,
+    own: Iterable[str] = (),
+) -> FileSelection:
+    """Select the files of a program's directory that its members need.
+
+    Args:
+        source: the program's source files, which the result omits.
+        directory: the absolute path of the program's directory.
+        extra: the paths of ``--with``.
+        arguments: the program's arguments and the values of its variables.
+        accesses: the paths that a run of the program used.
+        own: subdirectories that also count as the program's own, such as its working directory.
+
+    Raises:
+        ProgramError: a path of ``extra`` cannot be sent, or there are too many files.
+    """
+    words = [word for text in arguments for word in (text, *re.split("[=,]", text))]
+    has_absolute = any(map(os.path.isabs, accesses.read | accesses.listed | accesses.tested))
+    spelled = _absolute_paths(source, directory, words) if has_absolute else []
+    selector = _Selector(str(directory), accesses, spelled, own)
+    for given in extra:
+        selector.add_given(given)
+    selector.add_used(words)
+    return selector.result(source)
+
+
+def has_other_files(directory: Path) -> bool:
+    """Return whether a program's directory has a visible file that is not Python source."""
+    for parent, directories, files in os.walk(directory):
+        directories[:] = [
+            name
+            for name in directories
+            if not is_hidden_or_generated(name) and not is_environment(os.path.join(parent, name))
+        ]
+        if any(not is_hidden_or_generated(name) and not name.endswith(".py") for name in files):
+            return True
+        if any(os.path.islink(os.path.join(parent, name)) for name in directories):
+            return True
+    return False
+
+
+class _Selector:
+    """Accumulates the selected files, and the withheld ones by reason."""
+
+    def __init__(
+        self, root: str, accesses: FileAccesses, absolute_paths: Sequence[str], own: Iterable[str]
+    ) -> None:
+        self._own = {os.curdir, *own}
+        self._root, self._accesses = os.path.join(root, ""), accesses
+        self._absolute_paths = tuple(absolute_paths)
+        self._sizes: dict[str, int] = {}
+        self._directories: set[str] = set()
+        self._walked: set[str] = set()
+        self._withheld: dict[str, set[str]] = {}
+        self._environments: dict[str, bool] = {}
+        self._written = {self._relative(path) for path in accesses.written}
+
+    def add_given(self, given: Path) -> None:
+        """Add a path of ``--with``."""
+        name = self._relative(os.path.abspath(given))
+        if _is_outside(name):
+            raise ProgramError(
+                f"{given} is not in the program's directory {os.path.dirname(self._root)}",
+                hint=(
+                    "move it there or add a symbolic link to it, or put it at the same path on "
+                    "every member and do not send it"
+                ),
+            )
+        if name.partition(os.sep)[0] in RESERVED_NAMES:
+            raise ProgramError(f"greedw uses the name {name} itself", hint="give it another name")
+        self._add(name, is_given=True, may_be_secret=True)
+
+    def add_used(self, words: Iterable[str]) -> None:
+        """Add the paths that the run used, and those among the words of its arguments."""
+        accesses = self._accesses
+        named = (w for w in words if not os.path.isabs(w) and os.path.exists(self._root + w))
+        read, sampled = self._names(accesses.read), self._names(accesses.sampled)
+        listed = self._names(accesses.listed)
+        for name in sorted(read):
+            if self._is_eligible(name, is_noted=True):
+                self._add(name, is_input=True)
+        for name in sorted(self._names(accesses.tested) - read):
+            if self._is_eligible(name, is_noted=False):
+                self._add(name)
+        outputs = {parent for name in self._written for parent in (name, *parents_of(name))}
+        for name in sorted((listed | self._names(named)) - self._own):
+            if not self._is_eligible(name, is_noted=True):
+                continue
+            if name in outputs and os.path.isdir(self._root + name):
+                self._withhold(_OUTPUT, name)
+            else:
+                self._add(name)
+        self._add_samples(sampled)
+        for directory in sorted(listed & self._own):
+            self._add_siblings(directory, read)
+        for name in {*listed, *map(os.path.dirname, self._written)} - {"", os.curdir}:
+            is_made_by_run = name in self._written or not os.path.isdir(self._root + name)
+            if not is_made_by_run and self._is_eligible(name, is_noted=False):
+                self._directories.add(name)
+
+    def result(self, source: Bundle) -> FileSelection:
+        """Return the selection without the files of ``source``."""
+        sizes = {name: size for name, size in self._sizes.items() if name not in source.files}
+        parents = {os.path.dirname(name) for name in (*sizes, *source.files)}
+        parents.update(parent for name in tuple(parents) for parent in parents_of(name))
+        directories = tuple(sorted(filter(is_valid_name, self._directories - parents)))
+        notes: list[str] = []
+        for text, withheld in self._withheld.items():
+            names = sorted(withheld - self._sizes.keys() - source.files.keys() - self._walked)
+            if text == _OUTPUT:
+                names = list(filter(self._has_unsent_input, names))
+            if names:
+                notes.append(text.format(names=format_names(names), first=names[0]))
+        return FileSelection(sizes, directories, tuple(notes))
+
+    def _relative(self, path: str) -> str:
+        path = os.path.normpath(path)
+        if path.startswith(self._root):
+            return path[len(self._root) :]
+        return os.path.relpath(path, self._root) if os.path.isabs(path) else path
+
+    def _names(self, paths: Iterable[str]) -> set[str]:
+        """Return the relative form of the paths that a copy of the directory can serve."""
+        names: set[str] = set()
+        for path in paths:
+            spelled = (p for p in self._absolute_paths if f"{path}{os.sep}".startswith(p))
+            if prefix := next(spelled, ""):
+                self._withhold(_ABSOLUTE, os.path.dirname(prefix))
+            elif not _is_outside(name := self._relative(path)):
+                names.add(name)
+        return names
+
+    def _is_eligible(self, name: str, *, is_noted: bool) -> bool:
+        """Return whether a path may be added automatically; ``is_noted`` reports a hidden one."""
+        if _is_outside(name):
+            return False
+        for parent in (*parents_of(name), name):
+            if parent in self._own:
+                continue
+            if parent not in self._environments and parent != name:
+                self._environments[parent] = is_environment(self._root + parent)
+            if self._environments.get(parent) or parent.endswith(_GENERATED_SUFFIXES):
+                return False
+            if os.path.basename(parent).startswith(".") and not _is_empty_file(self._root + parent):
+                if is_noted and not is_environment(self._root + parent):
+                    self._withhold(PRIVATE_NOTE, parent)
+                return False
+        return True
+
+    def _add_samples(self, sampled: set[str]) -> None:
+        groups: dict[str, list[str]] = {}
+        for name in sorted(sampled):
+            if self._is_eligible(name, is_noted=False):
+                parents = os.curdir, *parents_of(name)
+                top = next((one for one in parents if one not in self._own), parents[-1])
+                groups.setdefault(top, []).append(name)
+        for top, names in groups.items():
+            if len(names) >= _SAMPLE_FILES_MIN and top in self._own:
+                self._add_siblings(top, names)
+            elif len(names) >= _SAMPLE_FILES_MIN:
+                self._add(os.path.commonpath(names))
+
+    def _add_siblings(self, directory: str, names: Iterable[str]) -> None:
+        """Add a directory's files that have the suffix of one of its files in ``names``."""
+        inside = (name for name in names if (os.path.dirname(name) or os.curdir) == directory)
+        suffixes = {os.path.splitext(name)[1] for name in inside} - {".py"}
+        for entry in sorted(os.listdir(self._root + directory)) if suffixes else ():
+            name = os.path.normpath(os.path.join(directory, entry))
+            is_similar = os.path.splitext(name)[1] in suffixes and not is_hidden_or_generated(entry)
+            if is_similar and os.path.isfile(self._root + name):
+                self._add(name)
+
+    def _add(
+        self,
+        name: str,
+        ancestors: tuple[str, ...] = (),
+        *,
+        is_given: bool = False,
+        is_input: bool = False,
+        may_be_secret: bool = False,
+    ) -> None:
+        """Add a file, or a directory's files, following symbolic links.
+
+        Args:
+            name: the relative path.
+            ancestors: the resolved directories that are being walked.
+            is_given: whether ``--with`` covers the path, so that a failure is an error.
+            is_input: whether the run read the file before any change.
+            may_be_secret: whether the user named this very path.
+        """
+        if name in self._sizes or (name in self._walked and not may_be_secret):
+            return
+        path = self._root + name
+        try:
+            status = os.stat(path)
+            is_output = name in self._written or self._accesses.is_changed_by_run(status)
+            if stat.S_ISDIR(status.st_mode):
+                if may_be_secret or not is_environment(path):
+                    self._add_directory(name, ancestors, is_given=is_given)
+            elif not stat.S_ISREG(status.st_mode):
+                problem = f"{name} is not a regular file"
+                self._reject(name, problem, "move it out of the directory", is_given=is_given)
+            elif is_output and not (is_given or is_input):
+                pass
+            elif not may_be_secret and is_credential(path, name, status.st_size):
+                self._withhold(PRIVATE_NOTE, name)
+            else:
+                self._add_file(name, status.st_size)
+        except OSError as error:
+            if is_given or os.path.lexists(path):
+                problem = f"{name} cannot be read: {error.strerror}"
+                self._reject(name, problem, "", is_given=is_given)
+
+    def _add_directory(self, name: str, ancestors: tuple[str, ...], *, is_given: bool) -> None:
+        real = os.path.realpath(self._root + name)
+        if real in ancestors or (not is_given and self._root.startswith(os.path.join(real, ""))):
+            problem = f"{name} is a link to a directory that contains it"
+            self._reject(name, problem, "remove the link", is_given=is_given)
+            return
+        for entry in sorted(os.listdir(real)):
+            if not is_hidden_or_generated(entry):
+                child = entry if name == os.curdir else f"{name}{os.sep}{entry}"
+                self._add(child, (*ancestors, real), is_given=is_given)
+        self._walked.add(name)
+        if name not in self._written:
+            self._directories.add(name)
+
+    def _add_file(self, name: str, nbytes: int) -> None:
+        if not is_valid_name(name):
+            raise ProgramError(
+                f"the path {name} is too long to be sent",
+                hint=f"use at most {DEPTH_MAX} components and {NAME_BYTES_MAX} bytes",
+            )
+        if len(self._sizes) >= DATA_FILES_MAX:
+            raise ProgramError(
+                f"with {name.partition(os.sep)[0]}, the program has more than the "
+                f"{DATA_FILES_MAX:,} files that can be sent",
+                hint=(
+                    "combine small files into archives, or put the data outside the program's "
+                    "directory, at the same absolute path on every member"
+                ),
+            )
+        self._sizes[name] = nbytes
+
+    def _reject(self, name: str, problem: str, hint: str, *, is_given: bool) -> None:
+        if is_given:
+            raise ProgramError(problem, hint=hint)
+        self._withhold(_UNUSABLE, name)
+
+    def _withhold(self, note: str, name: str) -> None:
+        self._withheld.setdefault(note, set()).add(name)
+
+    def _has_unsent_input(self, directory: str) -> bool:
+        """Return whether a directory has a file that is neither sent nor an output of the run."""
+        for parent, _, files in os.walk(self._root + directory):
+            for path in (
+                os.path.join(parent, file) for file in files if not is_hidden_or_generated(file)
+            ):
+                name = self._relative(path)
+                if name not in self._sizes and name not in self._written:
+                    with suppress(OSError):
+                        if not self._accesses.is_changed_by_run(os.stat(path)):
+                            return True
+        return False
+
+
+def _absolute_paths(source: Bundle, directory: Path, words: Iterable[str]) -> list[str]:
+    """Return the absolute paths in ``directory`` that the source or the arguments spell out.
+
+    Each ends with a separator. Of a pattern or a template, only the constant directories count.
+    """
+    root, paths = os.path.join(directory, ""), set[str]()
+    for text in (*words, *_string_literals(source)):
+        if text.startswith((os.sep, f"~{os.sep}")):
+            constant = re.sub(r"[^/]*[*?\[{%].*", "", os.path.expanduser(text))
+            path = os.path.join(os.path.normpath(constant), "")
+            if path.startswith(root):
+                paths.add(path)
+    return sorted(paths)
+
+
+def _string_literals(source: Bundle) -> Iterator[str]:
+    for content in source.files.values():
+        for node in ast.walk(ast.parse(content)):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                yield node.value
+
+
+def parents_of(name: str) -> list[str]:
+    """Return the directories that contain a relative path, outermost first."""
+    parts = name.split(os.sep)
+    return [os.sep.join(parts[:count]) for count in range(1, len(parts))]
+
+
+def _is_empty_file(path: str) -> bool:
+    return os.path.isfile(path) and not os.path.getsize(path)
+
+
+def _is_outside(name: str) -> bool:
+    return name.partition(os.sep)[0] == os.pardir
+
+
+def is_hidden_or_generated(entry: str) -> bool:
+    """Return whether a directory entry is hidden, or is a by-product of Python."""
+    return entry.startswith(".") or entry.endswith(_GENERATED_SUFFIXES)
+
+
+def is_environment(path: str) -> bool:
+    """Return whether a directory is a Python environment or a node's state directory."""
+    return any(os.path.lexists(os.path.join(path, marker)) for marker in _ENVIRONMENT_MARKERS)

@@ -1,0 +1,177 @@
+"""A program's launch environment for ``check``, ``train``, ``export`` and ``predict``.
+
+The working directory holds a copy of the program's files. ``sys.argv`` has the file name and the
+arguments that followed ``--``. The environment is that of the machine's daemon, plus the variables
+of ``--env``. Arguments and variables are packed with the program, so they reach every member and
+last as long as the job's checkpoints.
+"""
+
+import ast
+import os
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, Self
+
+import msgspec
+
+from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.record import Record, pack, unpack
+from greedw_p2p.shipping import relocation
+from greedw_p2p.shipping.bundle import Bundle
+from greedw_p2p.shipping.credentials import may_hold_secret
+
+LAUNCH_FILE: Final = ".launch"
+
+_NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+
+_READ_AT_START: Final = re.compile(r"(PYTHON|LD_|GREEDW_)\w*|(OMP|OPENBLAS|MKL|NUMBA)_NUM_THREADS")
+"""Variables that a process reads before it loads the program. A job cannot set them."""
+
+_MACHINE_SPECIFIC: Final = re.compile(
+    r"HOME|PATH|PWD|USER|LOGNAME|SHELL|HOSTNAME|TMPDIR|TERM|LANG|TZ|_|(LC|XDG|CUDA)_\w+"
+)
+"""Variables that are expected to differ between machines."""
+
+_LAUNCHER_SPECIFIC: Final = re.compile(
+    r"SHLVL|OLDPWD|PS1|COLUMNS|LINES|MAKEFLAGS|MAKELEVEL|MFLAGS|VIRTUAL_ENV\w*"
+    r"|_*(KMP|CONDA|UV|SLURM|QT)_\w+"
+    r"|\w+_(HOME|CACHE|CACHE_DIR|PROXY|VISIBLE_DEVICES)",
+    re.IGNORECASE,
+)
+"""Variables with which shells, launchers and their libraries describe their own machine."""
+
+_SECRET: Final = re.compile(
+    r"\w*(SECRET|PASSW|CREDENTIAL|WEBHOOK|CONNECTION_?STR|(TOKEN|KEY|PASS|PWD|AUTH|DSN|_PAT)[_=])"
+    r"|.*://[^/]*@",
+    re.IGNORECASE,
+)
+"""Matches the start of a ``NAME=VALUE`` that probably holds a credential."""
+
+
+class LaunchSettings(Record, frozen=True):
+    """A program's arguments and variables, as bytes because they need not be valid UTF-8.
+
+    ``origin`` is the directory from which the files were copied, on the machine that started the
+    job. ``referenced_variables`` names the environment variables that the source appears to read
+    and that ``--env`` does not set.
+    """
+
+    arguments: tuple[bytes, ...] = ()
+    variables: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
+    origin: bytes = b""
+    referenced_variables: tuple[str, ...] = ()
+
+    @classmethod
+    def create(
+        cls, bundle: Bundle, origin: Path, arguments: Sequence[str], variables: Iterable[str]
+    ) -> Self:
+        """Build the launch settings. Each of ``variables`` is ``NAME`` or ``NAME=VALUE``.
+
+        Raises:
+            ValueError: a variable is not set in this process, or a job cannot set it.
+        """
+        given = dict(map(_parse_variable, variables))
+        referenced_variables = tuple(sorted(set(_referenced_variables(bundle)) - set(given)))
+        return cls(
+            tuple(map(os.fsencode, arguments)), given, os.fsencode(origin), referenced_variables
+        )
+
+    @classmethod
+    def read(cls, directory: Path) -> Self:
+        """Read the launch settings in a program's directory. Version 0.2.0 packed none.
+
+        Raises:
+            ProgramError: the file is damaged.
+        """
+        try:
+            return unpack((directory / LAUNCH_FILE).read_bytes(), cls)
+        except FileNotFoundError:
+            return cls()
+        except (OSError, MalformedMessageError) as error:
+            raise ProgramError(f"the program's arguments cannot be read: {error}") from error
+
+    def added_to(self, bundle: Bundle) -> Bundle:
+        """Return the bundle with these settings added as ``LAUNCH_FILE``."""
+        return Bundle(bundle.main, {**bundle.files, LAUNCH_FILE: pack(self)})
+
+    def enter(self, path: Path) -> "Argv":
+        """Prepare this process for importing the program's main file."""
+        relocation.install(path.parent)
+        os.chdir(path.parent)
+        if str(path.parent) not in sys.path:
+            sys.path.insert(0, str(path.parent))
+        os.environ.update({name: _translated(value) for name, value in self.variables.items()})
+        argv = sys.argv = Argv([path.name, *map(_translated, self.arguments)])
+        return argv
+
+    def inherited_variables(self, environment: Mapping[str, str]) -> list[str]:
+        """Return the variables in ``environment`` that the program may read without ``--env``."""
+        return [name for name in self.referenced_variables if name in environment]
+
+
+class Argv(list[str]):
+    """A ``sys.argv`` that records whether any argument was read."""
+
+    is_read = False
+
+    def __getitem__(self, index: Any) -> Any:  # noqa: ANN401
+        self.is_read |= index != 0
+        return list.__getitem__(self, index)  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType]
+
+    def __iter__(self) -> Iterator[str]:
+        self.is_read = True
+        return super().__iter__()
+
+    def __contains__(self, word: object) -> bool:
+        self.is_read = True
+        return super().__contains__(word)
+
+
+def portable_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return those of a launcher's variables that the members get without ``--env``."""
+    local = _READ_AT_START, _MACHINE_SPECIFIC, _LAUNCHER_SPECIFIC
+    return {
+        name: value
+        for name, value in variables.items()
+        if _NAME.fullmatch(name)
+        and not any(pattern.fullmatch(name) for pattern in local)
+        and not _SECRET.match(f"{name}={value}")
+        and not may_hold_secret(name, os.fsencode(value))
+    }
+
+
+def _parse_variable(given: str) -> tuple[str, bytes]:
+    name, has_value, value = given.partition("=")
+    if not _NAME.fullmatch(name):
+        raise ValueError(f"{given!r} is neither NAME nor NAME=VALUE")
+    if _READ_AT_START.fullmatch(name):
+        raise ValueError(
+            f"{name} is read before the program is loaded; set it where greedwd is started"
+        )
+    if not has_value and name not in os.environ:
+        raise ValueError(f"{name} is not set in this shell; export it, or give {name}=VALUE")
+    return name, os.fsencode(value if has_value else os.environ[name])
+
+
+def _translated(text: bytes) -> str:
+    return relocation.translate(os.fsdecode(text))
+
+
+def _referenced_variables(bundle: Bundle) -> Iterator[str]:
+    """Yield the string literals that may name a variable, in files that read the environment."""
+    for name, source in bundle.files.items():
+        if not name.endswith(".py") or not re.search(rb"environ|getenv|expandvars", source):
+            continue
+        try:
+            tree = ast.parse(source)
+        except (SyntaxError, ValueError):  # sent by --with, and never imported
+            continue
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                for word in (node.value, *re.findall(r"\$\{?(\w+)", node.value)):
+                    is_special = _MACHINE_SPECIFIC.fullmatch(word) or _READ_AT_START.fullmatch(word)
+                    if _NAME.fullmatch(word) and not is_special:
+                        yield word

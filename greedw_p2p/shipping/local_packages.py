@@ -1,0 +1,63 @@
+"""The packages of a script that were installed from a path or URL, and are sent as files.
+
+Members cannot install them: a job names no URL, and an index may have another package of the same
+name. Only pure Python packages are sent, because compiled code may not suit other machines. A
+package that may hold a credential is not sent either.
+"""
+
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from greedw_p2p.limits import MIB
+from greedw_p2p.shipping.bundle import is_valid_name
+from greedw_p2p.shipping.credentials import is_credential, is_secret_module
+from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory
+
+_PACKAGE_BYTES_MAX: Final = 128 * MIB
+
+
+@dataclass(frozen=True, slots=True)
+class LocalPackage:
+    """An installed distribution. Its files' paths are relative to ``directory``."""
+
+    distribution: str
+    directory: Path
+    sizes: Mapping[str, int]
+
+    @property
+    def modules(self) -> set[str]:
+        """The names of the top-level modules."""
+        return {_top_module(name) for name in self.sizes if name.endswith(".py")}
+
+
+def find_local_packages(inventory: Inventory) -> Iterator[LocalPackage]:
+    """Yield the packages that this process has loaded and that can be sent."""
+    excluded = {*inventory.closure({GREEDW, *PYTORCH}), *inventory.editable_sources().values()}
+    for name in sorted(filter(inventory.is_local, inventory.versions.keys() - excluded)):
+        distribution = inventory.distributions[name]
+        directory = Path(os.path.abspath(str(distribution.locate_file(""))))
+        recorded = filter(is_valid_name, map(str, distribution.files or ()))
+        files = [one for one in recorded if ".dist-info/" not in one and not one.endswith(".pyc")]
+        loaded = {_top_module(one) for one in files if one.endswith(".py")} & sys.modules.keys()
+        is_pure = not any(".so" in Path(one).suffixes for one in files)
+        if is_pure and any(not module.startswith("_") for module in loaded):
+            with suppress(OSError):  # the members then need their own installation
+                sizes = {one: (directory / one).stat().st_size for one in files}
+                is_small = sum(sizes.values()) <= _PACKAGE_BYTES_MAX
+                if is_small and not any(_is_private(directory, *file) for file in sizes.items()):
+                    yield LocalPackage(name, directory, sizes)
+
+
+def _top_module(name: str) -> str:
+    return name.partition(os.sep)[0].removesuffix(".py")
+
+
+def _is_private(directory: Path, name: str, nbytes: int) -> bool:
+    if name.endswith(".py"):
+        return is_secret_module(name, (directory / name).read_bytes())
+    return is_credential(str(directory / name), name, nbytes)

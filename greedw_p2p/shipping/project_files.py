@@ -1,0 +1,180 @@
+"""Finds a script's project, and the source and configuration files in it.
+
+These files are sent even if the script has not used them before its first step. They exclude hidden
+files, credentials, Python environments, other repositories, the outputs of training runs, and the
+paths that ``.gitignore`` files name.
+"""
+
+import os
+import re
+import stat
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from pathspec import GitIgnoreSpec
+
+from greedw_p2p.limits import MIB
+from greedw_p2p.shipping.file_access import GREEDW_MODULES, REPOSITORIES, FileAccesses
+from greedw_p2p.shipping.file_layout import CONFIGURATION_BYTES_MAX, CONFIGURATION_SUFFIXES
+from greedw_p2p.shipping.file_selection import is_environment, is_hidden_or_generated
+
+PROJECT_FILES_MAX: Final = 2000
+PROJECT_BYTES_MAX: Final = 16 * MIB
+"""Limits of the source and configuration files of a job. Members keep them with its checkpoints."""
+
+CONFIGURATIONS_MAX: Final = 200
+"""More configuration files than this in one directory are data."""
+
+_ROOT_MARKERS: Final = (".project-root", ".here", "pyproject.toml", "setup.py", "setup.cfg")
+_OTHER_SOURCE: Final = (
+    ".c", ".cc", ".cpp", ".cu", ".cuh", ".h", ".hpp", ".j2", ".jinja", ".pxd", ".pyi", ".pyx",
+)  # fmt: skip
+_PERSONAL: Final = ("Desktop", "Documents", "Downloads")
+_TOOL_DIRECTORY: Final = re.compile(
+    r"(site|dist)-packages|node_modules|lightning_logs|mlruns|wandb|checkpoint-\d+"
+)
+_OUTPUT: Final = re.compile(
+    r".*\.(ckpt|pt|pth)|checkpoint(s|-\d+)|events\.out\.tfevents.*|lightning_logs|\.hydra"
+)
+_DIRECTORY_ENTRIES_MAX: Final = 5_000
+_ENTRIES_MAX: Final = 200_000
+"""Bounds of the search, which must not read through a large data set."""
+
+_Rules = tuple[tuple[str, GitIgnoreSpec], ...]
+"""The ignore files that apply to a directory, innermost first, each with its own directory."""
+
+
+def is_general_directory(directory: Path) -> bool:
+    """Return whether a directory holds unrelated files, like a home directory or ``/tmp``."""
+    home, real = Path(os.path.realpath(os.path.expanduser("~"))), directory.resolve()
+    if home.is_relative_to(real) or (real.parent == home and real.name in _PERSONAL):
+        return True
+    with suppress(OSError):
+        return bool(real.stat().st_mode & stat.S_ISVTX)
+    return False
+
+
+def marked_project(directory: Path) -> Path | None:
+    """Return the nearest directory at or above this one that has a marker such as ``.git``."""
+    for parent in (directory, *directory.parents):
+        if is_general_directory(parent):
+            break
+        if _has_any(parent, (*REPOSITORIES, *_ROOT_MARKERS)):
+            return parent
+    return None
+
+
+def outputs_in(directory: Path) -> list[str]:
+    """Return the entries of a directory that look like the outputs of a training run."""
+    return list(filter(_OUTPUT.fullmatch, _entries(str(directory))))
+
+
+@dataclass(frozen=True, slots=True)
+class _Directory:
+    path: str
+    rules: _Rules
+    holds_outputs: bool = False
+
+
+def project_files(
+    project: Path, accesses: FileAccesses, own: Collection[str]
+) -> Iterator[tuple[str, int]]:
+    """Yield the path and size of a project's source and configuration files, outermost first.
+
+    Args:
+        project: the directory to search.
+        accesses: the absolute paths that the script has used.
+        own: directories that hold source, even if they also hold outputs.
+    """
+    outputs = {*accesses.written, *map(os.path.dirname, accesses.written)}
+    pending, seen = deque([_Directory(str(project), _outer_rules(project))]), 0
+    while pending and seen < _ENTRIES_MAX:
+        directory = pending.popleft()
+        entries = _entries(directory.path)
+        seen += len(entries)
+        rules = _with_ignore_files(directory.path, directory.rules)
+        is_source = directory.path in own or "__init__.py" in entries
+        holds_outputs = not is_source and (
+            directory.holds_outputs
+            or directory.path in outputs
+            or any(_OUTPUT.fullmatch(name) or name.endswith(".safetensors") for name in entries)
+        )
+        others = {n for n in entries if n.endswith((*CONFIGURATION_SUFFIXES, *_OTHER_SOURCE))}
+        if holds_outputs or len(others) > CONFIGURATIONS_MAX:
+            others.clear()
+        for name, entry in entries.items():
+            if is_hidden_or_generated(name) and name not in _ROOT_MARKERS:
+                continue
+            with suppress(OSError):
+                if entry.is_dir(follow_symlinks=False):
+                    if not _is_foreign(entry) and not _is_ignored(entry.path + os.sep, rules):
+                        pending.append(_Directory(entry.path, rules, holds_outputs))
+                elif name.endswith(".py") or name in others or name in _ROOT_MARKERS:
+                    status = entry.stat()
+                    is_data = status.st_size > CONFIGURATION_BYTES_MAX and name in others
+                    is_input = entry.is_file() and not accesses.is_changed_by_run(status)
+                    if is_input and not is_data and not _is_ignored(entry.path, rules):
+                        yield entry.path, status.st_size
+
+
+def _entries(directory: str) -> dict[str, os.DirEntry[str]]:
+    with suppress(OSError), os.scandir(directory) as listing:
+        entries = {entry.name: entry for entry in islice(listing, _DIRECTORY_ENTRIES_MAX)}
+        return {name: entries[name] for name in sorted(entries)}
+    return {}
+
+
+def _is_foreign(entry: os.DirEntry[str]) -> bool:
+    """Return whether a directory belongs to a tool or to another project."""
+    if entry.name in GREEDW_MODULES or is_environment(entry.path):
+        return True
+    # In a submodule, .git is a file.
+    is_other = _TOOL_DIRECTORY.fullmatch(entry.name) or os.path.isdir(Path(entry, ".git"))
+    return bool(is_other) and not _has_any(Path(entry), ["__init__.py"])
+
+
+def _has_any(directory: Path, names: Iterable[str]) -> bool:
+    return any(os.path.lexists(directory / name) for name in names)
+
+
+def _outer_rules(project: Path) -> _Rules:
+    """Return the user's global rules, and those of the repository that contains a project."""
+    chain = [one for one in (project, *project.parents) if not is_general_directory(one)]
+    depth = next((n for n, one in enumerate(chain) if _has_any(one, REPOSITORIES)), 0)
+    settings = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    rules = _read_rules(str(project), os.path.join(settings, "git", "ignore"))
+    for parent in reversed(chain[1 : depth + 1]):
+        rules = _with_ignore_files(str(parent), rules)
+    return rules
+
+
+def _with_ignore_files(directory: str, outer: _Rules) -> _Rules:
+    own = _read_rules(directory, ".gitignore") + _read_rules(directory, ".git/info/exclude")
+    return own + outer
+
+
+def _read_rules(directory: str, file: str) -> _Rules:
+    try:
+        text = Path(directory, file).read_text("utf-8-sig", "surrogateescape")
+    except OSError:
+        return ()
+    lines = filter(_is_valid_rule, text.splitlines())
+    return ((os.path.join(directory, ""), GitIgnoreSpec.from_lines(lines)),)
+
+
+def _is_valid_rule(line: str) -> bool:
+    try:
+        GitIgnoreSpec.from_lines([line])
+    except (ValueError, re.error):  # git skips such a line too
+        return False
+    return True
+
+
+def _is_ignored(path: str, rules: _Rules) -> bool:
+    verdicts = (spec.check_file(path.removeprefix(prefix)).include for prefix, spec in rules)
+    return next((verdict for verdict in verdicts if verdict is not None), False)

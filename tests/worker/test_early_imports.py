@@ -1,0 +1,54 @@
+"""A worker keeps its early imports only if the script would have imported the same."""
+
+import subprocess
+import sys
+
+import pytest
+
+WORKER = """
+import os, sys
+from greedw_daemon.worker.early_imports import EarlyImports
+sys.path.insert(0, "installed")
+imports = EarlyImports()
+imports.add(["datasets", "datasets.missing", "unlisted"], {{"GIVEN": b"1"}})
+with imports.checking():
+    {script}
+print(sys.modules["datasets"].given, "unlisted" in sys.modules)
+"""
+
+LIBRARY = """
+import os, random
+given, cache, everything = os.environ["GIVEN"], os.getenv("CACHE"), list(os.environ.items())
+"""
+
+
+@pytest.mark.parametrize(
+    ("library", "script", "is_kept"),
+    [
+        ("", "os.environ.update(GIVEN='1', PATH='/', NEW='1'); sys.path.append('project')", True),
+        ("", "os.environ.setdefault('CACHE', 'mine')", False),
+        ("", "sys.path.insert(0, 'project')", False),
+        ("os.getenv('PYTHONPATH')", "os.environ['PYTHONPATH'] = 'other'", True),
+        ("", "from accelerate.utils.environment import *; clear_environment()", True),
+        ("random.random()", "pass", False),
+        ("import a_missing_dependency", "pass", False),
+    ],
+)
+def test_worker_exits_if_its_imports_do_not_suit_the_script(tmp_path, library, script, is_kept):
+    files = {
+        "installed/torch.py": "import array, types\nmanual_seed = id\n"
+        "get_rng_state = lambda: array.array('b')\n"
+        "cuda = default_generator = types.SimpleNamespace(manual_seed=id, is_initialized=bool)",
+        "installed/datasets.py": LIBRARY + library,
+        "installed/accelerate/__init__.py": "",
+        "installed/accelerate/utils/environment.py": "import os\ndef clear_environment():\n"
+        "    before = dict(os.environ); os.environ.clear(); os.environ.update(before)",
+        "installed/unlisted.py": "",
+        "project/datasets.py": "",
+    }
+    for name, source in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(source)
+    command = [sys.executable, "-c", WORKER.format(script=script)]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120)
+    assert output == ("1 False\n" if is_kept else "")
