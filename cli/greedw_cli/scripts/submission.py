@@ -18,7 +18,6 @@ from greedw_cli.scripts.submitted_files import START_PREFIX
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.control.job_calls import SubmitTraining
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.jobs.mode_choice import ModeName
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.adapters.invocation import Invocation
@@ -27,6 +26,7 @@ from greedw_p2p.adapters.recipe_summary import RecipeSummary, ScriptLaunch, save
 from greedw_p2p.adapters.side_effects import seeded
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
+from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.declared_requirements import read_declaration
 from greedw_p2p.shipping.file_access import FileRecorder

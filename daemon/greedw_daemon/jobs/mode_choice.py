@@ -8,8 +8,7 @@ import msgspec
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeId
-from greedw_p2p.plan.mode_records import ChosenMode
-from greedw_p2p.plan.mode_records import ModeName as ModeName
+from greedw_p2p.plan.mode_records import ChosenMode, ModeName
 
 RECOMMENDED_SPEEDUP_MIN: Final = 1.2
 """``--fastest`` is recommended if it is predicted to be faster by this factor."""
