@@ -6,6 +6,7 @@ by the words in their name or by their content. ``tokenizer.json`` and ``key.jpg
 
 import os
 import re
+from collections.abc import Iterator
 from typing import Final
 
 from greedw_p2p.limits import KIB
@@ -14,6 +15,7 @@ _TEXT_BYTES_MAX: Final = 64 * KIB
 _TEXT_SUFFIXES: Final = frozenset(
     {"", ".cfg", ".conf", ".csv", ".ini", ".json", ".py", ".sh", ".toml", ".txt", ".yaml", ".yml"}
 )
+_CONFIGURATION_SUFFIXES: Final = (".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml", "config.json")
 
 _PATH: Final = re.compile(
     r"""(^|/)(
@@ -64,13 +66,24 @@ def may_hold_secret(name: str, content: bytes) -> bool:
     """
     if _has_token(content) or _URL_WITH_PASSWORD.search(content):
         return True
-    lines = (line for line in content.lower().splitlines() if _SECRET_WORD.search(line))
-    settings = (found for line in lines for found in _SECRET_SETTING.finditer(line))
     return any(
         (found["certain"] and not found["argument"]) or _RANDOM_VALUE.match(found["value"])
-        for found in settings
-        if found["quote"] or not name.endswith(".py")
+        for found in _literal_settings(name, content)
     )
+
+
+def _assigns_key(name: str, content: bytes) -> bool:
+    """Return whether a password or a key gets a random value. Data often has ids named token."""
+    return any(
+        found["certain"] not in {None, b"token"} and _RANDOM_VALUE.match(found["value"])
+        for found in _literal_settings(name, content)
+    )
+
+
+def _literal_settings(name: str, content: bytes) -> Iterator[re.Match[bytes]]:
+    lines = (line for line in content.lower().splitlines() if _SECRET_WORD.search(line))
+    settings = (found for line in lines for found in _SECRET_SETTING.finditer(line))
+    return (found for found in settings if found["quote"] or not name.endswith(".py"))
 
 
 def _has_token(content: bytes) -> bool:
@@ -82,7 +95,9 @@ def _has_token(content: bytes) -> bool:
 def is_secret_module(name: str, content: bytes) -> bool:
     """Return whether an imported module holds credentials. A name like ``keys.py`` is no proof."""
     is_named = _PATH.search(name) or _TEXT_STEM.search(os.path.basename(name).removesuffix(".py"))
-    return may_hold_secret(name, content) if is_named else _has_token(content)
+    if is_named:
+        return may_hold_secret(name, content)
+    return _has_token(content) or _assigns_key(name, content)
 
 
 def is_credential(path: str, name: str, nbytes: int) -> bool:
@@ -108,4 +123,6 @@ def is_credential(path: str, name: str, nbytes: int) -> bool:
     if any(map(_TEXT_STEM.search, stems)):
         return True
     with open(path, "rb", buffering=0) as file:
-        return _TEXT_CONTENT.search(file.read(_TEXT_BYTES_MAX)) is not None
+        content = file.read(_TEXT_BYTES_MAX)
+    is_configuration = name.lower().endswith(_CONFIGURATION_SUFFIXES)
+    return bool(_TEXT_CONTENT.search(content)) or (is_configuration and _assigns_key(name, content))

@@ -313,6 +313,18 @@ def test_assignment_of_a_key_is_recognized(name, line):
     assert may_hold_secret(name, line.encode())
 
 
+def test_used_files_that_assign_a_key_are_withheld_with_a_note(home):
+    key = "3f9a" * 10
+    private = {"settings.py": f'WANDB_API_KEY = "{key}"', "run.yaml": f"password: {key}"}
+    sent = {
+        "train.py": "import settings; text('run.yaml'); text('scene.yaml')",
+        "scene.yaml": f"token: {key}\napi_key: YOUR_KEY_HERE",
+    }
+    files = select(create(home / "p", private | sent))
+    assert names_of(files) == set(sent)
+    assert all(name in " ".join(files.data.notes) for name in private)
+
+
 def test_placeholders_and_ordinary_keys_are_no_secrets():
     assert not is_secret_module("config.py", b"# hf_" + b"x" * 34)
     assert not may_hold_secret("a.py", b'label_key = "input_ids"; kinds = "token", "sentence"')
