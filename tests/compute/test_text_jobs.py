@@ -25,6 +25,7 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.limits import KIB
 from greedw_p2p.loading.registry import layout_of, open_data, open_job, parameter_arrays
 from greedw_p2p.optim.optimizer import Optimizer, Step
+from tests.support import specs
 from tests.support.specs import changed_spec
 
 from .conftest import ignore_bucket, initial_state, new_state, share
@@ -51,7 +52,7 @@ def make_spec(data: str) -> Callable[..., JobSpec]:
     def make(optimizer: OptimizerKind = OptimizerKind.ADAM, **use: Any) -> JobSpec:
         text_use = TextUse(EPOCHS, BATCH, SEED, **use)
         facts = open_data(TEXT_CNN, data, text_use)
-        return make_spec(
+        return specs.make_spec(
             JobId("job-1"), TEXT_CNN, data, facts.digest, facts.samples, facts.held_out,
             EPOCHS, BATCH, 0.01, 0.9, SEED,
             optimizer=OptimizerSettings(optimizer), text=facts.text,

@@ -13,7 +13,7 @@ from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import EntryIndex, Incarnation, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.log.audit import AuditTrail, count_rounds
-from greedw_p2p.log.audit_report import RoundSpan
+from greedw_p2p.log.audit_report import NodeShare, RoundSpan
 from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, Rounds
 from greedw_p2p.reduction.parts import Contribution
 
@@ -65,7 +65,7 @@ def test_jobs_and_audits_survive_a_restart(directory: StateDir) -> None:
     whole, gap = (history.audit(job, (), lambda _: "a") for job in ("job-1", "job-2"))
     assert (whole.complete, whole.missing) == (True, ())
     assert (gap.complete, gap.missing) == (False, (RoundSpan(3, 3),))
-    assert whole.nodes == ({"node": NODE, "name": "a", "samples": 40},)
+    assert whole.nodes == (NodeShare(NODE, "a", 40),)
 
 
 def test_job_running_when_its_node_stopped_is_listed_as_interrupted(directory: StateDir) -> None:

@@ -15,7 +15,7 @@ from greedw_p2p.view import Stripe, Tree, Workload
 # pyright: reportPrivateUsage=false
 
 SEEDS = range(16)
-RANDOM_TREE_SEEDS = range(8)
+RANDOM_TREE_SEEDS = range(10)
 """Seeds for random trees. These 8 detect the same partial-sum mutants as 16 do; the last mutant
 needs the eighth seed."""
 

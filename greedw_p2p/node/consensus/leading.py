@@ -430,7 +430,9 @@ class Leading:
 
     def _start_higher(self, entry: OpenEntry, *, after_failure: bool) -> None:
         replaced = entry.proposer.ballot is not None
-        ballot = entry.proposer.start_higher(entry.acceptor.promised)
+        # A Start can arrive without its Prepare. A lower ballot would be replaced immediately.
+        seen = filter(None, (entry.acceptor.promised, entry.active_ballot))
+        ballot = entry.proposer.start_higher(max(seen, default=None))
         leader_state = entry.leader_state
         leader_state.start = leader_state.result = None
         leader_state.promised.clear()
