@@ -13,6 +13,7 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
+from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.durable import AcceptedConfig
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.node import effects, events
@@ -27,7 +28,7 @@ from greedw_p2p.wire.messages import (
     Promise,
     Start,
 )
-from tests.node.voters import SECOND_US, Voter, answers
+from tests.node.voters import SECOND_US, Voter, answers, heartbeat, waiting_voter
 
 
 def test_round_with_result_is_acknowledged_and_applied_speculatively_but_not_adopted(
@@ -334,3 +335,15 @@ def test_config_change_that_advances_or_drops_the_job_is_not_acknowledged(
     entry = msgspec.structs.replace(entry, job=None if skipped is None else moved)
     emitted = voter.deliver(msgspec.structs.replace(voter.accept, entry=entry))
     assert answers(emitted, Ack) == []
+
+
+def test_takeover_starts_one_ballot_above_an_active_one_that_was_never_promised() -> None:
+    voter = waiting_voter()
+    unknown = msgspec.structs.replace(voter.round, result=bytes(16))
+    voter.deliver(Accept(Ballot(500, voter.leader.node), unknown, voter.leader.node))
+    emitted = [*voter.node.handle(events.PeerDisconnected(voter.leader, "closed"), voter.now_us)]
+    for _ in range(20):
+        if not answers(emitted, Prepare):
+            voter.now_us += TICK_US
+            emitted += voter.deliver(heartbeat(voter), voter.other)
+    assert {prepare.ballot.number for prepare in answers(emitted, Prepare)} == {501}

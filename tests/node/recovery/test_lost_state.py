@@ -63,8 +63,8 @@ def test_members_reincarnate_and_continue_when_state_is_lost_with_oldest_member(
     cluster.restart(0)
     cluster.run_until(lambda: cluster.oracle.recovery.count == 1, within_us=20 * SECOND_US)
     train(cluster, 3)
-    # Hosts 0 and 1 are a quorum, so host 2 keeps its incarnation.
-    assert [n for n in range(3) if "votes given up" in events_of(cluster, n)] == [1]
+    # Host 0 and one other are a quorum, so the third keeps its incarnation.
+    assert [n for n in range(3) if "votes given up" in events_of(cluster, n)] in ([1], [2])
     assert cluster.oracle.recovery.count == 1
 
 
@@ -119,5 +119,6 @@ def test_node_whose_worker_dies_in_the_last_step_fetches_the_final_state() -> No
     cluster.stop_job(0, job)
     cluster.run_until(lambda: cluster.job_state(2) == "stopped", within_us=5 * SECOND_US)
     crash_workers(cluster, job, 2)
+    cluster.run_for(SECOND_US // 10)  # the condition is trivial until one member has the checkpoint
     cluster.run_until(cluster.oracle.liveness.all_have_final_state, within_us=5 * SECOND_US)
     assert "last state fetched" in events_of(cluster, 2)
