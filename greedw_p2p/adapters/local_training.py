@@ -86,25 +86,30 @@ class LocalTrainingDetector:
                 if (norm := float(parameter.detach().norm().nan_to_num())) not in norms:
                     norms.append(norm)
             if len(norms) > 1 + _UPDATES_MAX:
-                self._refuse(self._error())
+                self._refuse(self._error(optimizers=0))
 
     def _before_step(self, *_: object) -> None:
         if not self._is_allowed():
-            self._refuse(self._error())
+            self._refuse(self._error(_count_optimizers()))
 
-    def _error(self) -> ProgramError:
+    def _error(self, optimizers: int) -> ProgramError:
         from greedw_p2p.adapters import recipe  # noqa: PLC0415 - imports PyTorch
 
         if package := next((one for one in _ENVIRONMENT_PACKAGES if one in sys.modules), ""):
             return recipe.reinforcement_error(f"{self._name} uses {package}")
-        base = import_module("torch.optim").Optimizer
-        optimizers = (kind for kind in map(type, gc.get_objects()) if issubclass(kind, base))
-        if (count := sum(not kind.__module__.startswith("accelerate.") for kind in optimizers)) > 1:
-            return recipe.adversarial_error(f"{self._name} has {count} optimizers")
+        if optimizers > 1:
+            return recipe.adversarial_error(f"{self._name} has {optimizers} optimizers")
         return ProgramError(
             f"{self._name} has its own training loop, which would run on this machine only",
             hint=CONVERSION_HINT,
         )
+
+
+def _count_optimizers() -> int:
+    """Return the number of PyTorch optimizers in this process, without Accelerate's wrappers."""
+    base = import_module("torch.optim").Optimizer
+    kinds = (kind for kind in map(type, gc.get_objects()) if issubclass(kind, base))
+    return sum(not kind.__module__.startswith("accelerate.") for kind in kinds)
 
 
 def _parameters_of(outputs: object) -> Iterator[Any]:

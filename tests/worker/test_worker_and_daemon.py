@@ -155,6 +155,7 @@ from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_p2p.ids import Ballot, EntryIndex, JobId, NodeId
 from greedw_p2p.loading.registry import open_data
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.tasks import TrainingTask, UpdateRule
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.executor.reports import BucketReady
 from greedw_p2p.executor.requests import Compute
@@ -172,7 +173,8 @@ async def main(computes):
     if computes:
         facts = open_data("mnist-2nn", "")
         sizes = facts.digest, facts.samples, facts.held_out
-        spec = JobSpec(JobId("job-1"), "mnist-2nn", "", *sizes, 1, 64, 0.1, 0.9, 3)
+        task = TrainingTask(3, UpdateRule(0.1, 0.9))
+        spec = JobSpec(JobId("job-1"), "mnist-2nn", "", *sizes, 1, 64, task)
         await worker.prepare(spec, initialise=True)
         where = EntryIndex(0), Ballot(0, NodeId("0" * 32)), 0
         worker.send(Compute(*where, (UnitRun(0, 64),), extends=False))
