@@ -16,6 +16,13 @@ with imports.checking():
 print(sys.modules["datasets"].given, "unlisted" in sys.modules)
 """
 
+FORKED_CHANGE = """
+    if not os.fork():
+        os.environ["CACHE"] = "other"
+        os._exit(7)
+    assert os.waitstatus_to_exitcode(os.wait()[1]) == 7
+"""
+
 LIBRARY = """
 import os, random
 given, cache, everything = os.environ["GIVEN"], os.getenv("CACHE"), list(os.environ.items())
@@ -29,7 +36,9 @@ given, cache, everything = os.environ["GIVEN"], os.getenv("CACHE"), list(os.envi
         ("", "os.environ.setdefault('CACHE', 'mine')", False),
         ("", "sys.path.insert(0, 'project')", False),
         ("os.getenv('PYTHONPATH')", "os.environ['PYTHONPATH'] = 'other'", True),
-        ("", "from accelerate.utils.environment import *; clear_environment()", True),
+        ("", "old = dict(os.environ); os.environ.clear(); os.environ.update(old)", True),
+        ("", "del os.environ['GIVEN']", False),
+        ("", FORKED_CHANGE, True),
         ("random.random()", "pass", False),
         ("import a_missing_dependency", "pass", False),
     ],
@@ -40,9 +49,6 @@ def test_worker_exits_if_its_imports_do_not_suit_the_script(tmp_path, library, s
         "get_rng_state = lambda: array.array('b')\n"
         "cuda = default_generator = types.SimpleNamespace(manual_seed=id, is_initialized=bool)",
         "installed/datasets.py": LIBRARY + library,
-        "installed/accelerate/__init__.py": "",
-        "installed/accelerate/utils/environment.py": "import os\ndef clear_environment():\n"
-        "    before = dict(os.environ); os.environ.clear(); os.environ.update(before)",
         "installed/unlisted.py": "",
         "project/datasets.py": "",
     }

@@ -573,8 +573,9 @@ class ActiveJob:
             self._has_early_imports = False
             try:
                 await self._worker.load_program(main, None)
-            except WorkerError:
-                log.info("early imports discarded", job=self.id)
+            except WorkerError as error:
+                reason = error.detail.rpartition("\n")[2] or str(error)
+                log.info("early imports discarded", job=self.id, reason=reason)
 
     @property
     def _request(self) -> LoadJob:

@@ -16,6 +16,7 @@ import sys
 import traceback
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
+from functools import partial
 from itertools import islice
 from typing import Any, NoReturn
 
@@ -33,7 +34,8 @@ class EarlyImports:
     def __init__(self) -> None:
         self._packages: set[str] = set()
         self._variables: set[str] = set()
-        self._is_checking = False
+        self._checking_pid = 0
+        """The process that is loading the script. Its forked children must not exit."""
 
     def add(self, modules: Iterable[str], variables: Mapping[str, bytes]) -> None:
         """Import the modules that are installed, with the job's environment variables."""
@@ -58,14 +60,18 @@ class EarlyImports:
     @contextmanager
     def checking(self) -> Generator[None]:
         """Exit the process if the script that loads in this block would import differently."""
-        origins, self._is_checking = {name: _origin_of(name) for name in self._packages}, True
+        origins = {name: _origin_of(name) for name in self._packages}
+        self._checking_pid = os.getpid()
         self._variables.discard("PYTHONPATH")  # greedw sets it, and the origins show its effect
-        if self._variables:
-            sys.addaudithook(self._check_variable)
+        if values := {name: os.environ.get(name) for name in self._variables}:
+            sys.addaudithook(partial(self._check_variable, values))
         try:
             yield
         finally:
-            self._is_checking = False
+            self._checking_pid = 0
+            for name, value in values.items():
+                if os.environ.get(name) != value:
+                    _give_up(f"the script deletes the variable {name}")
             if has_packages():
                 _give_up("the job has packages of its own")
             for name, origin in origins.items():
@@ -91,19 +97,14 @@ class EarlyImports:
         finally:
             environ.encodekey = encode
 
-    def _check_variable(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if self._is_checking and event in {"os.putenv", "os.unsetenv"}:
-            name, *value = map(os.fsdecode, arguments)
-            is_changed = name in self._variables and os.environ.get(name) != next(iter(value), None)
-            if is_changed and not _is_temporary_change():
+    def _check_variable(
+        self, values: Mapping[str, str | None], event: str, arguments: tuple[Any, ...]
+    ) -> None:
+        """Check an assignment at once. Libraries delete all variables and then restore them."""
+        if event == "os.putenv" and self._checking_pid == os.getpid():
+            name, value = map(os.fsdecode, arguments)
+            if values.get(name, value) != value:
                 _give_up(f"the script changes the variable {name}")
-
-
-def _is_temporary_change() -> bool:
-    """Return whether Accelerate is emptying or restoring the environment, as Trainer makes it."""
-    frames = traceback.walk_stack(inspect.currentframe())
-    functions = ((frame.f_globals.get("__name__"), frame.f_code.co_name) for frame, _ in frames)
-    return ("accelerate.utils.environment", "clear_environment") in functions
 
 
 def _import_if_installed(name: str) -> None:
