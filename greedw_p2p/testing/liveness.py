@@ -33,6 +33,11 @@ class LivenessCheck:
         job = running_job(self._newest_entry())
         return None if job is None else job.spec.id
 
+    def round_samples(self) -> int:
+        """Return the number of samples in a round of the running job, or 0."""
+        job = running_job(self._newest_entry())
+        return 0 if job is None else job.spec.round_samples
+
     def newest_config(self) -> Config:
         """Return the newest chosen config of the newest lineage."""
         return self._newest_entry().config

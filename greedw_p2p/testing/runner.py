@@ -95,7 +95,7 @@ class Run:
         self._progress_required = True
         round_us = max(planned.unit_us) * planned.batch
         self._stall_monitor = JobStallMonitor(
-            cluster, round_us * (1 + profile.recomputed_shares_max)
+            cluster, round_us * (1 + profile.recomputed_shares_max), planned.batch
         )
 
     def go(self) -> RunOutcome:
@@ -334,10 +334,13 @@ class JobStalledError(Exception):
 class JobStallMonitor:
     """Detects stalls by monitoring the time between committed entries."""
 
-    def __init__(self, cluster: SimCluster, round_us: int) -> None:
+    def __init__(self, cluster: SimCluster, round_us: int, batch: int = 0) -> None:
         self._cluster = cluster
         self._round_us = round_us
-        """Upper bound on the duration of a round without faults."""
+        """Upper bound on the duration of a round of ``batch`` samples, without faults."""
+
+        self._batch = batch
+        """A round of local SGD has several batches. 0 applies the bound to every round."""
 
         self._entries: int = 0
         self._stall_started_us = 0
@@ -361,8 +364,10 @@ class JobStallMonitor:
         if entries != self._entries or not capable or not capable >= self._capable_quorum:
             self._entries, self._stall_started_us = entries, now_us
         self._capable_quorum = capable
+        batches = self._batch and cluster.oracle.liveness.round_samples() // self._batch
+        round_us = self._round_us * max(batches, 1)
         self.longest_stall_us = max(
-            self.longest_stall_us, now_us - self._stall_started_us - self._round_us
+            self.longest_stall_us, now_us - self._stall_started_us - round_us
         )
         if self.longest_stall_us > STALL_US_MAX:
             seconds = STALL_US_MAX // 1_000_000
