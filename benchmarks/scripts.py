@@ -79,9 +79,9 @@ def main() -> int:
     for name, runs, ratio in zip(
         commands, zip(*turns, strict=True), ("-", spread(ratios)), strict=True
     ):
-        start_s, rest_s, losses = zip(*runs, strict=True)
-        rows.append([name, spread(start_s, "s", 0), spread(rest_s, "s", 1), ratio, spread(losses)])
-    head = "command", "start-up", "training, evaluation and saving", "time ratio", "held-out loss"
+        _, rest_s, losses = zip(*runs, strict=True)
+        rows.append([name, spread(rest_s, "s", 1), ratio, spread(losses)])
+    head = "command", "training, evaluation and saving", "time ratio", "held-out loss"
     sys.stdout.write(table(head, rows))
     return int(median(ratios) > RATIO_GOAL)
 
