@@ -1,4 +1,7 @@
-"""The part of a job's description that depends on its kind. The core passes it on unread."""
+"""The part of a job's description that depends on its kind.
+
+The core reads only a few facts of it, through properties of ``JobSpec`` such as ``script``.
+"""
 
 from typing import Annotated
 
