@@ -153,3 +153,6 @@ assert ENTRIES_KEPT * ENTRY_LINKS_MAX * LINK_CELL_BYTES_MAX < CONTROL_HEADER_BYT
 SNAPSHOT_IN_MEMORY_BYTES_MAX: Final = 64 * MIB
 """Largest snapshot that is kept in memory. Larger ones are files in the state directory, so that a
 machine that only replicates a large model needs no memory for it."""
+
+RANK_MAX: Final = 256
+"""Maximum rank of compressed gradients. Sums of 1,024 products of int8 are exact in float32."""

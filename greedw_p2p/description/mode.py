@@ -6,12 +6,13 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.ids import Counter
-from greedw_p2p.limits import MEMBERS_MAX
+from greedw_p2p.limits import MEMBERS_MAX, RANK_MAX
 from greedw_p2p.record import Record
 
 MICRO_BATCH_MAX: Final = 65_536
 LOCAL_STEPS_MAX: Final = 1_000_000
 
+Rank = Annotated[int, msgspec.Meta(ge=0, le=RANK_MAX)]
 MicroBatchSize = Annotated[int, msgspec.Meta(ge=1, le=MICRO_BATCH_MAX)]
 
 
@@ -82,11 +83,11 @@ class RoundIntervals(Record, frozen=True):
 
 
 class OpenChoice(Record, frozen=True):
-    """The parts of a mode that the user has left to greedw, besides the number of local steps."""
+    """The parts of a mode that the user has left to greedw, besides the number of local steps.
 
-    is_fastest: bool = False
-    """Whether the user's values describe the training on one machine, where a round is one step.
-    Otherwise, they count rounds of local SGD."""
+    With ``--fastest``, the user's values describe the training on one machine, where a round is one
+    step. Otherwise, they count rounds of local SGD.
+    """
 
     may_quantize: bool = False
     may_use_whole_batches: bool = False
@@ -122,3 +123,9 @@ class ExecutionMode(Record, frozen=True):
 
     choice: OpenChoice | None = None
     """None once the mode is final."""
+
+    is_fastest: bool = False
+    """Whether the user has given ``--fastest``, which allows the result to differ slightly."""
+
+    rank: Rank = 0
+    """The rank to which gradient matrices are compressed; 0 if they are sent whole."""

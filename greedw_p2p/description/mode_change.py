@@ -44,7 +44,7 @@ def with_chosen_mode(
     spec = spec.with_mode(reduction=reduction, choice=None)
     if is_local:
         return _with_local_sgd(spec, local, choice)
-    if choice.is_fastest:
+    if spec.mode.is_fastest:
         return spec
     steps, schedule = local.round_steps, spec.schedule
     intervals = RoundIntervals(
@@ -58,11 +58,11 @@ def with_chosen_mode(
 def _with_local_sgd(plain: JobSpec, local: LocalSgd, choice: OpenChoice) -> JobSpec:
     pass_size = MICRO_BATCH_MAX if choice.has_whole_local_steps else plain.mode.micro_batch_size
     spec = replace(plain, first_round=0).with_mode(
-        local=replace(local, scales_own_optimizer=choice.is_fastest and plain.has_optimizer),
+        local=replace(local, scales_own_optimizer=plain.mode.is_fastest and plain.has_optimizer),
         micro_batch_size=min(pass_size, plain.batch),
     )
     warmup, evaluation = min(plain.schedule.warmup_rounds, spec.rounds - 1), plain.evaluate_rounds
-    if choice.is_fastest:
+    if spec.mode.is_fastest:
         warmup = _warmup_rounds(spec, local, plain.schedule.warmup_rounds)
         evaluation = evaluation and max(round(Fraction(evaluation, local.round_steps)), 1)
     spec = spec.with_mode(intervals=RoundIntervals(warmup, _step_rounds(plain, spec), evaluation))

@@ -25,7 +25,7 @@ measured with fewer averages."""
 AUTO_ROUNDS_MIN: Final = 30
 """The same for ``--local-steps auto``, whose users give a warm-up in rounds."""
 
-_FASTEST: Final = OpenChoice(is_fastest=True, may_quantize=True)
+_FASTEST: Final = OpenChoice(may_quantize=True)
 
 
 def choose_job_mode(
@@ -49,6 +49,7 @@ def choose_job_mode(
     if spec.mode.choice is None and not _could_use_fastest(spec):
         return None
     choice = spec.mode.choice or _FASTEST
+    is_fastest = spec.mode.is_fastest or spec.mode.choice is None
     round_steps_max = min(spec.steps_per_round_max, spec.samples // spec.batch, LOCAL_STEPS_MAX)
     options = ModeOptions(
         batch=spec.round_samples,
@@ -59,7 +60,7 @@ def choose_job_mode(
         may_overlap=spec.allows_overlap,
         may_use_whole_batches=with_whole_batches(spec) is not None,
         noise=NOISE_UNIT * noise_scale // (noise_scale + spec.batch) if noise_scale else None,
-        rounds_min=max(choice.rounds_min, ROUNDS_MIN if choice.is_fastest else AUTO_ROUNDS_MIN),
+        rounds_min=max(choice.rounds_min, ROUNDS_MIN if is_fastest else AUTO_ROUNDS_MIN),
     )
     workload = replace(
         workload_after(JobState.started(spec, NO_STATE)), rounding_signatures=rounding_signatures

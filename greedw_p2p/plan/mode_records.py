@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 
 from greedw_p2p.ids import Counter, NodeIdField
-from greedw_p2p.limits import MEMBERS_MAX
+from greedw_p2p.limits import MEMBERS_MAX, RANK_MAX
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import NOISE_UNIT
 
@@ -76,6 +76,7 @@ class ModeCandidate(Record, frozen=True):
         samples_permille: the samples needed for a loss, relative to one machine.
         fallback_noise: the noise fraction below which local SGD is slower to a loss than rounds of
             its fastest member; 0 if the job must keep all members.
+        rank: the rank of the compressed gradient matrices; 0 without that compression.
     """
 
     name: ModeName
@@ -88,6 +89,7 @@ class ModeCandidate(Record, frozen=True):
     overlap_steps: Counter = 0
     samples_permille: Counter = 1_000
     fallback_noise: NoiseFraction = 0
+    rank: Annotated[int, msgspec.Meta(ge=0, le=RANK_MAX)] = 0
 
 
 class ChosenMode(Record, frozen=True):

@@ -220,7 +220,8 @@ class SimCluster:
                 plan=style,
                 solo_enabled=alone,
                 stealing=stealing,
-                choice=OpenChoice(is_fastest=True, may_quantize=True) if fastest else None,
+                choice=OpenChoice(may_quantize=True) if fastest else None,
+                is_fastest=fastest,
             ),
             sizes=JOB_SIZES,
         )

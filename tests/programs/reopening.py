@@ -10,7 +10,7 @@ from .rounds import Rounds
 
 def modes_of(spec: JobSpec) -> list[JobSpec]:
     """Return a job with local SGD, as it is, with int8, with whole batches and with local SGD."""
-    fastest = spec.with_mode(choice=OpenChoice(is_fastest=True))
+    fastest = spec.with_mode(choice=OpenChoice(), is_fastest=True)
     local = with_chosen_mode(fastest, Reduction.FLOAT32, LocalSgd(2, 2), is_local=True)
     whole = spec.with_mode(micro_batch_size=spec.batch)
     return [local, spec, spec.with_mode(reduction=Reduction.INT8), whole, local]

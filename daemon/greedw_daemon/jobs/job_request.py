@@ -337,7 +337,6 @@ class JobRequest(JobOptions, frozen=True):
         )
         may_join = self.fastest and has_fixed_passes and self.micro_batch is None
         choice = OpenChoice(
-            is_fastest=self.fastest,
             may_quantize=self.fastest and self.reduction is None,
             may_use_whole_batches=may_join and self.max_share == 1,
             has_whole_local_steps=may_join and self.batch is not None,
@@ -348,6 +347,7 @@ class JobRequest(JobOptions, frozen=True):
             micro_batch_size=self._micro_batch_size(batch, findings),
             plan=self.plan,
             shares=self.shares,
+            is_fastest=self.fastest,
             max_share_percent=self.max_share_percent,
             solo_enabled=not self.together,
             streams_buckets=self.divides,
@@ -532,6 +532,7 @@ class PageRankRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             mode=ExecutionMode(
                 plan=self.plan,
                 shares=self.shares,
+            is_fastest=self.fastest,
                 solo_enabled=not self.together,
                 streams_buckets=self.divides,
                 stealing=self.stealing,
