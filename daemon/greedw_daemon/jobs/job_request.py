@@ -532,7 +532,6 @@ class PageRankRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             mode=ExecutionMode(
                 plan=self.plan,
                 shares=self.shares,
-            is_fastest=self.fastest,
                 solo_enabled=not self.together,
                 streams_buckets=self.divides,
                 stealing=self.stealing,
