@@ -389,7 +389,8 @@ class AttemptExecutor:
             includes_share = self._running is not None and self._running.digest == effect.digest
             if effect.spec.overlap_steps and not includes_share and self._queue.has_worker:
                 self._queue.send_immediately(CancelComputation())
-            self._state.apply(effect, region, *self._speculation_for(effect.digest))
+            ticket, units = self._speculation_for(effect.digest)
+            self._state.apply(effect, region, ticket, units, includes_share=includes_share)
         self._solo.on_committed(effect.digest, self._state.version)
         self.results.commit()
 

@@ -33,6 +33,7 @@ class PendingApply:
     effect: ApplyResult
     region: int
     awaits_parameters: bool
+    includes_share: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -89,7 +90,9 @@ class CommittedState:
         if self.digest is None:
             self.digest, self._rounds_done = state, rounds_done
 
-    def apply(self, effect: ApplyResult, region: int, ticket: int, units: int) -> None:
+    def apply(
+        self, effect: ApplyResult, region: int, ticket: int, units: int, *, includes_share: bool
+    ) -> None:
         """Ask the worker to apply the result of a committed round.
 
         Args:
@@ -98,6 +101,7 @@ class CommittedState:
             ticket: the ticket of the speculative round started on exactly this result; 0 if none.
             units: the speculative round's sample count. The watchdog needs it because a speculating
                 worker replies only between two layers of the model.
+            includes_share: whether the result is known to include this node's newest share.
         """
         assert not self.is_pending, "a result may only be applied to a complete state"
         self.version += 1
@@ -105,7 +109,9 @@ class CommittedState:
             self.lose()
             return
         self._rounds_done = effect.round_number + 1
-        pending = self._pending = PendingApply(effect, region, effect.repair_from is not None)
+        pending = self._pending = PendingApply(
+            effect, region, effect.repair_from is not None, includes_share
+        )
         if effect.repair_from is not None:
             self._queue.out.append(FetchParameters(effect.entry_id, effect.repair_from))
             ticket = 0  # the speculative round used parameters that may be replaced
@@ -155,6 +161,7 @@ class CommittedState:
             ticket,
             effect.evaluation,
             effect.publishes,
+            pending.includes_share,
         )
         self._queue.submit(request, pending, units, is_held=pending.awaits_parameters)
 

@@ -94,6 +94,8 @@ class Apply(Record, frozen=True, tag="apply"):
     snapshot of the new parameters, for the members that round differently. If another member's
     snapshot accompanies the request and the new state's digest differs from it, the worker takes
     the snapshot's parameters and digest.
+
+    ``includes_share`` is false if the result may lack this node's newest share.
     """
 
     entry_id: EntryIdField
@@ -102,6 +104,7 @@ class Apply(Record, frozen=True, tag="apply"):
     speculation_ticket: Counter = 0
     evaluation: HeldOutLoss | None = None
     publishes: bool = False
+    includes_share: bool = True
 
 
 class Adopt(Record, frozen=True, tag="adopt"):

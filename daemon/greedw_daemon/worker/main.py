@@ -430,6 +430,9 @@ class JobRunner:
             self._speculative.commit()
         else:
             self._end_speculation(is_kept=False)
+            if opened.spec.mode.rank and not request.includes_share:
+                # Other nodes may have computed the share's samples, so its residual must go.
+                opened.replica.begin_share(0, lambda: None, extends=False)
             opened.replica.apply(request.round_number, opened.memory.results[request.result])
         state.commit_change()
         self._rounds_done = request.round_number + 1
