@@ -56,7 +56,7 @@ def _applies_state_as_gradient(self: AttemptExecutor, entry_id: EntryId) -> None
     if effect is None or not effect.is_state:
         _original_commit(self, entry_id)
     else:
-        self._state.apply(effect, 0, 0, 0)
+        self._state.apply(effect, 0, 0, 0, includes_share=True)
 
 
 def _keeps_outdated_snapshot(self: CommittedState, pending: object, state: StateDigest) -> None:
