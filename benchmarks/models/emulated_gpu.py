@@ -1,0 +1,59 @@
+"""A model whose training passes take as long as they would on an emulated GPU.
+
+The variable ``BENCHMARK_GPU`` holds the fixed seconds of a pass, the further seconds for a whole
+batch and optionally a log file, as in ``0.03,0.57``. Without it, nothing is delayed.
+
+A pass sleeps until deadlines, so its real CPU time does not add to the emulated time.
+"""
+
+import os
+import time
+from functools import partial
+
+import torch
+from torch import nn
+
+GPU = os.environ.get("BENCHMARK_GPU", "")
+FORWARD = 1 / 3
+
+
+class EmulatedSequential(nn.Sequential):
+    def __init__(self, batch, *layers):
+        super().__init__(*layers)
+        self.batch = batch
+
+    def forward(self, hidden):
+        if not GPU or not torch.is_grad_enabled():
+            return super().forward(hidden)
+        fixed_s, batch_s, *log = GPU.split(",", 2)
+        start_s, waited_s, samples = time.monotonic(), run_queue_s(), len(hidden)
+        pass_s = float(fixed_s) + float(batch_s) * samples / self.batch
+        outputs = []
+        for layer in self:
+            hidden = layer(hidden)
+            if hidden.requires_grad:
+                outputs.append(hidden)
+        # The layers' gradients appear at even intervals, so communication can overlap the pass.
+        for number, output in enumerate(reversed(outputs), 1):
+            fraction = FORWARD + (1 - FORWARD) * number / len(outputs)
+            output.register_hook(partial(sleep_until, start_s + fraction * pass_s))
+        if log and outputs:
+            outputs[0].register_hook(partial(log_pass, log[0], samples, start_s + pass_s, waited_s))
+        sleep_until(start_s + FORWARD * pass_s)
+        return hidden
+
+
+def sleep_until(deadline_s, _gradient=None):
+    time.sleep(max(deadline_s - time.monotonic(), 0))
+
+
+def run_queue_s():
+    """Return the total time that this thread has waited for a core."""
+    with open("/proc/thread-self/schedstat", "rb") as file:
+        return int(file.read().split()[1]) / 1e9
+
+
+def log_pass(path, samples, deadline_s, waited_s, _gradient):
+    late_s = time.monotonic() - deadline_s
+    with open(path, "a", encoding="ascii") as file:
+        print(os.getpid(), samples, late_s, waited_s, run_queue_s(), file=file)
