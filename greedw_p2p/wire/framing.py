@@ -71,6 +71,12 @@ def pack_prefix(kind: int, header_bytes: int, body_bytes: int) -> bytes:
     return _PREFIX.pack(MAGIC, FRAME_VERSION, kind, header_bytes, body_bytes)
 
 
+def with_body_bytes(head: bytes, body_bytes: int) -> bytes:
+    """Return an outgoing frame's prefix and header, for a body of another size."""
+    *fields, _ = _PREFIX.unpack_from(head)
+    return _PREFIX.pack(*fields, body_bytes) + head[PREFIX_BYTES:]
+
+
 def parse_prefix(data: bytes | bytearray | memoryview, limits: FrameLimits) -> Prefix:
     """Parse the first 12 bytes of ``data``; the announced lengths cause no allocation.
 

@@ -18,7 +18,7 @@ from greedw_daemon.data_plane.attempt_spec import (
     bytes_of,
     checked_vector,
 )
-from greedw_daemon.data_plane.links import BulkLink, LinkKey
+from greedw_daemon.data_plane.links import BulkLink, FrameVerdict, LinkKey
 from greedw_daemon.data_plane.stripe import BucketTracker, StripeMemory, StripeReduce
 from greedw_daemon.data_plane.traced import TracedStripe
 from greedw_daemon.events.spans import SpanRecorder
@@ -152,7 +152,9 @@ class AllReduce:
         """Release a lost link and return whether the attempt can continue without it."""
         return self._by_number[link.stripe].release(link)
 
-    def validate_frame(self, link: BulkLink, message: BulkMessage, body_bytes: int) -> memoryview:
+    def validate_frame(
+        self, link: BulkLink, message: BulkMessage, body_bytes: int
+    ) -> memoryview | FrameVerdict:
         """Validate a frame other than an expected chunk; ``handle_frame`` then processes it.
 
         Raises:

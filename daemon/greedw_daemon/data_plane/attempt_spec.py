@@ -127,6 +127,8 @@ class AttemptSpec:
     divisor: int
     total_units: int
     participants: tuple[MemberId, ...]
+    is_sparse: bool = False
+    """Whether chunks may omit their zero cache lines (``reduction.sparse_chunks``)."""
 
     def __post_init__(self) -> None:
         numbers = [stripe.number for stripe in self.stripes]

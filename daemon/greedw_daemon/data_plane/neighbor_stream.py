@@ -49,6 +49,9 @@ class NeighborStream:
     incoming_message: StreamOpen | PartSummary | ResultSummary | None = None
     """The frame being received, or None for a chunk."""
 
+    sparse_chunk: tuple[memoryview, memoryview] | None = None
+    """The body of the sparse chunk being received, and the destination of its decoded bytes."""
+
 
 def check_summary(
     stream: NeighborStream | None, message: PartSummary | ResultSummary, chunks: int
@@ -75,33 +78,41 @@ def check_summary(
     return MalformedMessageError("a summary came twice") if is_closed else None
 
 
-def unexpected_chunk_error(
-    stream: NeighborStream | None,
-    message: PartChunk | ResultChunk,
-    body_bytes: int,
-    spans: Sequence[ChunkSpan],
-) -> PeerError:
-    """Return the error for an unexpected chunk."""
-    description = f"chunk {message.chunk} of bucket {message.bucket}"
-    if isinstance(message, ResultChunk):
-        description += " of the result"
+def next_span(
+    stream: NeighborStream | None, message: PartChunk | ResultChunk, spans: Sequence[ChunkSpan]
+) -> ChunkSpan:
+    """Return a chunk's span; raises PeerError unless it is the next one of its stream."""
+    description = _describe(message)
     if stream is None or not stream.is_open:
-        return MalformedMessageError(f"{description} came before its stream was opened")
+        raise MalformedMessageError(f"{description} came before its stream was opened")
     if isinstance(message, PartChunk):
         is_valid_sender, index = stream.child is not None, stream.sums_received
     else:
         is_valid_sender, index = stream.is_down_parent, stream.results_received
     if not is_valid_sender:
-        return MalformedMessageError(f"{description} came from the wrong end of the edge")
+        raise MalformedMessageError(f"{description} came from the wrong end of the edge")
     if index == len(spans):
-        return MalformedMessageError(f"{description} came after the last chunk")
+        raise MalformedMessageError(f"{description} came after the last chunk")
     span = spans[index]
-    if (message.bucket, message.chunk) == (span.bucket, span.number):
-        if body_bytes == span.nbytes:
-            return MalformedMessageError(f"the header of {description} is not in canonical form")
-        return MalformedFrameError(
-            f"{description} came with a body of {body_bytes} bytes, the plan says {span.nbytes}"
+    if (message.bucket, message.chunk) != (span.bucket, span.number):
+        raise MalformedMessageError(
+            f"{description} came, expected chunk {span.number} of bucket {span.bucket}"
         )
-    return MalformedMessageError(
-        f"{description} came, expected chunk {span.number} of bucket {span.bucket}"
+    return span
+
+
+def malformed_chunk_error(
+    message: PartChunk | ResultChunk, body_bytes: int, span: ChunkSpan
+) -> PeerError:
+    """Return the error for the next chunk of a stream, whose head is not the expected one."""
+    description = _describe(message)
+    if body_bytes == span.nbytes:
+        return MalformedMessageError(f"the header of {description} is not in canonical form")
+    return MalformedFrameError(
+        f"{description} came with a body of {body_bytes} bytes, the plan says {span.nbytes}"
     )
+
+
+def _describe(message: PartChunk | ResultChunk) -> str:
+    suffix = " of the result" if isinstance(message, ResultChunk) else ""
+    return f"chunk {message.chunk} of bucket {message.bucket}{suffix}"

@@ -2,7 +2,7 @@
 
 ``greedw_p2p.reduction.attempt`` makes the decisions; this module moves the bytes. Children's chunks
 are received into slots (buffers of one chunk each) and summed into the result buffer. Result chunks
-are received directly into that buffer. Everything sent is a view of a buffer, never a copy.
+are received directly into that buffer. Only sparse chunks are copied, to encode and decode them.
 
 Partial sums travel "up" the reduce tree and the result travels "down" the broadcast tree. A chunk's
 "head" is the encoded start of its frame, before the body. A "summary" is the frame after the last
@@ -33,7 +33,8 @@ from greedw_daemon.data_plane.links import BulkLink, FrameVerdict
 from greedw_daemon.data_plane.neighbor_stream import (
     NeighborStream,
     check_summary,
-    unexpected_chunk_error,
+    malformed_chunk_error,
+    next_span,
 )
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.errors import (
@@ -50,7 +51,9 @@ from greedw_p2p.reduction.attempt import AttemptPhase, StripeAttempt, StripeShap
 from greedw_p2p.reduction.content import StripeHash
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout, ChunkSpan, ElementKind
 from greedw_p2p.reduction.parts import MetricSums, SumMetadata
+from greedw_p2p.reduction.sparse_chunks import decode_sparse, encode_sparse, is_sparse_size
 from greedw_p2p.wire.codec import encode
+from greedw_p2p.wire.framing import with_body_bytes
 from greedw_p2p.wire.messages import (
     BulkMessage,
     PartChunk,
@@ -156,6 +159,7 @@ class StripeReduce:
         self._sum: Final = (
             sum_quantized_slots if spec.layout.kind is ElementKind.INT8_BLOCKS else sum_slots
         )
+        self._is_sparse: Final = spec.is_sparse
         self._divisor: Final = np.float32(spec.divisor if stripe.is_root else 1)
         self._send_buffer_bytes: Final = spec.send_buffer_bytes
         self._ready_chunks: Final = chunks.ready_chunks
@@ -255,7 +259,7 @@ class StripeReduce:
         self._open_stream(link)
         if link.peer == self.spec.up_parent:
             for span in self._spans[: self._machine.sent_up]:
-                link.send(self.frames.sum_heads[span.index], chunk_view(self._up_bytes, span))
+                link.send(*self._frame(self.frames.sum_heads, self._up_bytes, span))
             if self._up_summary:
                 link.send(self._up_summary)
 
@@ -334,15 +338,17 @@ class StripeReduce:
             self._expect_chunks(link, stream)
             self._feed(self._child_chunk_events[stream.child], link)
 
-    def validate_frame(self, link: BulkLink, message: BulkMessage, body_bytes: int) -> memoryview:
-        """Validate a frame other than an expected chunk; ``handle_frame`` then processes it.
+    def validate_frame(
+        self, link: BulkLink, message: BulkMessage, body_bytes: int
+    ) -> memoryview | FrameVerdict:
+        """Validate a frame other than an expected dense chunk; ``handle_frame`` then processes it.
 
         Raises:
             PeerError: the plan does not allow this frame on this link.
         """
         stream = self._streams.get(link)
         if isinstance(message, PartChunk | ResultChunk):
-            raise unexpected_chunk_error(stream, message, body_bytes, self._spans)
+            return self._sparse_chunk_started(link, message, body_bytes)
         if body_bytes:
             raise MalformedFrameError(f"{type(message).__name__} with a body of {body_bytes} bytes")
         if isinstance(message, StreamOpen):
@@ -355,13 +361,32 @@ class StripeReduce:
         stream.incoming_message = message
         return _NO_BODY
 
+    def _sparse_chunk_started(
+        self, link: BulkLink, message: PartChunk | ResultChunk, body_bytes: int
+    ) -> memoryview | FrameVerdict:
+        """Return a buffer for a sparse chunk's body, or ``HOLD``; raises PeerError."""
+        span = next_span(self._streams.get(link), message, self._spans)
+        if not (self._is_sparse and is_sparse_size(body_bytes, span.nbytes)):
+            raise malformed_chunk_error(message, body_bytes, span)
+        is_sum = isinstance(message, PartChunk)
+        heads = self.frames.sum_heads if is_sum else self.frames.result_heads
+        destination = self.chunk_started(link, heads[span.index])
+        if isinstance(destination, FrameVerdict):
+            return destination
+        body = memoryview(bytearray(body_bytes))
+        self._streams[link].sparse_chunk = body, destination
+        return body
+
     def handle_frame(self, link: BulkLink) -> None:
         """Process the frame that was last validated on this link."""
         stream = self._streams[link]
         message, stream.incoming_message = stream.incoming_message, None
         match message:
             case None:
-                raise AssertionError("chunks are handled by ``chunk_ended``")
+                assert stream.sparse_chunk is not None, "``chunk_ended`` handles dense chunks"
+                decode_sparse(*stream.sparse_chunk)
+                stream.sparse_chunk = None
+                self.chunk_ended(link)
             case StreamOpen():
                 stream.is_open = True
                 self._expect_chunks(link, stream)
@@ -498,7 +523,7 @@ class StripeReduce:
             self._record_result_chunk(span)
             self._send_result(span)
         elif self._up_link is not None:
-            self._up_link.send(self.frames.sum_heads[span.index], chunk_view(self._up_bytes, span))
+            self._up_link.send(*self._frame(self.frames.sum_heads, self._up_bytes, span))
 
     def _record_result_chunk(self, span: ChunkSpan) -> None:
         """Record a result chunk that is complete and in place."""
@@ -532,15 +557,25 @@ class StripeReduce:
         if not stream.is_down_child:
             return
         for span in self._spans[: self._machine.next_result]:
-            link.send(self.frames.result_heads[span.index], chunk_view(self._result_bytes, span))
+            link.send(*self._frame(self.frames.result_heads, self._result_bytes, span))
         if self._down_summary:
             link.send(self._down_summary)
         self._notify_if_done()
 
     def _send_result(self, span: ChunkSpan) -> None:
         """Send a result chunk to every connected child. Each link has its own queue."""
-        for link in self._down_links:
-            link.send(self.frames.result_heads[span.index], chunk_view(self._result_bytes, span))
+        if self._down_links:
+            frame = self._frame(self.frames.result_heads, self._result_bytes, span)
+            for link in self._down_links:
+                link.send(*frame)
+
+    def _frame(
+        self, heads: Sequence[bytes], region: memoryview, span: ChunkSpan
+    ) -> tuple[bytes, memoryview]:
+        """Return the head and the body of a chunk."""
+        head, chunk = heads[span.index], chunk_view(region, span)
+        body = encode_sparse(chunk) if self._is_sparse else None
+        return (head, chunk) if body is None else (with_body_bytes(head, len(body)), body)
 
     def _names(self, nodes: Sequence[NodeId]) -> str:
         """Return the nodes' names as a human-readable list."""
