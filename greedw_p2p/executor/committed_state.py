@@ -162,6 +162,7 @@ class CommittedState:
             effect.evaluation,
             effect.publishes,
             pending.includes_share,
+            effect.defers_repair,
         )
         self._queue.submit(request, pending, units, is_held=pending.awaits_parameters)
 

@@ -93,7 +93,8 @@ class Apply(Record, frozen=True, tag="apply"):
     An optimizer's rounding may depend on the device. With ``publishes``, the reply carries a
     snapshot of the new parameters, for the members that round differently. If another member's
     snapshot accompanies the request and the new state's digest differs from it, the worker takes
-    the snapshot's parameters and digest.
+    the snapshot's parameters and digest. With ``defers_repair``, the new digest depends only on
+    the previous one and on the entry.
 
     ``includes_share`` is false if the result may lack this node's newest share.
     """
@@ -105,6 +106,7 @@ class Apply(Record, frozen=True, tag="apply"):
     evaluation: HeldOutLoss | None = None
     publishes: bool = False
     includes_share: bool = True
+    defers_repair: bool = False
 
 
 class Adopt(Record, frozen=True, tag="adopt"):

@@ -220,6 +220,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     ``is_state`` means that the result is from a solo segment, and so is the new state itself.
     ``evaluation`` is the job's newest held-out loss. If members round differently, one of them
     ``publishes`` its parameters after the round, and the others take them from ``repair_from``.
+    If the round ``defers_repair``, they keep their own.
     """
 
     entry_id: EntryId
@@ -231,6 +232,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     evaluation: HeldOutLoss | None = None
     publishes: bool = False
     repair_from: NodeId | None = None
+    defers_repair: bool = False
 
 
 class CommitResult(msgspec.Struct, frozen=True):

@@ -28,6 +28,9 @@ BUCKETS: Final = SIM_VALUES // BUCKET_VALUES
 CORRUPTION_BIT: Final = 0x01
 ROUNDING_BITS: Final = 0x0E
 
+UNREPAIRED: Final = 7
+"""The rounding in every host's digest after a round that defers the parameter repair."""
+
 
 def gradient(state: StateDigest, epoch: int, start: int, count: int) -> Sums:
     """Return the gradient sum over the samples [start, start + count) of an epoch."""

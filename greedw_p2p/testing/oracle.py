@@ -27,7 +27,7 @@ from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import genesis
 from greedw_p2p.node import effects, events
 from greedw_p2p.node.consensus.parameter_repair import reference_member
-from greedw_p2p.testing.arithmetic import gradient, value_of, with_rounding
+from greedw_p2p.testing.arithmetic import UNREPAIRED, gradient, value_of, with_rounding
 from greedw_p2p.testing.attempt import SimAttempt
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.liveness import LivenessCheck
@@ -76,6 +76,7 @@ class Oracle:
         self._may_differ: set[tuple[MemberId, EntryId]] = set()
         """Rounds that a node accepted before it learned the reference member's signature."""
 
+        self._defers_repair: dict[EntryId, bool] = {}
         self._has_checkpoint: set[NodeId] = set()
         self._durable: dict[NodeId, DurableState] = {}
         self.queue = QueueOracle(hosts, self._require)
@@ -185,8 +186,9 @@ class Oracle:
         is_excused = entry_id in worker.unrepaired or (host.member.id, entry_id) in self._may_differ
         if entry.kind is EntryKind.ROUND and not is_excused and not worker.is_corrupted:
             reference = next(h for h in self._hosts if h.node_id == reference_member(entry).node)
+            rounding = UNREPAIRED if self._defers_repair[entry_id] else reference.program.rounding
             self._require(
-                event.state == with_rounding(state, reference.program.rounding),
+                event.state == with_rounding(state, rounding),
                 f"{host.name} and {reference.name} have different parameters after entry "
                 f"{entry.index}",
             )
@@ -502,6 +504,12 @@ class Oracle:
         entry = history.entries[effect.entry_id]
         if entry.kind is not EntryKind.ROUND:
             return
+        defers, spec = effect.defers_repair, effect.spec
+        may_defer = spec.mode.is_fastest and spec.continues_after(effect.round_number + 1)
+        self._require(
+            self._defers_repair.setdefault(effect.entry_id, defers and may_defer) == defers,
+            f"{host.name} decides wrongly whether entry {entry.index} defers the parameter repair",
+        )
         reference = reference_member(entry)
         has_restarted = any(
             other.node_id == reference.node and other.member.id != reference

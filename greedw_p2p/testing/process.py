@@ -43,6 +43,7 @@ from greedw_p2p.reduction.parts import Evaluation, MetricSums, UnitRun
 from greedw_p2p.testing.arithmetic import (
     BUCKET_VALUES,
     BUCKETS,
+    UNREPAIRED,
     Sums,
     corrupted,
     gradient,
@@ -331,7 +332,8 @@ class SimProcess:
 
     def _advance(self, request: Apply, exact: StateDigest) -> None:
         """Make the state after a round the live one, with this host's rounding or a repair."""
-        memory, state = self._memory, with_rounding(exact, self._program.rounding)
+        rounding = UNREPAIRED if request.defers_repair else self._program.rounding
+        memory, state = self._memory, with_rounding(exact, rounding)
         if is_corrupted(self._live) or memory.corrupts_next_state:
             memory.divergences += not is_corrupted(self._live)
             state, memory.corrupts_next_state = corrupted(state), False

@@ -387,6 +387,7 @@ PROFILES: Final = (
         spare_hosts=1,
         targeted_faults=(0, 2),
         roundings=(1, 1, 2, 3),
+        chooses_modes=True,
     ),
     RunProfile(
         "queue",

@@ -265,7 +265,7 @@ class Run:
         plan, rng = self._plan, self.cluster.rng
         fastest = plan.profile.chooses_modes and rng.randrange(2) == 0
         # Such short jobs gain from local SGD only if their batches cannot be split.
-        is_unsplittable = fastest and rng.randrange(3) > 0
+        is_unsplittable = fastest and not any(plan.profile.roundings) and rng.randrange(3) > 0
         self.cluster.submit(
             number,
             samples=plan.batch * plan.profile.batches,

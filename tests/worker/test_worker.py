@@ -213,6 +213,22 @@ def test_published_parameters_replace_those_of_a_member_that_differs(spec: JobSp
         assert opened.replica.digest() == published.state
 
 
+def test_deferred_repair_hides_a_difference_until_the_next_repair(opened: InProcessJob) -> None:
+    deferred, compared = set(), set()
+    for seed in (1, 2):
+        initial = digest_of(opened.reset())
+        opened.set_result(0, seed)
+        (applied,) = opened.send(Apply(FIRST, 0, 0, defers_repair=True))
+        opened.send(SaveSnapshot(1))
+        snapshot = opened.snapshots[-1]
+        assert snapshot.state == applied.state != initial
+        deferred.add(applied.state)
+        compared.update(opened.send(Apply(FIRST, 1, 0)))
+        opened.adopt(snapshot)
+        compared.update(opened.send(Apply(FIRST, 1, 0)))
+    assert (len(deferred), len(compared)) == (1, 2)
+
+
 def test_snapshot_header_names_the_job_and_the_round(opened: InProcessJob) -> None:
     opened.reset()
     opened.set_result(0, 1)

@@ -17,13 +17,14 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+import xxhash
 
 from greedw_daemon.worker.duty_cycle import KEEPALIVE_US
 from greedw_daemon.worker.job_loading import OpenedJob
 from greedw_daemon.worker.messages import Report, Stage, StageReached
 from greedw_daemon.worker.snapshot_files import store_snapshot
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.ids import StateDigest
+from greedw_p2p.ids import EntryId, StateDigest
 from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
 from greedw_p2p.snapshot import HEADER_BYTES_MAX, OnPiece, Snapshot
 
@@ -90,6 +91,11 @@ class LiveState:
         """Make the replica's changed state the committed one."""
         self.digest = self._replica_digest = self._replica.digest()
         self._snapshot = None
+
+    def commit_unrepaired(self, entry_id: EntryId) -> None:
+        """Commit the state after a round, under a digest that ignores the device's rounding."""
+        self.digest = StateDigest(xxhash.xxh3_128_digest(self.digest + entry_id))
+        self._replica_digest, self._snapshot = self.digest, None
 
     def repair(self, parameters: Snapshot) -> None:
         """Take another member's parameters if they differ from the committed ones."""

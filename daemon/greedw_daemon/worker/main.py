@@ -434,7 +434,10 @@ class JobRunner:
                 # Other nodes may have computed the share's samples, so its residual must go.
                 opened.replica.begin_share(0, lambda: None, extends=False)
             opened.replica.apply(request.round_number, opened.memory.results[request.result])
-        state.commit_change()
+        if request.defers_repair:
+            state.commit_unrepaired(request.entry_id)
+        else:
+            state.commit_change()
         self._rounds_done = request.round_number + 1
         self._apply_ns = opened.run_queue.worked_ns(started_ns)
         if (parameters := self.inbox.take_snapshot(request)) is not None:

@@ -10,10 +10,16 @@ Rules:
 3. Signatures come from heartbeats, which may be stale, and a fetch may fail. The comparison of
    state digests (``replicas.py``) detects the resulting differences.
 4. A restarted member has lost its published parameters, so a lagging node does not wait for them.
+5. With ``--fastest``, most rounds defer the repair (``description.repair_schedule``) if the log has
+   unlike signatures. Every node derives that from the log. The state's digest is then a hash of the
+   previous digest and the entry, so replicas that differ only by rounding have the same digest, and
+   any of their snapshots serves for it. The next repaired round compares the parameters again.
 """
 
+from greedw_p2p.description.repair_schedule import is_repaired_after
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.heartbeat import Heartbeat
 from greedw_p2p.node.context import Context
 
@@ -23,6 +29,15 @@ def reference_member(value: Entry) -> MemberId:
     participants = [part.member for part in value.contributions]
     members = [member for member in value.config.ids if member in participants] or participants
     return next((member for member in members if member.node == value.leader), members[0])
+
+
+def defers_repair(ledger: Ledger, value: Entry) -> bool:
+    """Return whether replicas may differ by rounding after ``value``, the ledger's next entry."""
+    job = ledger.running_job
+    unlike = value.delta.rounding_signatures or ledger.view.workload.rounding_signatures
+    if job is None or value.kind is not EntryKind.ROUND or unlike is None or not unlike.signatures:
+        return False
+    return not is_repaired_after(job.spec, job.next_round + 1)
 
 
 def publishes_parameters(context: Context, value: Entry) -> bool:

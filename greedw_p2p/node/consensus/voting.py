@@ -35,7 +35,11 @@ from greedw_p2p.node.consensus.fetching import (
     is_behind,
     record_failed_fetch,
 )
-from greedw_p2p.node.consensus.parameter_repair import publishes_parameters, repair_source
+from greedw_p2p.node.consensus.parameter_repair import (
+    defers_repair,
+    publishes_parameters,
+    repair_source,
+)
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import (
     ApplyResult,
@@ -447,6 +451,7 @@ class Voting:
         assert job is not None, "a round belongs to a running job"
         assert value.outcome is not None, "a round has an outcome"
         entry.keep(value)
+        defers = defers_repair(self._ledger(), value)
         self._context.out.emit(
             ApplyResult(
                 entry_id=value.id(),
@@ -456,8 +461,9 @@ class Voting:
                 round_number=job.next_round,
                 is_state=value.kind is EntryKind.SEGMENT,
                 evaluation=job.newest_evaluation,
-                publishes=publishes_parameters(self._context, value),
-                repair_from=repair_source(self._context, value),
+                publishes=not defers and publishes_parameters(self._context, value),
+                repair_from=None if defers else repair_source(self._context, value),
+                defers_repair=defers,
             )
         )
 
