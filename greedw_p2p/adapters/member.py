@@ -182,9 +182,10 @@ class ScriptProgram(Program):
         cause = splitting.obstacle or splitting.uncertainty
         cause = cause or ("the model has batch normalization" if splitting.has_batch_norm else "")
         if options.micro_batch is None:
+            option = "--fastest" if inspection.can_normalize_parts else "--micro-batch N"
             yield (
                 f"{cause or 'the loss changes buffers or variables'}, so batches stay whole, and "
-                f"at most {accumulate} of the machines can compute a step. --micro-batch N "
+                f"at most {accumulate} of the machines can compute a step. {option} "
                 "splits them anyway, which changes the result"
             )
         elif cause and options.micro_batch < self.batch_size:

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 import msgspec
 
@@ -24,6 +25,9 @@ from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.model_recipe import DRY_RUN_SAMPLES, ModelRecipe
 from greedw_p2p.programs.observations import Inspection, LossCall, Observation, SplitAnalysis
 from greedw_p2p.programs.program import Batch, Program
+
+_NORMALIZED_SAMPLES_MIN: Final = 8
+"""The fewest samples that ``--fastest`` normalizes together. Fewer give too noisy statistics."""
 
 BuildModel = Callable[[ModelRecipe], tuple[Program, ModelBackend]]
 """Returns a model that has passed its dry run. An equal recipe gives the previous model."""
@@ -75,6 +79,12 @@ def inspect_program(
         state_bytes, obstacle = (
             (0, "") if program.optimizer is None else backend.inspect_optimizer(steps, recipe.seed)
         )
+        is_flexible = options.micro_batch is None and _allows_any_size(splitting, backend)
+        can_normalize_parts = (
+            is_flexible and splitting.has_batch_norm and batch >= 2 * _NORMALIZED_SAMPLES_MIN
+        )
+        normalizes_parts = can_normalize_parts and "fastest" in options.option_names
+        is_flexible &= normalizes_parts or not splitting.has_batch_norm
         findings = ProgramFindings(
             splitting.kind,
             not splitting.obstacle,
@@ -83,20 +93,24 @@ def inspect_program(
             held_out,
             has_optimizer=program.optimizer is not None,
             optimizer_state_bytes=state_bytes,
-            has_flexible_micro_batch=options.micro_batch is None
-            and _has_flexible_micro_batch(splitting, backend),
+            has_flexible_micro_batch=is_flexible,
             metric_names=_metric_names(program, backend, recipe),
             averaging_obstacle=obstacle,
+            pass_samples_min=_NORMALIZED_SAMPLES_MIN * normalizes_parts,
         )
     findings = program.complete_findings(findings)
     micro_batch = options.micro_batch or (batch if splitting.obstacle else MICRO_BATCH)
     layout = FlatLayout.from_arrays(backend.buffers, backend.trained)
     notes += backend.notes
     notes += program.notes(
-        Inspection(
-            options, batch, micro_batch, findings.has_flexible_micro_batch, splitting, layout
-        )
+        Inspection(options, batch, micro_batch, is_flexible, splitting, layout, can_normalize_parts)
     )
+    if normalizes_parts:
+        notes.append(
+            "with --fastest, machines that share a batch apply batch normalization to their own "
+            f"parts of at least {_NORMALIZED_SAMPLES_MIN} samples, as DistributedDataParallel "
+            "does. A machine that trains alone normalizes whole batches, if they fit in its memory"
+        )
     notes += _launch_notes(program)
     if not (train.sketch and held_out.sketch):
         notes.append(
@@ -173,10 +187,9 @@ def _detect_splitting(
     return analysis or SplitAnalysis(backend.declared_kind, uncertainty=uncertainty)
 
 
-def _has_flexible_micro_batch(splitting: SplitAnalysis, backend: ModelBackend) -> bool:
-    """Return whether micro-batches of any size give the same result, except for random draws."""
-    has_doubts = splitting.obstacle or splitting.uncertainty or splitting.has_batch_norm
-    return not has_doubts and backend.allows_any_size
+def _allows_any_size(splitting: SplitAnalysis, backend: ModelBackend) -> bool:
+    """Return whether the micro-batch size affects only random draws and batch normalization."""
+    return not (splitting.obstacle or splitting.uncertainty) and backend.allows_any_size
 
 
 def _metric_names(program: Program, backend: ModelBackend, recipe: ModelRecipe) -> tuple[str, ...]:

@@ -90,7 +90,6 @@ class OpenChoice(Record, frozen=True):
     """
 
     may_quantize: bool = False
-    may_use_whole_batches: bool = False
     has_whole_local_steps: bool = False
     """Whether a local step is one pass, so that batch normalization sees the user's batch."""
 

@@ -19,19 +19,6 @@ WARMUP_DIVISOR: Final = 10
 """``--fastest`` lengthens a warm-up to at most a tenth of the job."""
 
 
-def with_whole_batches(spec: JobSpec) -> JobSpec | None:
-    """Return the spec with one pass per step, if the choice of the mode must also consider that.
-
-    Micro-batches of a fixed size, as with batch normalization, take longer than the user's own
-    step, so their time is no measure of one machine.
-    """
-    choice = spec.mode.choice
-    is_free = choice is not None and choice.may_use_whole_batches
-    if is_free and spec.mode.micro_batch_size < spec.batch <= MICRO_BATCH_MAX:
-        return spec.with_mode(micro_batch_size=spec.batch)
-    return None
-
-
 def with_chosen_mode(
     spec: JobSpec, reduction: Reduction, local: LocalSgd, *, is_local: bool
 ) -> JobSpec:

@@ -113,6 +113,25 @@ class ScriptSettings(Record, frozen=True):
         return interval > 0 and -batches_done % interval < self.accumulate
 
 
+class LabelField(Record, frozen=True):
+    """The labels over which a loss is a mean.
+
+    They are the tensor at ``index`` among a batch's values, from ``first_column`` on, without the
+    elements that equal ``ignored``.
+    """
+
+    index: Counter
+    ignored: Annotated[int, msgspec.Meta(ge=-(2**62), lt=2**62)]
+    first_column: Counter = 0
+    has_class_weights: bool = False
+
+
+class BatchSlicing(Record, frozen=True):
+    """Micro-batches are rows of a script's collated batch, weighted by their ``labels``, if any."""
+
+    labels: LabelField | None = None
+
+
 class ProgramFindings(Record, frozen=True):
     """The result of inspecting a program on the machine that starts its job.
 
@@ -133,7 +152,7 @@ class ProgramFindings(Record, frozen=True):
     """The size of the state of the objects that ``optimizer()`` returns, after their first step."""
 
     has_flexible_micro_batch: bool = False
-    """Whether each machine may choose its own micro-batch size, as it cannot affect the result."""
+    """Whether each machine may choose its own micro-batch size."""
 
     metric_names: Annotated[tuple[MetricName, ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
     """The names of the values that ``metrics()`` returns."""
@@ -141,6 +160,13 @@ class ProgramFindings(Record, frozen=True):
     script: ScriptSettings | None = None
     averaging_obstacle: Annotated[str, msgspec.Meta(max_length=200)] = ""
     """Why ``optimizer()`` may fail with local SGD, which greedw then does not choose by itself."""
+
+    pass_samples_min: Counter = 0
+    """The fewest samples in a part of a batch, if each machine applies batch normalization to its
+    own part. Otherwise it is 0, and a flexible micro-batch size cannot affect the result."""
+
+    slicing: BatchSlicing | None = None
+    """None if each micro-batch is collated from its own samples."""
 
 
 class ProgramSettings(Record, frozen=True):

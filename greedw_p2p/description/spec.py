@@ -167,7 +167,7 @@ class JobSpec(Record, frozen=True):
         That needs a PyTorch program whose forward passes keep no state. With batch normalization,
         the overlap gained only 4 %.
         """
-        return self.has_flexible_micro_batch
+        return self.has_flexible_micro_batch and not self.pass_samples_min
 
     @property
     def overlap_steps(self) -> int:
@@ -364,6 +364,12 @@ class JobSpec(Record, frozen=True):
             and findings.has_flexible_micro_batch
             and self.mode.reduction != Reduction.EXACT
         )
+
+    @property
+    def pass_samples_min(self) -> int:
+        """``ProgramFindings.pass_samples_min``, or 0 for other jobs."""
+        findings = None if self.program is None else self.program.findings
+        return 0 if findings is None else findings.pass_samples_min
 
     @property
     def loss_kind(self) -> LossKind:

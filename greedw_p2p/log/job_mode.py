@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from greedw_p2p.config import Config
 from greedw_p2p.description.kinds import is_benchmark, is_pagerank
 from greedw_p2p.description.mode import LOCAL_STEPS_MAX, LocalSgd, OpenChoice, Reduction
-from greedw_p2p.description.mode_change import with_chosen_mode, with_whole_batches
+from greedw_p2p.description.mode_change import with_chosen_mode
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_STATE, NodeId
@@ -58,7 +58,6 @@ def choose_job_mode(
         int8_bytes=spec.sizes.int8_bytes if choice.may_quantize else 0,
         round_steps_max=0 if spec.averaging_obstacle else round_steps_max,
         may_overlap=spec.allows_overlap,
-        may_use_whole_batches=with_whole_batches(spec) is not None,
         noise=NOISE_UNIT * noise_scale // (noise_scale + spec.batch) if noise_scale else None,
         rounds_min=max(choice.rounds_min, ROUNDS_MIN if is_fastest else AUTO_ROUNDS_MIN),
     )
@@ -71,8 +70,6 @@ def choose_job_mode(
 def with_mode(spec: JobSpec, chosen: ChosenMode) -> JobSpec:
     """Return the spec of a job in the mode that was chosen for it."""
     mode, members = chosen.mode, chosen.members
-    if mode.is_whole_batch:
-        spec = with_whole_batches(spec) or spec
     return with_chosen_mode(
         spec,
         Reduction.INT8 if mode.is_int8 else spec.mode.reduction,

@@ -57,15 +57,7 @@ def choose_mode(
     estimator = _Estimator(idle, config, options, times, origin)
     started = estimator.first_view(workload)
     candidates = list(estimator.candidates(started))
-    default = candidates[0]
-    if options.may_use_whole_batches and all(time.whole_us for time in times.values()):
-        # Fixed micro-batches change the result, and only data-parallel rounds need them.
-        split = [found for found in candidates if found.name is ModeName.DATA_PARALLEL]
-        estimator = _Estimator(idle, config, options, _of_whole_batches(times), origin)
-        started = estimator.first_view(replace(workload, micro_batch_size=options.batch))
-        whole = (replace(found, is_whole_batch=True) for found in estimator.candidates(started))
-        candidates = [*whole, *split]
-    best = candidates[0]
+    best = default = candidates[0]
     for candidate in candidates:
         # ``plan.mode`` has already weighed single-node mode, with its state transfer.
         if candidate.name is not ModeName.SOLO and is_faster(
@@ -95,8 +87,6 @@ def first_reports(
     With these reports, the first round already has shares in proportion to speed, or a solo
     trainer. ``chosen`` is the mode that was applied to the job after it was timed, if any.
     """
-    if chosen is not None and chosen.mode.is_whole_batch:
-        times = _of_whole_batches(times)
     if chosen is not None and (steps := chosen.mode.local_steps * chosen.members):
         batch *= steps
         times = {
@@ -108,10 +98,6 @@ def first_reports(
         for node, time in sorted(times.items())
         if time.step_us
     )
-
-
-def _of_whole_batches(times: Mapping[NodeId, StepTime]) -> dict[NodeId, StepTime]:
-    return {node: StepTime(time.whole_us) for node, time in times.items()}
 
 
 @dataclass(frozen=True, slots=True)

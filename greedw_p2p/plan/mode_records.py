@@ -27,12 +27,10 @@ class StepTime(Record, frozen=True):
     Attributes:
         step_us: the time of the step; 0 if it is unknown.
         fixed_us: the part of that time that does not shrink with a smaller share.
-        whole_us: the time with one pass instead of fixed micro-batches; 0 if it was not measured.
     """
 
     step_us: Counter = 0
     fixed_us: Counter = 0
-    whole_us: Counter = 0
 
 
 class ModeOptions(Record, frozen=True):
@@ -46,7 +44,6 @@ class ModeOptions(Record, frozen=True):
         round_steps_max: the most steps, of all members together, that fit into a round of local
             SGD; 0 if local SGD is not possible.
         may_overlap: whether local steps may continue during the all-reduce.
-        may_use_whole_batches: whether one pass per step may replace fixed micro-batches.
         noise: the noise fraction (``NoiseSums``) that an earlier job measured, if any.
         rounds_min: the fewest rounds of local SGD, if the job has that many steps per member.
     """
@@ -57,7 +54,6 @@ class ModeOptions(Record, frozen=True):
     int8_bytes: Counter = 0
     round_steps_max: Counter = 0
     may_overlap: bool = False
-    may_use_whole_batches: bool = False
     noise: NoiseFraction | None = None
     rounds_min: Annotated[int, msgspec.Meta(ge=1, lt=2**32)] = 1
 
@@ -70,7 +66,6 @@ class ModeCandidate(Record, frozen=True):
         round_ns: the duration of a round.
         exchange_ns: the duration of an all-reduce among all members, with its consensus.
         is_int8: whether int8 replaces the job's number format.
-        is_whole_batch: whether one pass per step replaces the job's micro-batches.
         local_steps: the mean steps per member and round; 0 without local SGD.
         overlap_steps: the steps that a member takes during the all-reduce.
         samples_permille: the samples needed for a loss, relative to one machine.
@@ -84,7 +79,6 @@ class ModeCandidate(Record, frozen=True):
     round_ns: Counter
     exchange_ns: Counter = 0
     is_int8: bool = False
-    is_whole_batch: bool = False
     local_steps: Counter = 0
     overlap_steps: Counter = 0
     samples_permille: Counter = 1_000

@@ -82,7 +82,7 @@ class ModelBackend(Protocol):
 
     @property
     def allows_any_size(self) -> bool:
-        """Whether the dry run found no state that changes with each micro-batch."""
+        """Whether micro-batches change no state, except for batch normalization's statistics."""
         ...
 
     @property

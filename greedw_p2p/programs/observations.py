@@ -84,6 +84,8 @@ class Inspection:
     """The analysis of a program for a job with ``options``, from which it derives its notes.
 
     ``batch`` and ``micro_batch`` are the sizes in effect, unless each machine chooses its own.
+    ``can_normalize_parts`` is true if only batch normalization depends on the micro-batch size, and
+    the batch is large enough for ``--fastest`` to split it.
     """
 
     options: ProgramOptions
@@ -92,6 +94,7 @@ class Inspection:
     has_flexible_micro_batch: bool
     splitting: SplitAnalysis
     layout: FlatLayout
+    can_normalize_parts: bool
 
 
 def subsample(gradient: Floats) -> Floats:

@@ -54,7 +54,7 @@ def batch_notes(inspection: Inspection) -> Iterator[str]:
             "give the"
             f" gradient of the whole batch. --micro-batch {batch} keeps batches whole"
         )
-    if splitting.has_batch_norm and micro_batch < batch:
+    if splitting.has_batch_norm and micro_batch < batch and not inspection.has_flexible_micro_batch:
         yield (
             f"batch normalization sees {micro_batch} samples at a time (--micro-batch), not "
             f"{batch}. {whole_batch_advice}"

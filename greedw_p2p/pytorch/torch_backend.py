@@ -32,7 +32,7 @@ from greedw_p2p.pytorch.devices import is_lost
 from greedw_p2p.pytorch.export.saving import describe_model
 from greedw_p2p.pytorch.model.dry_run import ModelDryRun
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, uncompiled
-from greedw_p2p.pytorch.model.replicated_slots import is_statistic
+from greedw_p2p.pytorch.model.replicated_slots import is_of_batch_norm, is_statistic
 from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.state.program_optimizer import OptimizerProbe, ProgramOptimizer
 from greedw_p2p.pytorch.state.share_sums import BucketSink, ShareSums
@@ -88,7 +88,9 @@ class TorchBackend:
         self.is_repeatable: Final = dry_run.writes.is_repeatable and not dry_run.writes.unreplicated
         """Whether an additional call of the loss leaves all later calls unchanged."""
 
-        self.allows_any_size: Final = self.is_repeatable and not dry_run.writes.written
+        self.allows_any_size: Final = self.is_repeatable and all(
+            map(is_of_batch_norm, dry_run.writes.written)
+        )
         self.buffers: Final[Shapes] = tuple(
             (slot.name + CHANGE_SUFFIX * (slot in dry_run.trained), tuple(slot.storage.shape))
             for slot in dry_run.replicated

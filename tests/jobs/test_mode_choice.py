@@ -9,7 +9,6 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.mode_choice import describe_choice, recommended_speedup
 from greedw_p2p.description.mode import LocalSgd, Reduction
-from greedw_p2p.description.mode_change import with_whole_batches
 from greedw_p2p.description.optimizer_settings import OptimizerKind
 from greedw_p2p.description.program_settings import ProgramFindings
 from greedw_p2p.ids import NO_CONTENT, JobId
@@ -155,41 +154,6 @@ def test_local_step_of_fastest_is_one_pass_over_the_given_batch():
         return spec_of(request, has_flexible_micro_batch=False).mode.micro_batch_size
 
     assert (pass_size(), pass_size(micro_batch=8), pass_size(fastest=False)) == (32, 8, 16)
-
-
-@pytest.mark.parametrize(
-    ("batch", "mbit", "best", "pass_size"),
-    [
-        (32, 5_000, ModeName.LOCAL_SGD, 32),
-        (256, 5_000, ModeName.DATA_PARALLEL, 16),
-        (256, 0.5, ModeName.SOLO, 256),
-    ],
-)
-def test_only_data_parallel_rounds_keep_fixed_micro_batches(batch, mbit, best, pass_size):
-    spec = spec_of(request_of(batch=batch, steps=10_000, **PROGRAM), has_flexible_micro_batch=False)
-    chosen = choose(spec, mbit, noise_scale=96)
-    assert (chosen.mode.name, with_mode(spec, chosen).mode.micro_batch_size) == (best, pass_size)
-
-
-@pytest.mark.parametrize(
-    ("options", "has_flexible_micro_batch"),
-    [
-        ({}, True),
-        ({"micro_batch": 8}, False),
-        ({"batch": 16}, False),
-        ({"max_share": 0.5}, False),
-        ({"fastest": False, "local_steps": 0}, False),
-        ({"kind": "mnist-2nn", "program": ""}, False),
-    ],
-)
-def test_whole_batches_are_not_timed_if_they_are_ruled_out_or_change_nothing(
-    options, has_flexible_micro_batch
-):
-    request = request_of(**{"batch": 32} | PROGRAM | options)
-    assert (
-        with_whole_batches(spec_of(request, has_flexible_micro_batch=has_flexible_micro_batch))
-        is None
-    )
 
 
 @pytest.mark.parametrize(("optimizer", "factor"), [("sgd", 1), ("momentum", 1), ("adamw", 2)])

@@ -33,8 +33,8 @@ def cluster_of(mbits):
 
 
 def times_of(step_ms):
-    """A tenth of each step is fixed, and one pass over the whole batch saves a fifth."""
-    return {node_id(n): StepTime(1_000 * ms, 100 * ms, 800 * ms) for n, ms in enumerate(step_ms)}
+    """A tenth of each step is fixed."""
+    return {node_id(n): StepTime(1_000 * ms, 100 * ms) for n, ms in enumerate(step_ms)}
 
 
 def choice_of(mbit, step_ms=HOME, workload=WORKLOAD, options=FASTEST, **changes):
@@ -119,18 +119,6 @@ def test_overlap_is_used_only_for_long_exchanges_of_a_model_that_allows_it():
     assert choice_of(3, steps=1_000, noise=910).mode.overlap_steps == 0
 
 
-@pytest.mark.parametrize(
-    ("batch", "mbit", "name"),
-    [(32, 5_000, LOCAL), (256, 5_000, PARALLEL), (32, 0.5, SOLO), (256, 0.5, SOLO)],
-)
-def test_fixed_micro_batches_are_kept_only_if_they_beat_whole_batches(batch, mbit, name):
-    workload = Workload(WORKLOAD.nbytes, micro_batch_size=16, solo_units=batch)
-    noise = 1_000 * 96 // (96 + batch)
-    chosen = choice_of(mbit, HOME, workload, batch=batch, noise=noise, may_use_whole_batches=True)
-    assert (chosen.mode.name, chosen.mode.is_whole_batch) == (name, name is not PARALLEL)
-    assert candidates_of(chosen)[SOLO].round_ns == 240 * MS
-
-
 def test_member_without_a_time_counts_as_the_slowest_and_an_excluded_one_not_at_all():
     assert choice_of(30, (300, 300, 600, 0)) == choice_of(30)
     assert choice_of((30, 30, 30, 30, 1)) == choice_of(30)
@@ -148,10 +136,10 @@ _TIMES = st.sampled_from([0, 1, 1_000, 10**6, 2**62 - 1])
 
 
 @settings(max_examples=40)
-@given(st.lists(st.builds(StepTime, _TIMES, _TIMES, _TIMES), min_size=1, max_size=3))
+@given(st.lists(st.builds(StepTime, _TIMES, _TIMES), min_size=1, max_size=3))
 def test_any_reported_times_give_a_choice_that_peers_accept(reported):
     times = {node_id(number): time for number, time in enumerate(reported)}
-    options = replace(FASTEST, may_overlap=True, may_use_whole_batches=True)
+    options = replace(FASTEST, may_overlap=True)
     chosen = choose_mode(*cluster_of([30] * 3), WORKLOAD, options, times)
     for record in (chosen, ViewDelta(reports=first_reports(times, 32, None, chosen))):
         assert unpack(pack(record), type(record)) == record

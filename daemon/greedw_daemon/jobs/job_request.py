@@ -240,6 +240,7 @@ class JobRequest(JobOptions, frozen=True):
                 "evaluate-every": self.evaluate_every != 1,
                 "evaluate-rounds": self.evaluate_rounds != 0,
                 "local-steps": self.local_steps is not None,
+                "fastest": self.fastest and not self._is_size_fixed,
             }
             return self.settings(
                 ProgramOptions,
@@ -338,7 +339,6 @@ class JobRequest(JobOptions, frozen=True):
         may_join = self.fastest and has_fixed_passes and self.micro_batch is None
         choice = OpenChoice(
             may_quantize=self.fastest and self.reduction is None,
-            may_use_whole_batches=may_join and self.max_share == 1,
             has_whole_local_steps=may_join and self.batch is not None,
             rounds_min=0 if self.fastest else (self.warmup_rounds or 0) + 1,
         )
@@ -394,14 +394,15 @@ class JobRequest(JobOptions, frozen=True):
                 )
             return batch
         if findings is not None and findings.has_flexible_micro_batch and not self._is_size_fixed:
-            return _small_unit(batch)
+            return _small_unit(batch, findings)
         uses_micro_batches = self.kind == PROGRAM or self.reduction is Reduction.EXACT
         return _or_default(self.micro_batch, MICRO_BATCH) if uses_micro_batches else 1
 
     def _script_micro_batch_size(self, step: int, batch: int, findings: ProgramFindings) -> int:
         """Return the unit of a script's shares, for steps and batches of these sizes."""
         if self.micro_batch is None:
-            return min(_small_unit(step), batch) if findings.has_flexible_micro_batch else batch
+            unit = min(_small_unit(step, findings), batch)
+            return unit if findings.has_flexible_micro_batch else batch
         if batch % self.micro_batch:
             raise DaemonError(
                 f"--micro-batch {self.micro_batch} does not divide the script's batches of {batch}",
@@ -596,9 +597,9 @@ def _reject_unused(
             )
 
 
-def _small_unit(step: int) -> int:
+def _small_unit(step: int, findings: ProgramFindings) -> int:
     """Return a work unit that divides a step of this many samples finely."""
-    return min(max(step // STEP_UNITS_MIN, 2), MICRO_BATCH, step)
+    return min(max(step // STEP_UNITS_MIN, 2, findings.pass_samples_min), MICRO_BATCH, step)
 
 
 def _or_default(value: NumberT | None, default: NumberT) -> NumberT:

@@ -13,7 +13,6 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import msgspec
 import threadpoolctl
 
 from greedw_daemon.emulation.conditions import current_lab_node, job_hash
@@ -43,7 +42,6 @@ from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes, read_model_labels
 from greedw_p2p.description import kinds
-from greedw_p2p.description.mode_change import with_whole_batches
 from greedw_p2p.description.optimizer_settings import OptimizerSettings
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
@@ -54,12 +52,10 @@ from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import DataSetInfo, Gradient
 from greedw_p2p.jobs.model_labels import pop_cached_labels
 from greedw_p2p.jobs.replica import Replica, SpeculativeReplica
-from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.loading import registry
 from greedw_p2p.plan.mode_records import StepTime
-from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.host import ProgramHost
 
 if TYPE_CHECKING:
@@ -161,7 +157,6 @@ class JobLoader:
                 requirement on this machine, or does not fit into memory.
         """
         spec = request.spec
-        whole_cost = self._time_whole_batches(spec)
         replica = self._open_checked(spec)
         labels = self._labels = pop_cached_labels(spec.data_digest) or self._labels
         memory = SharedMemory.allocate(descriptor, replica.layout, labels)
@@ -178,7 +173,7 @@ class JobLoader:
         guard = DeviceGuard(emulated, request.device_losses)
         opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
         return opened, _opened_report(
-            replica, self._host, digest, cost, warning, _step_time(spec, cost, whole_cost)
+            replica, self._host, digest, cost, warning, _step_time(spec, cost)
         )
 
     def reopen_job(self, request: ReopenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
@@ -253,18 +248,6 @@ class JobLoader:
             self._costs[key] = _calibrate(replica, gradient, spec, is_finite)
         return self._costs[key]
 
-    def _time_whole_batches(self, spec: JobSpec) -> JobCost:
-        """Time the job with one pass per step, if the choice of its mode needs that."""
-        if (whole := with_whole_batches(spec)) is None:
-            return JobCost()
-        replica = self._open_checked(whole)
-        try:
-            _, is_finite = self._compile(replica, spec.kind)
-            gradient = aligned_floats(replica.layout.gradient.elements)
-            return self._time(replica, whole, gradient, is_finite)
-        except ProgramError:  # for example, a whole batch does not fit in memory
-            return JobCost()
-
 
 def _preload_kernels(kind: str) -> None:
     """Load or compile the kernels that a job kind usually needs, using the built-in data."""
@@ -318,7 +301,7 @@ def _run_queue_wait() -> RunQueueWait:
     return RunQueueWait(PROCESS_DEFAULTS.thread_pool.run_queue_ns)
 
 
-def _step_time(spec: JobSpec, cost: JobCost, whole_cost: JobCost) -> StepTime:
+def _step_time(spec: JobSpec, cost: JobCost) -> StepTime:
     """Return the time of a whole round on this machine, which is 0 if the job was not timed."""
     if not cost.sample_ns:
         return StepTime()
@@ -329,10 +312,7 @@ def _step_time(spec: JobSpec, cost: JobCost, whole_cost: JobCost) -> StepTime:
         step_ns = int(
             lab_node.slowdown * lab_node.conditions.round_ns(lab_node.node, rounds, measured_ns)
         )
-    whole_ns = (whole_cost.duration_ns(samples) + whole_cost.apply_ns) * step_ns / measured_ns
-    return msgspec.structs.replace(
-        step_time(cost, samples, step_ns // 1_000), whole_us=int(whole_ns / 1_000)
-    )
+    return step_time(cost, samples, step_ns // 1_000)
 
 
 def _opened_report(

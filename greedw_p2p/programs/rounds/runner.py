@@ -6,6 +6,7 @@ Each is one forward pass, with a random seed derived from its position, so batch
 dropout behave the same on whichever node computes it.
 
 Otherwise each machine computes its whole share in one pass, or in parts that fit into its memory.
+With ``--fastest``, that includes models with batch normalization.
 """
 
 import math
@@ -73,9 +74,12 @@ class ProgramRunner:
             ProgramError: the program fails on one of these batches.
         """
         spec = self._spec
+        is_size_relevant = spec.pass_samples_min or not spec.has_flexible_micro_batch
+        batch_size = self._program.batch_size or spec.batch
+        full_size = batch_size if spec.pass_samples_min else spec.unit_samples
         for number in sorted({0, spec.rounds_per_epoch - 1}):
             start, stop = spec.batch_range(number)
-            if not spec.has_flexible_micro_batch and (size := (stop - start) % spec.unit_samples):
+            if is_size_relevant and (size := (stop - start) % full_size):
                 self._try_short_batch(MicroBatch(0, stop - size, stop))
         if spec.held_out:
             size = min(
@@ -114,7 +118,7 @@ class ProgramRunner:
             return []
         micro_batches = self._share_tracker.split(round_number, positions, self.size_limit)
         self._share_tracker.record(round_number, positions)
-        self._largest_size = min(len(positions), self.size_limit)
+        self._largest_size = max((one.stop - one.start for one in micro_batches), default=0)
         batches = self._reader.batches(micro_batches, self._upcoming())
         whole_round, results = range(*self._spec.batch_range(round_number)), list[ResultT]()
         round_samples = len(whole_round)
@@ -144,7 +148,8 @@ class ProgramRunner:
 
     def halve_micro_batches(self) -> bool:
         """Halve the micro-batch size after running out of memory; return False if impossible."""
-        if not self._spec.has_flexible_micro_batch or self._largest_size <= 1:
+        samples_min = self._spec.pass_samples_min or 1
+        if not self._spec.has_flexible_micro_batch or self._largest_size < 2 * samples_min:
             return False
         self._size_limit = -(-self._largest_size // 2)
         return True
@@ -269,7 +274,7 @@ class ProgramRunner:
         if not self._has_fit_in_memory and is_out_of_memory(fault):
             context = f"{self._spec.unit_samples} samples at a time do not fit in memory"
             hint = "try a smaller --micro-batch"
-            if self._spec.has_flexible_micro_batch:
+            if self._spec.has_flexible_micro_batch and not self._spec.pass_samples_min:
                 context, hint = "a single sample does not fit in memory", "use a smaller model"
             raise ProgramError(f"{context}: {fault}", hint=hint) from fault
         last, self._last_failed_round = self._last_failed_round, round_number

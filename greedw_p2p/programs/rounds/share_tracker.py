@@ -5,7 +5,7 @@ prefetches the same range of the following rounds.
 """
 
 from collections.abc import Iterator
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Final
 
 from greedw_p2p.description.spec import JobSpec
@@ -31,6 +31,7 @@ class ShareTracker:
         """Split a range of positions in a round into micro-batches of at most ``size`` samples.
 
         A micro-batch has the samples of only one of the program's own batches.
+        ``JobSpec.pass_samples_min`` takes precedence over ``size`` and over the range's ends.
         """
         epoch, parts = self._spec.epoch_of(round_number), [positions]
         if length := self._batch_size:
@@ -38,11 +39,41 @@ class ShareTracker:
             parts = [
                 range(max(at, positions.start), min(at + length, positions.stop)) for at in starts
             ]
+        if self._spec.pass_samples_min:
+            return [
+                MicroBatch(epoch, *ends)
+                for part in parts
+                for ends in pairwise(self._normalized_boundaries(round_number, part, size))
+            ]
         return [
             MicroBatch(epoch, first, min(first + size, part.stop))
             for part in parts
             for first in part[::size]
         ]
+
+    def _normalized_boundaries(self, round_number: int, part: range, size: int) -> list[int]:
+        """Divide a part of a batch into even passes that are large enough for normalization.
+
+        A boundary between shares moves to the batch's end if it would cut off too few samples. Both
+        machines move it alike, so each sample is still computed once.
+        """
+        samples_min, (first, last) = (
+            self._spec.pass_samples_min,
+            self._spec.batch_range(round_number),
+        )
+        if self._batch_size:
+            first = part.start - part.start % self._batch_size
+            last = min(first + self._batch_size, last)
+
+        def moved(at: int) -> int:
+            nearest = first if at - first < last - at else last
+            return nearest if abs(at - nearest) < samples_min else at
+
+        start = moved(part.start)
+        if (samples := moved(part.stop) - start) <= 0:
+            return []
+        passes = max(min(-(-samples // size), samples // samples_min), 1)
+        return [start + samples * number // passes for number in range(passes + 1)]
 
     def record(self, round_number: int, positions: range) -> None:
         """Record that these positions of a round are being computed."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from greedw_p2p.program_errors import ProgramError, UnsupportedError
 from greedw_p2p.pytorch.model.write_detection import DetectedWrites
-from greedw_p2p.pytorch.tensors import Role, TensorSlot, are_same
+from greedw_p2p.pytorch.tensors import Role, TensorSlot, are_same, torch
 
 BATCH_COUNTER: Final = "num_batches_tracked"
 _STATISTICS: Final = {"running_mean", "running_var"}
@@ -29,6 +29,11 @@ budget and the size of the trained parameters.
 def is_statistic(slot: TensorSlot) -> bool:
     """Return whether a tensor is a batch normalization buffer."""
     return slot.role is Role.BUFFER and (slot.key in _STATISTICS or slot.key == BATCH_COUNTER)
+
+
+def is_of_batch_norm(slot: TensorSlot) -> bool:
+    """Return whether a tensor is a statistic of one of PyTorch's own batch normalization layers."""
+    return is_statistic(slot) and isinstance(slot.owner, torch.nn.modules.batchnorm._BatchNorm)  # noqa: SLF001
 
 
 def replicated_slots(writes: DetectedWrites, trained: Sequence[TensorSlot]) -> list[TensorSlot]:

@@ -56,7 +56,7 @@ def check_micro_batch(
     """
     micro_batch_size = spec.mode.micro_batch_size
     full_samples = min(micro_batch_size, spec.batch, spec.samples)
-    dry_run_samples = min(_DRY_RUN_SAMPLES, full_samples)
+    dry_run_samples = min(max(_DRY_RUN_SAMPLES, spec.pass_samples_min), full_samples)
 
     def bytes_used_by(samples: int) -> int:
         replica.begin_share(samples, lambda: None, extends=False)
