@@ -20,7 +20,7 @@ from greedw_p2p.description.kinds import training_kinds
 from greedw_p2p.description.mode import PlanStyle, Reduction
 from greedw_p2p.ids import JobId
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.loading.registry import open_data, open_job
+from greedw_p2p.loading.registry import open_data, open_replica
 from report import spread, table
 from support import Training
 
@@ -76,13 +76,12 @@ def compare(sizes: list[int], plans: list[PlanStyle]) -> int:
 def _share(kind: str, reduction: Reduction, samples: int) -> Callable[[], None]:
     """Return a function that computes the gradient of the first samples of round 0."""
     order = JobRequest(kind=kind, batch=max(SHARES), reduction=reduction)
-    job = open_job(order.spec(JobId("job-1"), open_data(kind, "", order.data_use())))
-    state = aligned_floats(job.layout.state_bytes // 4).view("uint8")
-    job.initial_state(state)
+    job = open_replica(order.spec(JobId("job-1"), open_data(kind, "", order.data_use())))
+    job.initialize()
     gradient = aligned_floats(job.layout.gradient.elements)
 
     def compute() -> None:
-        job.compute(state, 0, 0, samples, gradient=gradient, ready=lambda _bucket: None)
+        job.compute(0, 0, samples, gradient=gradient, ready=lambda _bucket: None)
 
     return compute
 

@@ -34,7 +34,7 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.ids import JobId
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
-from greedw_p2p.loading.registry import open_data, open_job
+from greedw_p2p.loading.registry import open_data, open_replica
 from report import spread, table
 from support import Training
 
@@ -172,24 +172,20 @@ def held_out_loss(kind: str, reduction: Reduction, seed: int, nodes: int) -> flo
     """Return the mean held-out loss after a whole job."""
     order = JobRequest(kind=kind, reduction=reduction, seed=seed)
     spec = order.spec(JobId("job-1"), open_data(kind, "", order.data_use()))
-    job = open_job(spec)
+    job = open_replica(spec)
     add = quantization.sum_quantized_slots if reduction is Reduction.INT8 else summation.sum_slots
-    state, other = (aligned_floats(job.layout.state_bytes // 4).view(np.uint8) for _ in range(2))
-    job.initial_state(state)
+    job.initialize()
     own, total = (aligned_floats(job.layout.gradient.elements) for _ in range(2))
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
         bounds = [start + (stop - start) * node // nodes for node in range(nodes + 1)]
         for node, (first, last) in enumerate(pairwise(bounds)):
-            job.compute(
-                state, number, first, last - first, gradient=own, ready=lambda _bucket: None
-            )
+            job.compute(number, first, last - first, gradient=own, ready=lambda _bucket: None)
             received = total.reshape(1, 1, -1)[: bool(node)].copy()
             divisor = np.float32(stop - start if node == nodes - 1 else 1)
             add(total, own, received, 0, 0, len(total), divisor)
-        job.apply(state, number, total, other)
-        state, other = other, state
-    scored = job.evaluate(state, 0, spec.held_out)
+        job.apply(number, total)
+    scored = job.evaluate(0, spec.held_out)
     return scored.loss_sum / scored.samples
 
 

@@ -206,24 +206,6 @@ class SpeculativeJob(Job, Protocol):
         ...
 
 
-@runtime_checkable
-class TrajectoryJob(Job, Protocol):
-    """A job whose computations within one share form a single trajectory, as in local SGD.
-
-    The outputs of a share's computations add up to the share's sum, but one output alone is not the
-    sum over its own samples.
-    """
-
-    def begin_share(self, samples: int, step_done: Callable[[], None]) -> None:
-        """Start a new share. All following computations belong to it.
-
-        Args:
-            samples: the expected size of the share; work stealing may shrink or grow it.
-            step_done: called after each local step, when it is safe to pause.
-        """
-        ...
-
-
 class JobFamily(Protocol):
     """The interface of a module that implements one or more related job kinds."""
 

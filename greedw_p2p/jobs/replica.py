@@ -24,7 +24,7 @@ class Replica(Protocol):
 
     @property
     def accumulates(self) -> bool:
-        """Whether ``compute`` adds up the pieces of a share itself, on the model's device."""
+        """Whether ``compute`` adds up the pieces of a share itself."""
         ...
 
     @property
@@ -126,10 +126,7 @@ class Replica(Protocol):
 
 @runtime_checkable
 class OverlappingReplica(Replica, Protocol):
-    """A local SGD replica that can take steps while a round's deltas are exchanged.
-
-    Only PyTorch programs support this.
-    """
+    """A local SGD replica that can take steps while a round's deltas are exchanged."""
 
     def begin_overlap(self, samples: int) -> None:
         """Start the next round's trajectory at the local parameters that ended the last share.

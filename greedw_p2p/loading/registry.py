@@ -57,13 +57,9 @@ def layout_of(spec: JobSpec) -> JobLayout:
     layout = _family_of(spec.kind).layout_of(_unquantized_spec(spec))
     if spec.mode.reduction == Reduction.FLOAT32:
         return layout
-    if spec.mode.reduction == Reduction.INT8:
-        from greedw_p2p.jobs.wrappers.quantized_sums import quantized_layout  # noqa: PLC0415
+    from greedw_p2p.jobs.formats.selection import number_format  # noqa: PLC0415
 
-        return quantized_layout(layout)
-    from greedw_p2p.jobs.wrappers.exact_sums import exact_layout  # noqa: PLC0415
-
-    return exact_layout(layout)
+    return number_format(spec, layout).layout
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
@@ -113,8 +109,8 @@ def open_replica(spec: JobSpec, programs: "ProgramLoader | None" = None) -> Repl
     inner = _inner_spec(spec)
     program, backend = (programs or ProgramLoader()).open(inner)
     if isinstance(backend, NumpyBackend):
-        job = _wrapped(spec, NumpyProgramJob(inner, program, backend))
-        return flat_replica(spec, job, state_arrays(spec))
+        job = NumpyProgramJob(inner, program, backend)
+        return flat_replica(spec, job, state_arrays(spec), job.non_gradient_indices)
     from greedw_p2p.pytorch.training.opening import torch_replica  # noqa: PLC0415
 
     return torch_replica(spec, inner, program, backend)
@@ -123,11 +119,13 @@ def open_replica(spec: JobSpec, programs: "ProgramLoader | None" = None) -> Repl
 def open_job(spec: JobSpec) -> Job:
     """Load the data of a job with a flat state, and allocate its scratch memory.
 
+    The job has float32 gradients and one step per round. Its replica adds the execution mode.
+
     Raises:
         JobError: this version of greedw does not support the job kind or the spec.
         DataSetError: the data cannot be read, or is not the data set that the spec names.
     """
-    return _wrapped(spec, _family_of(spec.kind).open_job(_inner_spec(spec)))
+    return _family_of(spec.kind).open_job(_inner_spec(spec))
 
 
 def _inner_spec(spec: JobSpec) -> JobSpec:
@@ -137,25 +135,9 @@ def _inner_spec(spec: JobSpec) -> JobSpec:
     if spec.kind == TEXT_CNN or spec.mode.reduction is Reduction.EXACT:
         feature = spec.kind if spec.kind == TEXT_CNN else "exact sums"
         raise JobError(f"local steps are not supported with {feature}")
-    from greedw_p2p.jobs.wrappers.local_sgd import inner_spec  # noqa: PLC0415
+    from greedw_p2p.jobs.local_sgd.trajectory import inner_spec  # noqa: PLC0415
 
     return inner_spec(spec)
-
-
-def _wrapped(spec: JobSpec, job: Job) -> Job:
-    if spec.mode.local is not None:
-        from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob  # noqa: PLC0415
-
-        job = LocalSgdJob(spec, job)
-    if spec.mode.reduction == Reduction.FLOAT32:
-        return job
-    if spec.mode.reduction == Reduction.INT8:
-        from greedw_p2p.jobs.wrappers.quantized_sums import with_quantization  # noqa: PLC0415
-
-        return with_quantization(job)
-    from greedw_p2p.jobs.wrappers.exact_sums import ExactJob  # noqa: PLC0415
-
-    return ExactJob(spec, job)
 
 
 def open_model(kind: str, text: TextSettings | None = None) -> "Model[Any]":

@@ -15,16 +15,17 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import JobError
 from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.jobs.formats.exact import LOSS_UNIT, RANGE, fraction_bits
 from greedw_p2p.jobs.job import Job
-from greedw_p2p.jobs.wrappers.exact_sums import LOSS_UNIT, RANGE, fraction_bits
 from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.kernels.summation import OVERFLOWED, sum_integer_parts
-from greedw_p2p.loading.registry import layout_of, open_data, open_job
+from greedw_p2p.loading.registry import layout_of, open_data
 from greedw_p2p.plan.plan import NodeUnits
 from greedw_p2p.plan.shares.allocation import spans_for_attempt
 from greedw_p2p.view import Speed
+from tests.support.replica_job import ReplicaJob
 from tests.support.specs import make_spec
 
 from .conftest import initial_state, new_state, share
@@ -57,7 +58,7 @@ def spec_of(kind: str = MNIST_2NN, reduction: Reduction = Reduction.EXACT) -> Jo
 
 @pytest.fixture(scope="module")
 def job() -> Job:
-    return open_job(spec_of())
+    return ReplicaJob(spec_of())
 
 
 def shares(rng: random.Random, units: int, nodes: int) -> list[NodeUnits]:
@@ -92,7 +93,7 @@ def train(job: Job, spec: JobSpec, rounds: int, nodes: int) -> tuple[bytes, list
 @pytest.mark.parametrize("kind", training_kinds())
 def test_state_and_losses_do_not_depend_on_node_count_or_failures(kind: str) -> None:
     spec = spec_of(kind)
-    job = open_job(spec)
+    job = ReplicaJob(spec)
     single_node = train(job, spec, 4, 1)
     for nodes in (3, 8):
         assert train(job, spec, 4, nodes) == single_node, f"{nodes} nodes"
@@ -117,7 +118,7 @@ def test_shares_of_any_round_add_up_to_its_exact_sum(
 
 
 def test_exact_mean_matches_float32_mean_up_to_rounding(job: Job) -> None:
-    floats = open_job(spec_of(reduction=Reduction.FLOAT32))
+    floats = ReplicaJob(spec_of(reduction=Reduction.FLOAT32))
     state = initial_state(job)
     _, gradient = share(floats, state, 0, 0, BATCH)
     _, total = share(job, state, 0, 0, BATCH)

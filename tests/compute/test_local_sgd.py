@@ -13,11 +13,16 @@ from greedw_p2p.description.optimizer_settings import ScheduleKind, ScheduleSett
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import JobError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.job import Gradient, StateBytes
-from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob, inner_spec
+from greedw_p2p.jobs.job import Gradient
+from greedw_p2p.jobs.local_sgd.flat import LocalSgdFlatReplica
+from greedw_p2p.jobs.local_sgd.trajectory import inner_spec
+from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
-from greedw_p2p.loading.registry import layout_of, open_data, open_job
+from greedw_p2p.loading.registry import layout_of, open_data, open_job, open_replica
+from greedw_p2p.reduction.parts import MetricSums
+from greedw_p2p.snapshot import no_progress
+from tests.programs.rounds import no_step, snapshot_of
 from tests.support.specs import changed_spec
 
 from .conftest import ignore_bucket, initial_state, new_state, share
@@ -36,27 +41,27 @@ def spec_of(**given: Any) -> JobSpec:
     return JobRequest.parse(request).spec(JobId("job-1"), open_data(MNIST_2NN, ""))
 
 
-def open_local_sgd(spec: JobSpec) -> LocalSgdJob:
-    job = open_job(spec)
-    assert isinstance(job, LocalSgdJob)
-    return job
+def open_local_sgd(spec: JobSpec) -> LocalSgdFlatReplica:
+    replica = open_replica(spec)
+    assert isinstance(replica, LocalSgdFlatReplica)
+    replica.initialize()
+    return replica
 
 
-def run_trajectory(
-    job: LocalSgdJob, state: StateBytes, round_number: int, *runs: tuple[int, int]
-) -> Gradient:
+def piece(
+    replica: Replica, round_number: int, start: int, count: int
+) -> tuple[MetricSums, Gradient]:
+    """Continue a share, and return the sum of all its pieces."""
+    total = aligned_floats(replica.layout.gradient.elements)
+    return replica.compute(round_number, start, count, gradient=total, ready=ignore_bucket), total
+
+
+def run_trajectory(replica: Replica, round_number: int, *runs: tuple[int, int]) -> Gradient:
     """Start a new share, compute it in the given runs, and return its partial sum."""
-    job.begin_share(sum(count for _, count in runs), lambda: None)
-    return sum_of(job, state, round_number, *runs)
-
-
-def sum_of(
-    job: LocalSgdJob, state: StateBytes, round_number: int, *runs: tuple[int, int]
-) -> Gradient:
-    total = aligned_floats(job.layout.gradient.elements)
-    for run in runs:
-        total += share(job, state, round_number, *run)[1]
-    return total
+    replica.begin_share(sum(count for _, count in runs), no_step, extends=False)
+    for run in runs[:-1]:
+        replica.compute(round_number, *run, gradient=None, ready=ignore_bucket)
+    return piece(replica, round_number, *runs[-1])[1]
 
 
 def assert_near(found: Gradient, expected: Gradient) -> None:
@@ -66,19 +71,17 @@ def assert_near(found: Gradient, expected: Gradient) -> None:
 def test_share_split_into_three_computations_has_same_sum() -> None:
     spec = spec_of()
     whole, parts = open_local_sgd(spec), open_local_sgd(spec)
-    state = initial_state(whole)
     for round_number in range(2):  # the second round starts with optimizer state
         start = spec.batch_range(round_number)[0]
-        expected = run_trajectory(whole, state, round_number, (start, 5 * STEP))
+        expected = run_trajectory(whole, round_number, (start, 5 * STEP))
         cut = (start, STEP), (start + STEP, 3 * STEP), (start + 4 * STEP, STEP)
-        assert_near(run_trajectory(parts, state, round_number, *cut), expected)
+        assert_near(run_trajectory(parts, round_number, *cut), expected)
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adam"])
 def test_trajectory_matches_single_node_training_with_one_step_per_round(optimizer: str) -> None:
     spec = spec_of(optimizer=optimizer, learning_rate=0.01, members=1)
     job, single_node = open_local_sgd(spec), open_job(inner_spec(spec))
-    state = initial_state(job)
     here, there = initial_state(single_node), new_state(single_node)
     for step in range(3):
         _, gradient = share(single_node, here, step, step * STEP, STEP)
@@ -86,35 +89,28 @@ def test_trajectory_matches_single_node_training_with_one_step_per_round(optimiz
         single_node.apply(here, step, gradient, there)
         here, there = there, here
     agreed, reached = (
-        memory.view(np.float32)[: job.layout.gradient.elements] for memory in (state, here)
+        memory.view(np.float32)[: job.layout.gradient.elements] for memory in (job.state, here)
     )
-    assert_near(run_trajectory(job, state, 0, (0, 3 * STEP)), 3 * STEP * (agreed - reached))
+    assert_near(run_trajectory(job, 0, (0, 3 * STEP)), 3 * STEP * (agreed - reached))
 
 
 def test_replacement_worker_starts_new_trajectory_from_agreed_parameters() -> None:
     spec = spec_of()
     first, second, single_node = open_local_sgd(spec), open_local_sgd(spec), open_local_sgd(spec)
-    state = initial_state(first)
-    before = run_trajectory(first, state, 0, (0, 2 * STEP))
-    after = run_trajectory(
-        second, state, 0, (2 * STEP, STEP)
-    )  # the replacement worker adds to the sum
-    more = run_trajectory(single_node, state, 0, (2 * STEP, STEP))
+    before = run_trajectory(first, 0, (0, 2 * STEP))
+    after = run_trajectory(second, 0, (2 * STEP, STEP))  # the replacement worker adds to the sum
+    more = run_trajectory(single_node, 0, (2 * STEP, STEP))
     assert_near(before + after, before + more)
 
 
 def test_calibrated_worker_starts_like_a_joining_one() -> None:
     spec = spec_of()
     timed, joiner = open_local_sgd(spec), open_local_sgd(spec)
-    state, zeros = initial_state(timed), new_state(timed)
-    zeros[:] = 0
     for _ in range(3):
-        share(timed, zeros, 0, 0, 2 * STEP)
+        run_trajectory(timed, 0, (0, 2 * STEP))
+    timed.load(snapshot_of(joiner), no_progress)
     run = spec.batch_range(5)[0], 2 * STEP
-    assert (
-        run_trajectory(timed, state, 5, run).tobytes()
-        == run_trajectory(joiner, state, 5, run).tobytes()
-    )
+    assert run_trajectory(timed, 5, run).tobytes() == run_trajectory(joiner, 5, run).tobytes()
 
 
 @pytest.mark.parametrize(
@@ -123,12 +119,9 @@ def test_calibrated_worker_starts_like_a_joining_one() -> None:
 def test_adam_step_size_scales_with_square_root_of_member_count(optimizer: str, times: int) -> None:
     options = {"optimizer": optimizer, "weight_decay": 0, "local_steps": 1}
     of_one, of_four = (open_local_sgd(spec_of(**options, members=members)) for members in (1, 4))
-    state = initial_state(of_one)
-    expected = times * run_trajectory(of_one, state, 0, (0, STEP))
+    expected = times * run_trajectory(of_one, 0, (0, STEP))
     limit = 1e-5 * np.abs(expected).max()  # parameters are rounded before they are subtracted
-    np.testing.assert_allclose(
-        run_trajectory(of_four, state, 0, (0, STEP)), expected, rtol=0, atol=limit
-    )
+    np.testing.assert_allclose(run_trajectory(of_four, 0, (0, STEP)), expected, rtol=0, atol=limit)
 
 
 def test_scaled_step_size_does_not_increase_weight_decay() -> None:
@@ -136,41 +129,34 @@ def test_scaled_step_size_does_not_increase_weight_decay() -> None:
     decayed, undecayed = (
         open_local_sgd(spec_of(**options, weight_decay=decay)) for decay in (0.5, 0)
     )
-    state = initial_state(decayed)
-    more = (
-        run_trajectory(decayed, state, 0, (0, STEP))
-        - run_trajectory(undecayed, state, 0, (0, STEP))
-    ) / STEP
-    expected = 0.01 * 0.5 * state.view(np.float32)
+    more = (run_trajectory(decayed, 0, (0, STEP)) - run_trajectory(undecayed, 0, (0, STEP))) / STEP
+    expected = 0.01 * 0.5 * decayed.state.view(np.float32)
     np.testing.assert_allclose(more, expected, rtol=0, atol=1e-6)
 
 
 def test_parameter_deltas_are_weighted_by_samples_and_mean_is_applied() -> None:
     spec = spec_of()
     near, far = open_local_sgd(spec), open_local_sgd(spec)
-    state, after = initial_state(near), new_state(near)
-    total = run_trajectory(near, state, 0, (0, STEP)) + run_trajectory(
-        far, state, 0, (STEP, 7 * STEP)
-    )
+    before = near.state.copy()
+    total = run_trajectory(near, 0, (0, STEP)) + run_trajectory(far, 0, (STEP, 7 * STEP))
     deltas = [
-        run_trajectory(open_local_sgd(spec), state, 0, run) / run[1]
+        run_trajectory(open_local_sgd(spec), 0, run) / run[1]
         for run in ((0, STEP), (STEP, 7 * STEP))
     ]
     mean = total / spec.round_size
     assert_near(mean, (deltas[0] + 7 * deltas[1]) / 8)
-    near.apply(state, 0, mean, after)
-    assert_near(state.view(np.float32) - after.view(np.float32), mean)
+    near.apply(0, mean)
+    assert_near(before.view(np.float32) - near.state.view(np.float32), mean)
 
 
 def test_learning_rate_warms_up_within_round_with_share_progress() -> None:
     """Four steps in a one-round warm-up use 1/4, 2/4, 3/4 and 4/4 of the learning rate."""
     usual = spec_of(optimizer="sgd", learning_rate=1e-4)  # tiny, so steps are independent
     warming = spec_of(optimizer="sgd", learning_rate=1e-4, warmup_rounds=1)
-    state = initial_state(open_local_sgd(usual))
     runs = [(step * STEP, STEP) for step in range(4)]
-    steps = [run_trajectory(open_local_sgd(usual), state, 0, run) / STEP for run in runs]
+    steps = [run_trajectory(open_local_sgd(usual), 0, run) / STEP for run in runs]
     expected = sum((step * (n + 1) / 4 for n, step in enumerate(steps)), start=0 * steps[0])
-    found = run_trajectory(open_local_sgd(warming), state, 0, (0, 4 * STEP)) / (4 * STEP)
+    found = run_trajectory(open_local_sgd(warming), 0, (0, 4 * STEP)) / (4 * STEP)
     np.testing.assert_allclose(found, expected, rtol=0, atol=5e-3 * np.abs(expected).max())
 
 
@@ -179,14 +165,14 @@ def test_cosine_learning_rate_decreases_every_step_until_job_ends() -> None:
         spec_of(optimizer="sgd", learning_rate=0.1), schedule=ScheduleSettings(ScheduleKind.COSINE)
     )
     job = open_local_sgd(spec)
-    state, last = initial_state(job), spec.rounds - 1
+    last = spec.rounds - 1
     start = spec.batch_range(last)[0]
-    job.begin_share(4 * STEP, lambda: None)
+    job.begin_share(4 * STEP, no_step, extends=False)
     lengths = list[float]()
     there = np.zeros(job.layout.gradient.elements, np.float32)
     for step in range(4):
-        _, added = share(job, state, last, start + step * STEP, STEP)
-        before, there = there, (there * step * STEP + added) / ((step + 1) * STEP)
+        _, total = piece(job, last, start + step * STEP, STEP)
+        before, there = there, total / ((step + 1) * STEP)
         lengths.append(float(np.linalg.norm(there - before)))
     assert lengths == sorted(lengths, reverse=True)
     assert lengths[3] < lengths[0] / 4
@@ -194,23 +180,23 @@ def test_cosine_learning_rate_decreases_every_step_until_job_ends() -> None:
 
 def test_each_step_is_reported_and_buckets_are_announced_after_last_step() -> None:
     job = open_local_sgd(spec_of())
-    state, events = initial_state(job), list[int | str]()
-    job.begin_share(3 * STEP, lambda: events.append("step"))
+    events = list[int | str]()
+    job.begin_share(3 * STEP, lambda: events.append("step"), extends=False)
     gradient = aligned_floats(job.layout.gradient.elements)
-    done = job.compute(state, 0, 0, 3 * STEP - 1, gradient=gradient, ready=events.append)
+    done = job.compute(0, 0, 3 * STEP - 1, gradient=gradient, ready=events.append)
     assert events == ["step"] * 3 + list(range(len(job.layout.gradient.buckets)))
     assert done.samples == 3 * STEP - 1
-    none, zeros = share(job, new_state(job), 0, 0, 0)
+    job.begin_share(0, no_step, extends=True)
+    none, zeros = piece(job, 0, 0, 0)
     assert (none.samples, none.loss_sum) == (0, 0)
     assert not zeros[np.isfinite(zeros)].any()
 
 
 def test_all_samples_count_as_skipped_if_no_step_succeeds() -> None:
     job = open_local_sgd(spec_of(optimizer="sgd", learning_rate=1e5))
-    state = initial_state(job)
-    state.view(np.float32)[...] *= 1e30
-    job.begin_share(2 * STEP, lambda: None)
-    metric_sums, delta = share(job, state, 0, 0, 2 * STEP)
+    job.apply(0, job.state.view(np.float32) * np.float32(-1e30))
+    job.begin_share(2 * STEP, no_step, extends=False)
+    metric_sums, delta = piece(job, 0, 0, 2 * STEP)
     assert (metric_sums.samples, metric_sums.skipped, metric_sums.loss_sum) == (
         2 * STEP,
         2 * STEP,
@@ -222,9 +208,9 @@ def test_all_samples_count_as_skipped_if_no_step_succeeds() -> None:
 def test_held_out_samples_are_scored_with_the_agreed_parameters() -> None:
     spec = spec_of()
     job, single_node = open_local_sgd(spec), open_job(inner_spec(spec))
-    state, same = initial_state(job), initial_state(single_node)
-    run_trajectory(job, state, 0, (0, 4 * STEP))
-    assert job.evaluate(state, 10, 100) == single_node.evaluate(same, 10, 100)
+    same = initial_state(single_node)
+    run_trajectory(job, 0, (0, 4 * STEP))
+    assert job.evaluate(10, 100) == single_node.evaluate(same, 10, 100)
 
 
 def test_nothing_compiles_after_warm_up() -> None:
@@ -232,9 +218,8 @@ def test_nothing_compiles_after_warm_up() -> None:
     job = open_local_sgd(spec)
     job.warm()
     compiled = count_kernels()
-    state, after = initial_state(job), new_state(job)
-    job.apply(state, 0, run_trajectory(job, state, 0, (0, STEP), (STEP, 5)), after)
-    job.evaluate(after, 0, 40)
+    job.apply(0, run_trajectory(job, 0, (0, STEP), (STEP, 5)))
+    job.evaluate(0, 40)
     assert count_kernels() == compiled
 
 
@@ -255,10 +240,11 @@ def test_open_job_rejects_local_steps_with_exact_sums() -> None:
 
 def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
     """Return the final held-out loss of a job trained by nodes with the given speeds."""
-    jobs = [open_job(spec) for _ in speeds]
+    jobs = [open_replica(spec) for _ in speeds]
     job = jobs[0]
-    state, other = initial_state(job), new_state(job)
-    own, total = (aligned_floats(job.layout.gradient.elements) for _ in range(2))
+    for node in jobs:
+        node.initialize()
+    total = aligned_floats(job.layout.gradient.elements)
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
         steps = -(-(stop - start) // spec.unit_samples)
@@ -270,14 +256,11 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
                 min(start + steps * part // sum(speeds) * spec.unit_samples, stop)
                 for part in (first, done)
             )
-            if isinstance(node, LocalSgdJob):
-                node.begin_share(end - begin, lambda: None)
-            node.compute(state, number, begin, end - begin, gradient=own, ready=ignore_bucket)
-            total += own
+            total += run_trajectory(node, number, (begin, end - begin))
         total /= np.float32(stop - start)
-        job.apply(state, number, total, other)
-        state, other = other, state
-    return job.evaluate(state, 0, spec.held_out).loss_sum / spec.held_out
+        for node in jobs:
+            node.apply(number, total)
+    return job.evaluate(0, spec.held_out).loss_sum / spec.held_out
 
 
 @pytest.mark.slow

@@ -4,13 +4,12 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from greedw_p2p.jobs.wrappers import noise_probe
-from greedw_p2p.jobs.wrappers.local_sgd import Trajectory
-from greedw_p2p.jobs.wrappers.noise_probe import is_probed_round, noise_between
+from greedw_p2p.jobs.local_sgd import noise_probe
+from greedw_p2p.jobs.local_sgd.noise_probe import is_probed_round, noise_between
+from greedw_p2p.jobs.local_sgd.trajectory import Trajectory
 from greedw_p2p.reduction.parts import NOISE_UNIT, NoiseSums
 
-from .conftest import initial_state, share
-from .test_local_sgd import STEP, open_local_sgd, spec_of
+from .test_local_sgd import STEP, open_local_sgd, piece, spec_of
 
 
 @pytest.mark.parametrize("steps", [1, 2, 5, 8, 47, 48, 500])
@@ -36,9 +35,8 @@ def test_probe_of_a_built_in_model_leaves_its_parameter_delta_unchanged(
     for interval in (1, 1_000):
         monkeypatch.setattr(noise_probe, "STEPS_PER_PROBE_MIN", interval)
         job = open_local_sgd(spec_of())
-        state = initial_state(job)
-        job.begin_share(4 * STEP, lambda: None)
-        results.append(share(job, state, 0, 0, 4 * STEP))
+        job.begin_share(4 * STEP, lambda: None, extends=False)
+        results.append(piece(job, 0, 0, 4 * STEP))
     (probed, probed_delta), (plain, plain_delta) = results
     assert (probed.noise.probes, plain.noise.probes) == (1, 0)
     assert 0 < probed.noise.fractions < NOISE_UNIT

@@ -13,11 +13,13 @@ from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSe
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.job import Gradient, Job, SpeculativeJob
+from greedw_p2p.jobs.job import Gradient, Job
+from greedw_p2p.jobs.replica import SpeculativeReplica
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
-from greedw_p2p.loading.registry import layout_of, open_data, open_job
+from greedw_p2p.loading.registry import layout_of, open_data, open_replica
+from tests.support.replica_job import ReplicaJob
 from tests.support.specs import changed_spec, make_spec
 
 from .conftest import initial_state, new_state, share
@@ -63,7 +65,7 @@ def mean_of(job: Job, parts: list[Gradient], samples: int) -> Gradient:
 
 def held_out_loss(spec: JobSpec, rounds: int) -> float:
     """Train with three nodes, and return the loss on held-out samples."""
-    job = open_job(spec)
+    job = ReplicaJob(spec)
     state, other = initial_state(job), new_state(job)
     for number in range(rounds):
         start, stop = spec.batch_range(number)
@@ -94,9 +96,10 @@ def test_loss_after_same_samples_is_within_half_a_percent_of_float32(
 def test_speculative_round_is_bit_identical_to_normal_round(
     kind: str,
 ) -> None:
-    job = open_job(spec_of(kind))
-    assert isinstance(job, SpeculativeJob)
-    state, after, speculative_state = initial_state(job), new_state(job), new_state(job)
+    job = ReplicaJob(spec_of(kind))
+    ahead = ReplicaJob(spec_of(kind)).replica
+    ahead.initialize()
+    state, after = initial_state(job), new_state(job)
     result = mean_of(job, [share(job, state, 0, 0, BATCH)[1]], BATCH)
     job.apply(state, 0, result, after)
     expected = share(job, after, 1, BATCH, 9)
@@ -104,20 +107,21 @@ def test_speculative_round_is_bit_identical_to_normal_round(
 
     def needs(bucket: int) -> None:
         while bucket in missing:
-            job.apply_bucket(state, 0, result, speculative_state, missing.pop())
+            ahead.apply_bucket(0, result, missing.pop())
 
     gradient = aligned_floats(job.layout.gradient.elements)
-    found = job.compute(
-        speculative_state, 1, BATCH, 9, gradient=gradient, ready=lambda _bucket: None, needs=needs
+    found = ahead.compute_ahead(
+        1, BATCH, 9, gradient=gradient, ready=lambda _bucket: None, needs=needs
     )
     assert not missing
-    assert speculative_state.tobytes() == after.tobytes()
+    ahead.advance()
+    assert ahead.state.tobytes() == after.tobytes()
     assert (found, gradient.tobytes()) == (expected[0], expected[1].tobytes())
 
 
 def test_job_that_needs_whole_result_is_not_speculative() -> None:
     clipped = changed_spec(spec_of(MNIST_2NN), optimizer=OptimizerSettings(clip_norm=1.0))
-    assert not isinstance(open_job(clipped), SpeculativeJob)
+    assert not isinstance(open_replica(clipped), SpeculativeReplica)
 
 
 @pytest.mark.parametrize("kind", [MNIST_2NN, MNIST_CNN, TEXT_CNN])
@@ -126,11 +130,11 @@ def test_quantization_cuts_gradient_size_to_a_quarter_and_keeps_state_size(kind:
     assert 3.7 < floats.gradient.nbytes / quantized.gradient.nbytes <= 3.75
     assert quantized.state_bytes == floats.state_bytes
     assert quantized.gradient.order == floats.gradient.order
-    assert quantized == open_job(spec_of(kind)).layout
+    assert quantized == ReplicaJob(spec_of(kind)).layout
 
 
 def test_non_finite_gradient_is_reported_as_with_float32() -> None:
-    job = open_job(spec_of(MNIST_2NN))
+    job = ReplicaJob(spec_of(MNIST_2NN))
     state = initial_state(job)
     state.view(np.float32)[...] = np.nan
     found, gradient = share(job, state, 0, 0, 8)
@@ -140,7 +144,7 @@ def test_non_finite_gradient_is_reported_as_with_float32() -> None:
 
 @pytest.mark.parametrize("count", [0, 9])
 def test_buckets_are_announced_once_in_order_when_final(count: int) -> None:
-    job = open_job(spec_of(MNIST_CNN))
+    job = ReplicaJob(spec_of(MNIST_CNN))
     layout = job.layout.gradient
     gradient, seen = aligned_floats(layout.elements), dict[int, bytes]()
 
@@ -154,7 +158,7 @@ def test_buckets_are_announced_once_in_order_when_final(count: int) -> None:
 
 
 def test_nothing_compiles_after_warm_up() -> None:
-    job = open_job(spec_of(MNIST_2NN))
+    job = ReplicaJob(spec_of(MNIST_2NN))
     job.warm()
     before = count_kernels()
     state = initial_state(job)
@@ -173,7 +177,7 @@ def test_quantization_is_rejected_for_integer_sums() -> None:
         batch=facts.samples,
         payload_bytes=facts.payload_bytes,
     )
-    for function in (layout_of, open_job):
+    for function in (layout_of, open_replica):
         refused: Callable[[JobSpec], object] = function
         with pytest.raises(JobError, match="sums integers"):
             refused(ranking)

@@ -17,7 +17,8 @@ from greedw_p2p.jobs import pagerank
 from greedw_p2p.kernels import thread_pool as pool_module
 from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool, split_guided, split_range
-from greedw_p2p.loading.registry import open_data, open_job
+from greedw_p2p.loading.registry import open_data
+from tests.support.replica_job import ReplicaJob
 
 from .conftest import initial_state, new_state, share
 
@@ -152,7 +153,7 @@ def test_guided_split_covers_range_in_order_with_non_increasing_sizes(threads: i
 
 def outputs_of(spec: JobSpec, count: int) -> tuple[object, ...]:
     """Run one round and an evaluation, and return all their outputs."""
-    job = open_job(spec)
+    job = ReplicaJob(spec)
     state, after = initial_state(job), new_state(job)
     metric_sums, gradient = share(job, state, 0, 0, count)
     job.apply(state, 0, gradient, after)

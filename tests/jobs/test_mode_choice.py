@@ -13,7 +13,7 @@ from greedw_p2p.description.optimizer_settings import OptimizerKind
 from greedw_p2p.description.program_settings import ProgramFindings
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.wrappers.local_sgd import Trajectory
+from greedw_p2p.jobs.local_sgd.trajectory import Trajectory
 from greedw_p2p.log.job_mode import ROUNDS_MIN, choose_job_mode, with_mode
 from greedw_p2p.plan.mode_records import ModeName
 from tests.plan.test_mode_choice import HOME, cluster_of, times_of

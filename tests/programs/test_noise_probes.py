@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from greedw_p2p.jobs.wrappers import noise_probe
+from greedw_p2p.jobs.local_sgd import noise_probe
 from greedw_p2p.reduction.parts import NoiseSums
 
 from .conftest import MakeProgram

@@ -13,7 +13,8 @@ from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.loading.registry import open_data, open_job
+from greedw_p2p.loading.registry import open_data
+from tests.support.replica_job import ReplicaJob
 from tests.support.training import Training
 
 REQUEST: dict[str, Any] = {
@@ -34,7 +35,7 @@ SLOWDOWN = 50.0
 def compute_reference(rounds: int) -> tuple[str, float]:
     """Compute ``rounds`` rounds in this process; return the state digest and last mean loss."""
     spec = JobRequest.parse(REQUEST).spec(JobId("alone-1"), open_data(REQUEST["kind"], ""))
-    job = open_job(spec)
+    job = ReplicaJob(spec)
     gradient = aligned_floats(job.layout.gradient.elements)
     state, other = (aligned_floats(job.layout.state_bytes // 4).view(np.uint8) for _ in range(2))
     job.initial_state(state)

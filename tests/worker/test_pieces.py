@@ -24,9 +24,9 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import Ballot, EntryIndex, NodeId
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.loading.registry import open_job
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
+from tests.support.replica_job import ReplicaJob
 from tests.support.specs import changed_spec
 
 FIRST = 1000
@@ -196,7 +196,7 @@ def test_exact_sums_are_bit_identical_despite_work_stealing(
     with ours, theirs, threadpool_limits(1):
         runner = JobRunner(memory.descriptor, theirs)
         runner.handle(OpenJob(spec, initialise=True))
-        job = open_job(spec)
+        job = ReplicaJob(spec)
         memory.map(job.layout)
         replica = runner._require_share_computer().opened.replica
         state = replica.state

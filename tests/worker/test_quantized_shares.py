@@ -10,7 +10,7 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.kernels import quantization
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.loading.registry import open_job
+from tests.support.replica_job import ReplicaJob
 from tests.support.specs import changed_spec
 
 from .conftest import InProcessJob, only, share
@@ -28,7 +28,7 @@ def test_extended_share_matches_round_sum_within_one_quantization_step_per_part(
 ) -> None:
     quantized = changed_spec(spec, reduction=Reduction.INT8)
     with threadpool_limits(1):
-        job, handled = open_job(quantized), InProcessJob(quantized)
+        job, handled = ReplicaJob(quantized), InProcessJob(quantized)
         state = new_state(job)
         job.initial_state(state)
         handled.send(share((112, 16), (64, 8)), share((72, 40), extends=True))

@@ -31,11 +31,12 @@ from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.loading.registry import open_data, open_job
+from greedw_p2p.loading.registry import open_data
 from greedw_p2p.log.entry import unpack_floats
 from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
 from tests.daemon.snapshots import filled_state, flat_state, snapshot_of
+from tests.support.replica_job import ReplicaJob
 
 from .conftest import InProcessJob, only, saved_snapshot, share
 
@@ -61,7 +62,7 @@ def train(opened: InProcessJob, request: TrainSegment | None = None) -> list[Rep
 
 def state_after(spec: JobSpec, state: StateBytes, first: int, stop: int) -> StateBytes:
     """Return the state after a plain training loop has run the given rounds."""
-    job = open_job(spec)
+    job = ReplicaJob(spec)
     current, spare = (aligned_floats(state.size // 4).view(np.uint8) for _ in range(2))
     current[:] = state
     own = aligned_floats(job.layout.gradient.elements)

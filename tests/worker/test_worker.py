@@ -35,6 +35,7 @@ from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.loading.registry import layout_of, open_data, open_job
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 from tests.daemon.snapshots import flat_state, snapshot_of
+from tests.support.replica_job import ReplicaJob
 from tests.support.specs import changed_spec
 
 from .conftest import BALLOT, InProcessJob, buckets_of, only, saved_snapshot, share
@@ -240,7 +241,7 @@ def test_snapshot_header_names_the_job_and_the_round(opened: InProcessJob) -> No
 def test_exact_shares_and_extensions_equal_round_sum_in_any_order(spec: JobSpec) -> None:
     exact = changed_spec(spec, reduction=Reduction.EXACT, micro_batch_size=8)
     with threadpool_limits(1):
-        job, in_process = open_job(exact), InProcessJob(exact)
+        job, in_process = ReplicaJob(exact), InProcessJob(exact)
         state = new_state(job)
         job.initial_state(state)
         assert in_process.state().tobytes() == state.tobytes()

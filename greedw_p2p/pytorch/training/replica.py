@@ -7,22 +7,21 @@ parameter leaves the device.
 
 import math
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 import msgspec
 import xxhash
 
-from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import StateDigest
+from greedw_p2p.jobs.formats import exact
+from greedw_p2p.jobs.formats.selection import number_format
 from greedw_p2p.jobs.job import Gradient, JobLayout
-from greedw_p2p.jobs.wrappers import exact_sums
-from greedw_p2p.jobs.wrappers.quantized_sums import Quantizer
-from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.optim.schedule import learning_rate_of
 from greedw_p2p.program_errors import explain_device_assertion
-from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.rounds.numpy_job import layout_of
 from greedw_p2p.pytorch.devices import request_determinism
 from greedw_p2p.pytorch.tensors import Tensor, torch
@@ -34,31 +33,6 @@ from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
 from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
 
 
-class FloatSums:
-    """The conversion between float32 sums and the reduced vector, which may be quantized."""
-
-    def __init__(self, spec: JobSpec, flat: FlatLayout) -> None:
-        self.layout = JobLayout(BucketLayout(flat.buckets), layout_of(spec).state_bytes)
-        self._quantizer = None
-        if spec.mode.reduction is Reduction.INT8:
-            self._quantizer = Quantizer(self.layout, flat.non_gradient_indices)
-            self.layout = self._quantizer.layout
-
-    def output(
-        self, gradient: Gradient, ready: Callable[[int], None]
-    ) -> tuple[Floats, Callable[[int], None]]:
-        """Return the vector to write sums to, and the callback for its final buckets."""
-        return (
-            (gradient, ready)
-            if self._quantizer is None
-            else self._quantizer.output(gradient, ready)
-        )
-
-    def mean_of(self, result: Gradient) -> Floats:
-        """Return the float32 mean that a result holds."""
-        return result if self._quantizer is None else self._quantizer.mean_of(result)
-
-
 class TorchReplica:
     """Implements :class:`greedw_p2p.jobs.replica.Replica` with float32 or int8 sums."""
 
@@ -67,8 +41,9 @@ class TorchReplica:
     def __init__(self, spec: JobSpec, trainer: Trainer) -> None:
         self.trainer: Final = trainer
         self._spec, self._state = spec, trainer.state
-        self._sums: Final = FloatSums(spec, trainer.state.flat)
-        self.layout = self._sums.layout
+        floats = JobLayout(BucketLayout(self._state.flat.buckets), layout_of(spec).state_bytes)
+        self._format = number_format(spec, floats, self._state.flat.non_gradient_indices)
+        self.layout = self._format.layout
         self.rounding_signature = 0
         self._rounds_done = spec.first_round
 
@@ -123,7 +98,7 @@ class TorchReplica:
         """Add a piece to the sums on the device, and write them if it is the last one."""
         sink, guarded = None, _GuardedCallback(ready)
         if gradient is not None:
-            sink = VectorSink(self._state, *self._sums.output(gradient, guarded))
+            sink = VectorSink(self._state, *self._format.output(gradient, guarded))
         metrics = self.trainer.accumulate(round_number, range(start, start + count), sink)
         guarded.reraise()
         if gradient is not None:
@@ -132,7 +107,7 @@ class TorchReplica:
 
     def apply(self, round_number: int, result: Gradient) -> None:
         """Take one step with the mean gradient, and add the mean change to each buffer."""
-        self._apply(round_number, self._buckets_of(self._sums.mean_of(result)))
+        self._apply(round_number, self._buckets_of(self._format.mean_of(round_number, result)))
 
     def train(self, round_number: int) -> MetricSums:
         """Compute and apply a whole round. Its gradient is not quantized, as it is not sent."""
@@ -143,7 +118,9 @@ class TorchReplica:
 
     def evaluate(self, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples."""
-        return self.trainer.evaluate(self._rounds_done, start, count)
+        return self._format.evaluate(
+            partial(self.trainer.evaluate, self._rounds_done), start, count
+        )
 
     def is_device_lost(self) -> bool:
         """Return whether the device has become unusable for this process."""
@@ -166,9 +143,7 @@ class ExactTorchReplica(TorchReplica):
     def __init__(self, spec: JobSpec, trainer: Trainer) -> None:
         super().__init__(spec, trainer)
         request_determinism(trainer.state.device)
-        self.layout = exact_sums.exact_layout(self.layout)
         self._sink: Final = FixedPointSink(spec, trainer.state)
-        self._mean: Final = aligned_floats(trainer.state.flat.elements)
 
     def begin_share(self, samples: int, step_done: Callable[[], None], *, extends: bool) -> None:
         """Discard the sums."""
@@ -189,7 +164,7 @@ class ExactTorchReplica(TorchReplica):
         Raises:
             JobError: a gradient is out of range although the loss is finite.
         """
-        batches = exact_sums.micro_batches(self._spec, start, count) or [(start, 0)]
+        batches = exact.micro_batches(self._spec, start, count) or [(start, 0)]
         partials, guarded = list[MetricSums](), _GuardedCallback(ready)
         for first, size in batches:
             self._sink.begin(gradient if first + size == start + count else None, guarded)
@@ -197,18 +172,13 @@ class ExactTorchReplica(TorchReplica):
             positions = range(first, first + size)
             partials.append(self.trainer.accumulate(round_number, positions, self._sink))
             guarded.reraise()
-        metrics = exact_sums.sum_metrics(self._spec, partials, self._spec.batch)
+        metrics = exact.sum_metrics(self._spec, partials, self._spec.batch)
         if (
             math.isfinite(metrics.loss_sum)
             and (bucket := self._sink.overflowed_bucket()) is not None
         ):
-            raise exact_sums.range_error(round_number, bucket)
+            raise exact.range_error(round_number, bucket)
         return metrics
-
-    def apply(self, round_number: int, result: Gradient) -> None:
-        """Convert the sum to a float32 mean with a single rounding, and apply it."""
-        exact_sums.write_mean(self._spec, round_number, result, self._mean)
-        self._apply(round_number, self._buckets_of(self._mean))
 
     def train(self, round_number: int) -> MetricSums:
         """Compute and apply a whole round, bit-identically to a data-parallel round."""
@@ -219,12 +189,6 @@ class ExactTorchReplica(TorchReplica):
             return msgspec.structs.replace(metrics, loss_sum=math.nan)
         self._apply(round_number, self._sink.means(round_number))
         return metrics
-
-    def evaluate(self, start: int, count: int) -> MetricSums:
-        """Evaluate held-out samples, with a sum that is independent of the shares."""
-        evaluate = super().evaluate
-        partials = [evaluate(*one) for one in exact_sums.micro_batches(self._spec, start, count)]
-        return exact_sums.sum_metrics(self._spec, partials, self._spec.held_out)
 
 
 class _GuardedCallback:

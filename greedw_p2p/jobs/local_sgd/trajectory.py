@@ -1,0 +1,120 @@
+"""The rules of local SGD: nodes take many optimizer steps between all-reduces.
+
+Each node starts a round at the agreed parameters and takes one optimizer step per
+``JobSpec.batch`` samples of its share. These steps form its *trajectory*. In place of
+gradients, nodes all-reduce their parameter deltas (agreed minus local parameters), weighted by
+sample count. Every node subtracts the weighted mean, which averages the nodes' parameters.
+
+Rules:
+
+1. A share is one trajectory, even if it is computed in several calls (blocks, or samples taken over
+   from a slow or failed node). An extension writes the increment that makes the sum equal the
+   weighted delta of the whole trajectory. A worker that lost its trajectory starts a new one at the
+   agreed parameters, which is equally valid.
+2. Optimizer state is local: it is neither sent nor agreed on. A node that lost it restarts from
+   zeros and counts its own steps.
+3. A non-finite step is skipped, because its NaN would stay in the optimizer state. The metrics
+   count its samples as skipped.
+4. With Adam, steps are scaled by the square root of the number of nodes. Adam divides a gradient by
+   its standard deviation, which is larger by that factor than for the global batch of a
+   data-parallel round, so the mean delta would otherwise be too short by the same factor. The other
+   optimizers move as far as in data-parallel rounds without scaling. In a fallback, one node takes
+   all steps, and they are not scaled; the weight decay of ``inner_spec`` stays divided.
+5. The outer step applies the mean delta without extrapolating it. Statistics such as those of batch
+   normalization match the averaged parameters, and outer momentum (published for runs of hundreds
+   of rounds) gave a higher loss.
+6. The learning rate schedule advances with the samples, not with the rounds. Rounds are few and
+   would turn the schedule into a coarse staircase.
+"""
+
+import math
+from dataclasses import dataclass
+
+import msgspec
+
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import ADAPTIVE, OptimizerKind, ScheduleSettings
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.jobs.local_sgd.noise_probe import is_probed_round
+from greedw_p2p.optim.schedule import rate_factor
+
+
+def inner_spec(spec: JobSpec) -> JobSpec:
+    """Return the spec of the inner single-node job, in which each round is one local step.
+
+    The result does not depend on the number of local steps per round. Its learning rate is
+    constant. AdamW's weight decay is divided by the step scale, so that scaled steps decay the
+    parameters no more than unscaled ones.
+    """
+    steps = spec.steps and spec.optimizer_steps
+    inner = msgspec.structs.replace(spec, first_round=0, steps=steps).with_mode(
+        local=None, intervals=None, reduction=Reduction.FLOAT32
+    )
+    if not spec.has_rule:
+        return inner
+    optimizer = spec.rule.optimizer
+    if optimizer.kind is OptimizerKind.ADAMW:
+        decay = optimizer.weight_decay / _step_scale_of(spec)
+        optimizer = msgspec.structs.replace(optimizer, weight_decay=decay)
+    rule = msgspec.structs.replace(spec.rule, optimizer=optimizer, schedule=ScheduleSettings())
+    return inner.with_task(updates=rule)
+
+
+def _step_scale_of(spec: JobSpec) -> float:
+    """Return the factor by which a local step is scaled relative to a single-node step."""
+    local = spec.mode.local
+    assert local is not None, "the job does not use local SGD"
+    is_scaled = (
+        spec.rule.optimizer.kind in ADAPTIVE if spec.has_rule else local.scales_own_optimizer
+    )
+    return math.sqrt(local.members) if is_scaled else 1.0
+
+
+def inner_round(spec: JobSpec, round_number: int, position: int) -> int:
+    """Return the round of the inner job that starts at a position of a round's epoch."""
+    per_epoch = -(-spec.samples // spec.batch)
+    return spec.epoch_of(round_number) * per_epoch + position // spec.batch
+
+
+@dataclass(slots=True)
+class Trajectory:
+    """Progress through a share. ``samples`` is an estimate of the share's size."""
+
+    spec: JobSpec
+    samples: int = 0
+    samples_done: int = 0
+
+    def step_factor(self, round_number: int) -> float:
+        """Return the multiplier of the next step's learning rate (rules 4 and 6)."""
+        spec, (step, steps) = self.spec, self._progress
+        assert spec.mode.local is not None, "the job does not use local SGD"
+        by_steps = msgspec.structs.replace(
+            spec.schedule,
+            warmup_rounds=spec.schedule.warmup_rounds * steps,
+            step_rounds=spec.schedule.step_rounds * steps,
+        )
+        factor = rate_factor(by_steps, round_number * steps + step, spec.rounds * steps)
+        is_alone = self.samples >= spec.samples_between(round_number, round_number + 1)
+        is_fallen_back = is_alone and spec.mode.local.fallback_noise > 0
+        return factor if is_fallen_back else _step_scale_of(spec) * factor
+
+    def job_step(self, round_number: int) -> int:
+        """Estimate the total steps of all nodes, assuming that all are equally far in a round."""
+        first, (step, steps) = self.spec.steps_before(round_number), self._progress
+        return first + step * (self.spec.steps_before(round_number + 1) - first) // steps
+
+    def is_probed(self, round_number: int, first: int) -> bool:
+        """Return whether the next step, at position ``first``, is compared with the next batch.
+
+        The probe is in the middle of the trajectory, because the averaged parameters at its start
+        are not typical of its steps.
+        """
+        size, steps = self.spec.batch, self._progress[1]
+        is_due = is_probed_round(round_number, steps) and self.samples_done // size == steps // 2
+        return is_due and first + 2 * size <= self.spec.samples
+
+    @property
+    def _progress(self) -> tuple[int, int]:
+        """The number of the next step in the share, and the expected number of steps."""
+        steps = max(-(-self.samples // self.spec.batch), 1)
+        return min(self.samples_done // self.spec.batch, steps - 1), steps
