@@ -194,7 +194,7 @@ class Workload(Record, frozen=True):
     """The properties of the running job's rounds that plans depend on.
 
     Attributes:
-        nbytes: the size of the reduced vector; 0 if no job is running.
+        nbytes: the size of the reduced vector as sent; 0 if no job is running.
         style: the job's plan style.
         micro_batch_size: the micro-batch size in samples.
         max_share_percent: the largest share of a round that one node may compute.
@@ -206,6 +206,9 @@ class Workload(Record, frozen=True):
         is_fallen_back: whether the fastest participant gets all samples of a training round
             (``jobs.local_progress``). Only this field and ``rounding_signatures`` change during a
             job.
+        repair_interval: the mean number of rounds per parameter broadcast.
+        overlap_units: the most samples in the backward pass during which buckets are sent; 0 if the
+            planner expects no overlap.
     """
 
     nbytes: Counter = 0
@@ -217,6 +220,8 @@ class Workload(Record, frozen=True):
     standby_units: Counter = 0
     rounding_signatures: RoundingSignatures | None = None
     is_fallen_back: bool = False
+    repair_interval: Annotated[int, msgspec.Meta(ge=1, lt=2**32)] = 1
+    overlap_units: Counter = 0
 
     @property
     def units(self) -> int:

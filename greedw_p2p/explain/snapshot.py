@@ -145,7 +145,8 @@ def plan_status(snapshot: ClusterSnapshot, view: View) -> PlanStatus:
         bound_by=bound_by(network),
         limit=limit_status(snapshot, stripes, view, predicted_ns),
         compute_ms=compute_ns(view, snapshot.units) / 1e6,
-        broadcast_ms=broadcast_ns(network, leader, view.workload.rounding_signatures) / 1e6,
+        broadcast_ms=broadcast_ns(network, leader, view.workload.rounding_signatures)
+        / (1e6 * view.workload.repair_interval),
     )
 
 

@@ -14,6 +14,7 @@ from greedw_p2p.ids import EntryIndex, NodeId
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.plan.costs.broadcast import broadcast_ns
 from greedw_p2p.plan.costs.network import Network
+from greedw_p2p.plan.costs.overlap import overlap_ns
 from greedw_p2p.plan.shares.allocation import (
     count_micro_batches,
     makespan_ns,
@@ -83,7 +84,7 @@ class ActiveSet:
     """The time of the all-reduce, and of the consensus on its result."""
 
     broadcast_ns: int
-    """The time of the parameter broadcast after each round; 0 if no rounding differs."""
+    """The mean time of the parameter broadcast per round; 0 if no rounding differs."""
 
     @classmethod
     def with_stripes(
@@ -99,7 +100,7 @@ class ActiveSet:
             network,
             stripes,
             exchange_ns,
-            broadcast_ns(network, leader, workload.rounding_signatures),
+            broadcast_ns(network, leader, workload.rounding_signatures) // workload.repair_interval,
         )
 
     @classmethod
@@ -116,14 +117,12 @@ class ActiveSet:
         return self.network.nodes
 
     def planned_ns(self, speeds: Sequence[Speed], workload: Workload) -> int:
-        """Return the predicted round time if computation and all-reduce do not overlap."""
+        """Return the predicted round time."""
         timings = timings_of(self.nodes, per_micro_batch(tuple(speeds), workload.micro_batch_size))
         micro_batches = count_micro_batches(workload.units, workload.micro_batch_size)
-        return (
-            makespan_ns(timings, split(timings, micro_batches, workload.max_share_percent))
-            + self.exchange_ns
-            + self.broadcast_ns
-        )
+        shares = split(timings, micro_batches, workload.max_share_percent)
+        hidden_ns = overlap_ns(self.network, workload, timings, shares, self.exchange_ns)
+        return makespan_ns(timings, shares) + self.exchange_ns - hidden_ns + self.broadcast_ns
 
     def round_ns(
         self, speeds: Sequence[Speed], workload: Workload, prediction_error_ns: int | None

@@ -34,7 +34,8 @@ STATE_BYTES = 2**20
 
 def test_stored_fields_keep_their_positions():
     assert (VIEW.solo_trainer, VIEW.switch_progress_percent) == (VIEW.members[2], 150)
-    *stored_workload, rounding_signatures, is_fallen_back = msgspec.structs.astuple(VIEW.workload)
+    fields = msgspec.structs.astuple(VIEW.workload)
+    *stored_workload, rounding_signatures, is_fallen_back = fields[:9]
     as_stored = msgspec.structs.replace(VIEW, workload=stored_workload)
     assert as_stored.digest().hex() == "4e67586dacef205825907306378e59be"
     assert rounding_signatures is DELTA.rounding_signatures is None
