@@ -13,18 +13,15 @@ importlib.import_module("tests.support")
 del sys.path[0]
 
 from tests.support.commit_log import LoggedCommit, commits_of, round_s, since  # noqa: E402
-from tests.support.forked_process import ForkedPopen, fork_server  # noqa: E402
 from tests.support.relay_network import RelayNetwork  # noqa: E402
 from tests.support.training import ENDED, Training  # noqa: E402
 
 __all__ = [
     "ENDED",
-    "ForkedPopen",
     "LoggedCommit",
     "RelayNetwork",
     "Training",
     "commits_of",
-    "fork_server",
     "round_s",
     "since",
 ]

@@ -1,1 +1,1 @@
-"""The parts of ``time_to_loss.py``."""
+"""The parts of ``wall_clock.py``."""

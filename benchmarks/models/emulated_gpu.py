@@ -7,6 +7,7 @@ A pass sleeps until deadlines, so its real CPU time does not add to the emulated
 """
 
 import os
+import threading
 import time
 from functools import partial
 
@@ -26,8 +27,8 @@ class EmulatedSequential(nn.Sequential):
         if not GPU or not torch.is_grad_enabled():
             return super().forward(hidden)
         fixed_s, batch_s, *log = GPU.split(",", 2)
-        start_s, waited_s, samples = time.monotonic(), run_queue_s(), len(hidden)
-        pass_s = float(fixed_s) + float(batch_s) * samples / self.batch
+        start_s, waited_s, batches = time.monotonic(), run_queue_s(), len(hidden) / self.batch
+        pass_s = float(fixed_s) + float(batch_s) * batches
         outputs = []
         for layer in self:
             hidden = layer(hidden)
@@ -38,7 +39,7 @@ class EmulatedSequential(nn.Sequential):
             fraction = FORWARD + (1 - FORWARD) * number / len(outputs)
             output.register_hook(partial(sleep_until, start_s + fraction * pass_s))
         if log and outputs:
-            outputs[0].register_hook(partial(log_pass, log[0], samples, start_s + pass_s, waited_s))
+            outputs[0].register_hook(partial(log_pass, log[0], batches, start_s + pass_s, waited_s))
         sleep_until(start_s + FORWARD * pass_s)
         return hidden
 
@@ -53,7 +54,7 @@ def run_queue_s():
         return int(file.read().split()[1]) / 1e9
 
 
-def log_pass(path, samples, deadline_s, waited_s, _gradient):
+def log_pass(path, batches, deadline_s, waited_s, _gradient):
     late_s = time.monotonic() - deadline_s
     with open(path, "a", encoding="ascii") as file:
-        print(os.getpid(), samples, late_s, waited_s, run_queue_s(), file=file)
+        print(threading.get_native_id(), batches, late_s, waited_s, run_queue_s(), file=file)

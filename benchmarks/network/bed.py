@@ -126,6 +126,10 @@ class Bed:
             str(_hosts_file(self._prefix)),
         ]
 
+    def pids(self) -> list[int]:
+        """Return the ids of the processes in all nodes."""
+        return [pid for group in self._groups for pid in group.pids()]
+
     def set_node(
         self,
         number: int,

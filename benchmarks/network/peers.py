@@ -1,9 +1,7 @@
 """Launchers for other all-reduce implementations, with one rank in each node."""
 
-import contextlib
 import json
 import os
-import select
 import shlex
 import shutil
 import signal
@@ -12,7 +10,7 @@ import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, Final, Self
+from typing import IO, Any, Final
 
 from network.bed import DEVICE, Bed
 
@@ -90,56 +88,13 @@ def run_torch(
     return result
 
 
-class Ranks:
-    """A torch.distributed script that serves several requests, to import PyTorch only once.
-
-    Each rank reads a request as a line of JSON, and rank 0 prints a line of JSON in response.
-    """
-
-    def __init__(self, bed: Bed, python: str, program: str) -> None:
-        self._program = program
-        self._commands = _rank_commands(bed, python, program, [])
-        self._logs = [bed.scratch / f"{program}-{rank}.log" for rank in range(bed.node_count)]
-        self._processes: list[subprocess.Popen[bytes]] = []
-
-    def __enter__(self) -> Self:
-        for command, log in zip(self._commands, self._logs, strict=True):
-            self._processes.append(_start(command, subprocess.PIPE, subprocess.PIPE, log))
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        _end(self._processes)
-        for process in self._processes:
-            process.__exit__(None, None, None)
-
-    def request(self, request: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:
-        """Send a request to all ranks and return the response.
-
-        Raises:
-            PeerError: a rank failed, or the request timed out.
-        """
-        for process in self._processes:
-            assert process.stdin is not None
-            with contextlib.suppress(BrokenPipeError):  # the rank's exit is reported below
-                os.write(process.stdin.fileno(), json.dumps(request).encode() + b"\n")
-        output, deadline_s = self._processes[0].stdout, time.monotonic() + timeout_s
-        assert output is not None
-        while not (select.select([output], [], [], POLL_S)[0] and (line := output.readline())):
-            _check(self._program, self._processes, self._logs)
-            if time.monotonic() > deadline_s:
-                tail = _log_tail(self._logs[0])
-                raise PeerError(f"{self._program} took more than {timeout_s:.0f} s:\n{tail}")
-        response: dict[str, Any] = json.loads(line)
-        return response
-
-
 def _run_ranks(
     bed: Bed, python: str, program: str, words: Sequence[str], scratch: Path, timeout_s: float
 ) -> str:
-    return _run_all(program, _rank_commands(bed, python, program, words), scratch, timeout_s)
+    return _run_all(program, rank_commands(bed, python, program, words), scratch, timeout_s)
 
 
-def _rank_commands(bed: Bed, python: str, program: str, words: Sequence[str]) -> list[list[str]]:
+def rank_commands(bed: Bed, python: str, program: str, words: Sequence[str]) -> list[list[str]]:
     """Return the command of each node's rank, with rank 0's store as the rendezvous."""
     commands: list[list[str]] = []
     for rank in range(bed.node_count):
@@ -202,20 +157,18 @@ def _run_all(name: str, commands: Sequence[list[str]], scratch: Path, timeout_s:
     try:
         for command, log, answer in zip(commands, logs, answers, strict=True):
             with answer.open("wb") as out:
-                processes.append(_start(command, subprocess.DEVNULL, out, log))
+                processes.append(_start(command, out, log))
         _wait(name, processes, logs, timeout_s)
         return answers[0].read_text(encoding="utf-8")
     finally:
         _end(processes)
 
 
-def _start(
-    command: Sequence[str], stdin: int, stdout: int | IO[bytes], log: Path
-) -> subprocess.Popen[bytes]:
+def _start(command: Sequence[str], stdout: IO[bytes], log: Path) -> subprocess.Popen[bytes]:
     with log.open("wb") as err:
         return subprocess.Popen(  # noqa: S603 - our own programs
             command,
-            stdin=stdin,
+            stdin=subprocess.DEVNULL,
             stdout=stdout,
             stderr=err,
             env=clean_environment(),

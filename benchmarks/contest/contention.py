@@ -1,0 +1,93 @@
+"""Measurements of how much a command was delayed by sharing the host's cores."""
+
+import contextlib
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+import msgspec
+import psutil
+
+WAITED_MAX: Final = 0.05
+OTHER_CORES_MAX: Final = 0.15
+
+
+class Contention(msgspec.Struct):
+    """The host's load during a command."""
+
+    cpu_s: float = 0.0
+    """The CPU time of all the command's machines."""
+
+    other_cores: float = 0.0
+    """The mean number of cores that other processes, or the hypervisor, have used."""
+
+    waited: float | None = None
+    """``waited_s`` as a fraction of the command's time; None without emulated GPUs."""
+
+    @property
+    def is_distorting(self) -> bool:
+        """Whether the command's time should be measured again with less load."""
+        if self.waited is None:
+            return self.other_cores > OTHER_CORES_MAX
+        return self.waited > WAITED_MAX
+
+
+class Pass(NamedTuple):
+    """A line in the log of ``models/emulated_gpu.py``."""
+
+    thread: float
+    batches: float
+    late_s: float
+    waited_before_s: float
+    waited_after_s: float
+
+
+def parse_passes(log: str) -> list[Pass]:
+    """Return the passes in the text of a log."""
+    return [Pass(*map(float, line.split())) for line in log.splitlines()]
+
+
+def waited_s(passes: Iterable[Pass]) -> float:
+    """Return the largest total delay of a training thread since its start.
+
+    A wait for a core counts only between passes. Within a pass, only a missed deadline counts.
+    """
+    totals_s, counted_s = defaultdict[float, float](float), defaultdict[float, float](float)
+    for each in passes:
+        totals_s[each.thread] += each.late_s + each.waited_before_s - counted_s[each.thread]
+        counted_s[each.thread] = each.waited_after_s
+    return max(totals_s.values(), default=0.0)
+
+
+class LoadMeter:
+    """Divides the host's CPU time between a changing set of processes and all others."""
+
+    def __init__(self, pids: Callable[[], Iterable[int]]) -> None:
+        self._pids = pids
+        self._cpu_s: dict[int, float] = {}
+        self.sample()
+        self._before_s = sum(self._cpu_s.values())
+        self._started_s, self._host_before_s = time.monotonic(), _host_cpu_s()
+
+    def sample(self) -> None:
+        """Record the processes' CPU times, which are unavailable after they have exited."""
+        for pid in self._pids():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                times = psutil.Process(pid).cpu_times()
+                self._cpu_s[pid] = times.user + times.system
+
+    def result(self, passes: list[Pass]) -> Contention:
+        """Return the load since the start."""
+        self.sample()
+        elapsed_s = time.monotonic() - self._started_s
+        own_s = sum(self._cpu_s.values()) - self._before_s
+        other_s = max(_host_cpu_s() - self._host_before_s - own_s, 0.0)
+        return Contention(
+            own_s, other_s / elapsed_s, waited_s(passes) / elapsed_s if passes else None
+        )
+
+
+def _host_cpu_s() -> float:
+    times = psutil.cpu_times()
+    return times.user + times.nice + times.system + times.irq + times.softirq + times.steal

@@ -1,0 +1,166 @@
+"""One contender's command on newly created machines, timed from its start to its exit."""
+
+import contextlib
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from contest.cells import Cell, Results
+from contest.contention import LoadMeter, Pass, parse_passes
+from contest.rows import MODELS, PEERS, Row
+from greedw_p2p.errors import DaemonError
+from network.bed import Bed
+from network.cluster import BedCluster, CommandError
+from network.commands import BedError
+from network.peers import clean_environment, rank_commands
+
+VARIABLES: Final = (
+    "OMP_NUM_THREADS=1",
+    "RAYON_NUM_THREADS=1",
+    "CUDA_VISIBLE_DEVICES=",
+    "HF_HUB_OFFLINE=1",  # the machines reach only each other
+)
+LINKS_S: Final = 40.0
+POLL_S: Final = 0.5
+START_S: Final = 20.0
+"""The next command starts after this time, or after this command's first step."""
+
+ALLOWANCE_S: Final = 300.0
+"""A command times out this long after the time that the steps take under ``python``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """The task of measuring one cell."""
+
+    row: Row
+    contender: str
+    results: Results
+    peer_python: str
+
+    @property
+    def directory(self) -> Path:
+        """The directory for the cell, the command's output and the daemons' logs."""
+        return self.results.directory(self.row, self.contender)
+
+    def take(self, slot: int) -> Cell:
+        """Run the command, and store its cell even if it has failed."""
+        cell = Cell()
+        with contextlib.ExitStack() as stack:
+            # Starts take turns, because imports need far more CPU time than emulated steps.
+            lock = stack.enter_context((self.results.path / "start.lock").open("wb"))
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            shutil.rmtree(self.directory, ignore_errors=True)
+            self.directory.mkdir()
+            try:
+                bed = Bed(self.row.topology(), delay_s=self.row.delay_s, slot=slot)
+                self._run(stack.enter_context(bed), cell, lock.close)
+            except (BedError, CommandError, DaemonError) as error:
+                cell.outcome, cell.error = "failed", str(error)
+            self.results.save(self.row, self.contender, cell)
+        return cell
+
+    def _run(self, bed: Bed, cell: Cell, on_started: Callable[[], None]) -> None:
+        if self.contender == "python":
+            command = [*bed.command_prefix(0), sys.executable, *self.row.script()]
+            self._time(bed, [command], cell, on_started)
+        elif self.contender in PEERS:
+            words = self.row.peer_arguments(self.contender)
+            commands = rank_commands(bed, self.peer_python, "whole_training", words)
+            self._time(bed, commands, cell, on_started)
+        else:
+            with BedCluster(bed, encrypts=True) as cluster:
+                for machine, daemon in enumerate(cluster.daemons):
+                    daemon.prefix += self._prefix(machine)
+                    daemon.log_path = self.directory / daemon.log_path.name
+                cluster.form(LINKS_S)
+                options = ["--fastest"] * (self.contender == "fastest")
+                command = cluster.command_line(0, "run", *options, *self.row.script())
+                self._time(bed, [command], cell, on_started)
+                cell.job = cluster.daemons[0].newest_job()
+                for path in cluster.daemons[0].state_dir.glob("metrics/*.jsonl"):
+                    shutil.copy(path, self.directory / f"metrics-{path.name}")
+
+    def _prefix(self, machine: int) -> list[str]:
+        """Return the command prefix that gives a process its machine's GPU or core."""
+        if self.row.is_emulated:
+            gpu = self.row.gpu(machine, self.directory / f"passes-{machine}.txt")
+            return ["env", *VARIABLES, f"BENCHMARK_GPU={gpu}"]
+        cores = sorted(os.sched_getaffinity(0))
+        if len(cores) < len(self.row.speeds):
+            raise BedError(f"the row {self.row.name} needs a core for each of its machines")
+        return ["env", *VARIABLES, "taskset", "--cpu-list", str(cores[machine])]
+
+    def _time(
+        self, bed: Bed, commands: Sequence[list[str]], cell: Cell, on_started: Callable[[], None]
+    ) -> None:
+        project, output = bed.scratch / "project", self.directory / "output.txt"
+        project.mkdir()
+        for name in (self.row.script()[0], "emulated_gpu.py"):
+            shutil.copy(MODELS / name, project)
+        with contextlib.ExitStack() as stack:
+            sink = stack.enter_context(output.open("ab"))
+            meter, started_s, processes = LoadMeter(bed.pids), time.time(), []
+            for machine, command in enumerate(commands):
+                process = subprocess.Popen(  # noqa: S603 - our own scripts
+                    [*self._prefix(machine), *command],
+                    cwd=project,
+                    env=clean_environment(),
+                    stdin=subprocess.DEVNULL,
+                    stdout=sink,
+                    stderr=sink,
+                )
+                processes.append(stack.enter_context(process))
+                stack.callback(process.kill)
+            source = stack.enter_context(output.open(encoding="utf-8", errors="replace"))
+            rest, python_step_s = "", self._python_step_s()
+            while True:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    for process in processes:
+                        process.wait(POLL_S)
+                codes = [process.poll() for process in processes]
+                cell.total_s = time.time() - started_s
+                *lines, rest = (rest + source.read()).split("\n")
+                for line in lines:
+                    cell.read_line(line, started_s)
+                meter.sample()
+                if cell.training or cell.total_s > START_S:
+                    on_started()
+                if self._has_ended(cell, codes, python_step_s):
+                    break
+            cell.contention = meter.result(self._passes())
+
+    def _has_ended(self, cell: Cell, codes: Sequence[int | None], python_step_s: float) -> bool:
+        """Return whether the measurement is over, and then set the cell's outcome."""
+        steps = self.row.workload.steps
+        if any(codes):
+            raise CommandError("\n".join([f"the exit codes are {codes}:", *cell.notes[-20:]]))
+        if None not in codes:
+            if not cell.held_out or cell.held_out[-1].step != steps:
+                raise CommandError(f"the script printed no held-out loss after step {steps}")
+            batches = round(sum(each.batches for each in self._passes()))
+            if self.row.is_emulated and batches < steps:
+                raise CommandError(f"the emulated GPUs computed only {batches} of {steps} batches")
+            cell.outcome = "finished"
+        elif self.contender in PEERS and (total_s := cell.projected_s(steps, python_step_s)):
+            cell.outcome, cell.total_s = "projected", total_s
+        elif cell.total_s > steps * python_step_s + ALLOWANCE_S:
+            cell.outcome = "timed out"
+        else:
+            return False
+        return True
+
+    def _python_step_s(self) -> float:
+        python = self.results.load(self.row, "python")
+        return python.step_s if python and python.loss else self.row.workload.step_s
+
+    def _passes(self) -> list[Pass]:
+        logs = self.directory.glob("passes-*.txt")
+        return parse_passes("".join(log.read_text(encoding="ascii") for log in logs))

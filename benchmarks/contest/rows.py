@@ -1,0 +1,131 @@
+"""The rows of the benchmark: a script, its machines and their network."""
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final, Self
+
+from network.topology import QUEUE_MS, Node, Topology
+
+MODELS: Final = Path(__file__).parent.parent / "models"
+UNEMULATED: Final = "minilm"
+GPU_SPEEDS: Final = (1.0, 1.0, 0.5, 0.5)
+FIXED_FRACTION: Final = 0.05
+"""The fixed cost of a pass on every emulated GPU, as a fraction of the best one's step."""
+
+CONTENDERS: Final = {
+    "python": "`python`",
+    "greedw": "`greedw run`",
+    "fastest": "`greedw run --fastest`",
+    "ddp": "DDP",
+    "powersgd": "DDP with PowerSGD",
+    "diloco": "torchft DiLoCo",
+}
+PEERS: Final = ("ddp", "powersgd", "diloco")
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """A training of about five minutes, and the real training that it stands for."""
+
+    name: str
+    title: str
+    steps: int
+    step_s: float
+    """The time of a step on the best machine; only approximate without emulation."""
+
+    parameters: int
+    """The number of trained parameters."""
+
+    real_step_s: float
+    real_parameters: int
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A workload on a network, with the peers' settings for that network."""
+
+    name: str
+    workload: Workload
+    real_mbit: int
+    powersgd_rank: int
+    diloco_steps: int
+    delay_s: float = 0.0
+    """The one-way delay between two pairs of machines."""
+
+    seed: int = 1
+
+    @property
+    def title(self) -> str:
+        """The row's name in tables."""
+        mbit = self.real_mbit
+        link = f"{mbit} Mbit/s" if mbit % 1000 else f"{mbit // 1000} Gbit/s"
+        return f"{self.workload.title}, {link}"
+
+    @property
+    def is_emulated(self) -> bool:
+        """Whether the machines are emulated GPUs. Otherwise, each is one core of the host."""
+        return self.workload.name != UNEMULATED
+
+    @property
+    def speeds(self) -> tuple[float, ...]:
+        """Each machine's speed, relative to the first."""
+        return GPU_SPEEDS if self.is_emulated else (1.0, 1.0)
+
+    @property
+    def mbit(self) -> float:
+        """The bandwidth that gives the real ratio of a gradient's transfer time to a step's."""
+        work = self.workload
+        scale = work.parameters / work.real_parameters * work.real_step_s / work.step_s
+        return round(self.real_mbit * scale, 3)
+
+    def topology(self) -> Topology:
+        """Return the network."""
+        sites = ("east", "west") if self.delay_s else ("", "")
+        nodes = (Node(self.mbit, self.mbit, site=sites[n % 2]) for n in range(len(self.speeds)))
+        return Topology(self.name, "", tuple(nodes), {}, QUEUE_MS, "reno")
+
+    def script(self) -> list[str]:
+        """Return the script in ``MODELS`` and its arguments."""
+        if self.is_emulated:
+            return ["scale_models.py", self.workload.name, *self._options()]
+        return ["minilm_trainer.py", *self._options()]
+
+    def peer_arguments(self, peer: str) -> list[str]:
+        """Return the arguments of ``peers/whole_training.py``."""
+        own = f"--rank={self.powersgd_rank}", f"--local-steps={self.diloco_steps}"
+        speeds = map(str, self.speeds)
+        return [peer, self.workload.name, *self._options(), *own, "--speeds", *speeds]
+
+    def gpu(self, machine: int, log: Path) -> str:
+        """Return a machine's setting for ``models/emulated_gpu.py``."""
+        fixed_s = FIXED_FRACTION * self.workload.step_s
+        return f"{fixed_s},{(self.workload.step_s - fixed_s) / self.speeds[machine]},{log}"
+
+    def varied(self, length: float, seed: int) -> Self:
+        """Return the row with a multiple of its steps, and another seed."""
+        # The number of checkpoints must divide the steps.
+        unit = 2 if self.is_emulated else 3
+        steps = max(round(self.workload.steps * length / unit), 1) * unit
+        return replace(self, workload=replace(self.workload, steps=steps), seed=seed)
+
+    def _options(self) -> list[str]:
+        return [f"--steps={self.workload.steps}", f"--seed={self.seed}"]
+
+
+_MINILM: Final = Workload(UNEMULATED, "MiniLM on two CPUs", 240, 1.1, 22_717_066, 1.1, 22_717_066)
+_FINETUNE: Final = Workload("finetune", "full fine-tune", 400, 0.75, 2_705_290, 0.16, 67_000_000)
+_LORA: Final = Workload("lora", "LoRA", 100, 3.0, 667_402, 3.0, 10_000_000)
+_LM: Final = Workload("lm", "language model", 300, 1.0, 944_000, 4.0, 124_000_000)
+_CNN: Final = Workload("cnn", "CNN", 400, 0.75, 688_874, 0.2, 25_600_000)
+
+ROWS: Final = {
+    row.name: row
+    for row in (
+        Row("minilm", _MINILM, 1000, powersgd_rank=16, diloco_steps=20),
+        Row("finetune", _FINETUNE, 1000, powersgd_rank=4, diloco_steps=100),
+        Row("lora", _LORA, 1000, powersgd_rank=8, diloco_steps=10),
+        Row("lora-slow", _LORA, 20, powersgd_rank=1, diloco_steps=50, delay_s=0.02),
+        Row("lm", _LM, 1000, powersgd_rank=16, diloco_steps=25),
+        Row("cnn", _CNN, 1000, powersgd_rank=4, diloco_steps=50),
+    )
+}

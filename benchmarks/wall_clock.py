@@ -1,0 +1,161 @@
+"""Time whole training commands, and compare their final held-out losses.
+
+    python benchmarks/wall_clock.py --peer-python PYTHON
+    python benchmarks/wall_clock.py --rows lora --contenders python,fastest --length 0.1
+    python benchmarks/wall_clock.py --report --details
+
+Needs root, iproute2, two cores, transformers and accelerate, and for ``diloco`` a ``--peer-python``
+that also has torchft. docs/benchmarks.md describes the method.
+
+Each cell is stored in ``--output`` as soon as it is measured, with the command's output and its
+loss curve. The table shows the stored cells, so rows and contenders can be measured separately.
+"""
+
+import argparse
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from contest.cells import Results, cell_text
+from contest.measurement import Measurement
+from contest.rows import CONTENDERS, MODELS, ROWS
+from network.bed import prepare_process
+from network.commands import BedError, check_requirements
+from network.parallel import run_tasks
+from network.programs import print_progress
+from report import failed
+
+OUTPUT: Final = Path(__file__).parent.parent / "build" / "wall-clock"
+PREPARATION_S: Final = 1800.0
+COMPILE_KERNELS: Final = """
+from greedw_daemon.worker.number_formats import load_worker_kernels
+from greedw_p2p.reduction.layout import ElementKind
+for kind in ElementKind:
+    load_worker_kernels(kind)
+"""
+
+
+def prepare(measurements: Sequence[Measurement]) -> None:
+    """Download the model, compile the kernels and check for torchft, as far as they are needed.
+
+    Raises:
+        BedError: something is missing.
+    """
+    check_requirements()
+    steps: dict[str, tuple[str, str]] = {}
+    for each in measurements:
+        if each.contender == "diloco":
+            steps["import torchft with --peer-python"] = each.peer_python, "import torchft"
+        if each.contender in {"greedw", "fastest"}:
+            steps["compile the kernels"] = sys.executable, COMPILE_KERNELS
+        if each.row.workload.name in {"finetune", "lora"}:
+            steps["load MiniLM's layers"] = sys.executable, "import scale_models as m; m.finetune()"
+        if not each.row.is_emulated:
+            steps["load MiniLM"] = sys.executable, "import minilm_trainer as m; m.build(1)"
+    with tempfile.TemporaryDirectory() as scratch:
+        for purpose, (python, code) in steps.items():
+            try:
+                subprocess.run(  # noqa: S603 - our own code
+                    [python, "-c", f"import sys; sys.path.insert(0, {str(MODELS)!r})\n{code}"],
+                    cwd=scratch, capture_output=True, text=True, timeout=PREPARATION_S, check=True,
+                )  # fmt: skip
+            except subprocess.CalledProcessError as error:
+                raise BedError(f"cannot {purpose}:\n{error.stderr[-2000:]}") from error
+            except (OSError, subprocess.TimeoutExpired) as error:
+                raise BedError(f"cannot {purpose}: {error}") from error
+
+
+def selection(options: argparse.Namespace) -> list[Measurement]:
+    """Return the cells to measure, in an order that mixes CPU-heavy and light contenders."""
+    chosen: dict[Path, Measurement] = {}
+    for row in options.rows:
+        for contender in (name for name in CONTENDERS if name in options.contenders):
+            stored = options.results.load(row, contender) if options.resume else None
+            if stored is None or stored.outcome == "failed":
+                each = Measurement(row, contender, options.results, options.peer_python)
+                chosen.setdefault(each.directory, each)
+    return list(chosen.values())
+
+
+def take(measurement: Measurement, first_slot: int, slot: int) -> None:
+    """Measure a cell, and exit with 1 if its command has failed."""
+    cell = measurement.take(first_slot + slot)
+    print_progress(f"{measurement.directory.name}: {cell.error or cell_text(cell)}")
+    sys.exit(int(cell.outcome == "failed"))
+
+
+def measure(options: argparse.Namespace) -> list[str]:
+    """Measure the selected cells, and return the directories of those that failed."""
+    measurements, failures = selection(options), list[str]()
+    prepare_process()
+    prepare(measurements)
+    options.results.path.mkdir(parents=True, exist_ok=True)
+    for is_emulated, jobs in ((True, options.jobs), (False, 1)):
+        tasks = {
+            str(each.directory): partial(take, each, options.slot)
+            for each in measurements
+            if each.row.is_emulated == is_emulated
+        }
+        failures += run_tasks(tasks, jobs)
+    return failures
+
+
+def names(known: Collection[str]) -> Callable[[str], list[str]]:
+    """Return a parser for a comma-separated subset of ``known``."""
+
+    def parse_names(text: str) -> list[str]:
+        if unknown := [name for name in text.split(",") if name not in known]:
+            raise argparse.ArgumentTypeError(f"unknown: {unknown[0]}; use {', '.join(known)}")
+        return text.split(",")
+
+    return parse_names
+
+
+def parse(arguments: Sequence[str]) -> argparse.Namespace:
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    for flag, known in (("--rows", ROWS), ("--contenders", CONTENDERS)):
+        parser.add_argument(flag, type=names(known), default=list(known), help=",".join(known))
+    parser.add_argument("--length", type=float, default=1.0, help="a factor on the number of steps")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--jobs", type=int, default=5, help="scale models that run at a time")
+    parser.add_argument("--peer-python", default=sys.executable, metavar="PYTHON")
+    parser.add_argument("--output", type=Path, default=OUTPUT, help="default: build/wall-clock")
+    parser.add_argument("--resume", action="store_true", help="only missing and failed cells")
+    parser.add_argument("--report", action="store_true", help="only print the stored cells")
+    parser.add_argument("--details", action="store_true", help="also print start-up and CPU load")
+    parser.add_argument("--slot", type=int, default=0, help="use the network slots after this one")
+    options = parser.parse_args(arguments)
+    if not (options.jobs > 0 and options.length > 0):
+        parser.error("--jobs and --length must be positive")
+    if (python := shutil.which(options.peer_python)) is None:
+        parser.error(f"--peer-python: {options.peer_python} is not an executable")
+    options.peer_python = str(Path(python).absolute())  # the peers run in another directory
+    options.rows = [ROWS[name].varied(options.length, options.seed) for name in options.rows]
+    options.results = Results(options.output.resolve())
+    return options
+
+
+def main() -> int:
+    """Run the benchmark and print the table."""
+    options = parse(sys.argv[1:])
+    try:
+        failures = [] if options.report else measure(options)
+    except (BedError, OSError) as error:
+        return failed(error)
+    sys.stdout.write(options.results.summary(options.rows))
+    if options.details:
+        sys.stdout.write("\n" + options.results.details(options.rows))
+    sys.stderr.writelines(f"failed: see {directory}\n" for directory in failures)
+    return int(bool(failures))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
