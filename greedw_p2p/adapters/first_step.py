@@ -13,6 +13,7 @@ from typing import Any, Final
 from greedw_p2p.adapters.recipe import BatchPosition, Optimizer, Recipe
 from greedw_p2p.adapters.side_effects import preserved
 from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.tensors import Tensor, projection, torch
@@ -24,12 +25,17 @@ _ENLARGEMENT: Final = 2.0**16
 """Factor on both gradients, so that any clipping by the script takes effect."""
 
 
-def check_first_step(recipe: Recipe, compute: Callable[[Optimizer], list[Batch]]) -> None:
+def check_first_step(
+    recipe: Recipe,
+    compute: Callable[[Optimizer], list[Batch]],
+    observe: Callable[[Batch, Tensor], None],
+) -> None:
     """Check the recipe, and leave the model as it was.
 
     Args:
         recipe: the recipe of a script that is suspended before its first batch.
         compute: lets the framework compute the gradient of a step, and returns its batches.
+        observe: gets each batch whose loss is a single value, with that loss and its graph.
 
     Raises:
         ProgramError: the gradients differ, or the step has written to a parameter.
@@ -51,7 +57,7 @@ def check_first_step(recipe: Recipe, compute: Callable[[Optimizer], list[Batch]]
             "supports a loss that writes to parameters",
         )
     with _enlarged_gradients(recipe), preserved(recipe.module, recipe.owners):
-        _backward(recipe, batches)
+        _backward(recipe, batches, observe)
     norm = _norm([parameter.grad for parameter in recipe.trained])
     recipe.clip()
     pairs = zip(_pop_gradients(recipe), expected, strict=True)
@@ -76,12 +82,16 @@ def _enlarged_gradients(recipe: Recipe) -> Generator[None]:
         yield
 
 
-def _backward(recipe: Recipe, batches: Sequence[Batch]) -> None:
+def _backward(
+    recipe: Recipe, batches: Sequence[Batch], observe: Callable[[Batch, Tensor], None]
+) -> None:
     """Accumulate the gradient of a step."""
     weights: list[float] = []
     for index, batch in enumerate(batches):
         recipe.seed(index)
-        loss: Any = recipe.loss(batch, BatchPosition(0, index))
+        loss: Any = recipe.loss(copy_batch(batch), BatchPosition(0, index))
+        if isinstance(loss, torch.Tensor):
+            observe(batch, loss)
         loss = recipe.substitute_loss() if loss is None else loss
         if is_pair(loss):  # a sum over tokens could overflow in half precision
             weights.append(float(loss[1]))

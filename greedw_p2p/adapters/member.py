@@ -13,6 +13,7 @@ import sys
 import threading
 import zlib
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import cached_property, wraps
 from pathlib import Path
 from typing import Any, Final
@@ -39,18 +40,20 @@ from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.side_effects import assigned
 from greedw_p2p.description.program_settings import (
     ZERO_LOSS,
+    BatchSlicing,
     LossKind,
     ProgramFindings,
     ScriptSettings,
 )
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.program_errors import ProgramError, format_names
-from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.batches import BatchSlice, SlicingError, copy_batch, rows_of
 from greedw_p2p.programs.observations import Inspection
 from greedw_p2p.programs.program import Batch, Functions, Program, SampleOrders
 from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.programs.type_guards import attributes_of, is_pair
-from greedw_p2p.pytorch.tensors import Module, torch
+from greedw_p2p.pytorch.model import label_means
+from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.record import unpack
 
 _CHECKED_EPOCHS: Final = 3
@@ -149,9 +152,17 @@ class ScriptProgram(Program):
             self._recipe.orders.of(
                 min((settings.steps - 1) // settings.steps_per_epoch, _CHECKED_EPOCHS)
             )
-            check_first_step(self._recipe, self._thread.compute_first_step)
+            self.slicings = None, BatchSlicing()
+            check_first_step(self._recipe, self._thread.compute_first_step, self._find_labels)
             self.obstacle = self._recipe.splitting_obstacle()
         self._is_verified = True
+
+    def _find_labels(self, batch: Batch, loss: Tensor) -> None:
+        """Prefer slices only if labels need them, because each machine then reads whole batches."""
+        with suppress(RuntimeError):  # the graph is already freed, or a tensor has an unusual type
+            if self.slicings[0] is None and (field := label_means.find_labels(batch, loss)):
+                slicing, is_uneven = BatchSlicing(field), label_means.is_uneven(batch, field)
+                self.slicings = (slicing, None) if is_uneven else (None, slicing)
 
     def check_unreplicated(self, names: Sequence[str]) -> None:
         """Raise ProgramError, because the script's own process would miss the changes."""
@@ -211,6 +222,28 @@ class ScriptProgram(Program):
         return self._recipe.module
 
     def _loss(self, _model: Module, batch: Batch) -> Loss:
+        try:
+            return (
+                self._slice_loss(batch)
+                if isinstance(batch, BatchSlice)
+                else self._scaled_loss(batch)
+            )
+        except SlicingError as error:
+            error.hint = f"to keep batches whole, use --micro-batch {self.batch_size}"
+            raise
+
+    def _slice_loss(self, part: BatchSlice) -> Loss:
+        field = part.slicing.labels
+        if len(part.rows) == part.samples:
+            loss = self._scaled_loss(part.batch)
+            return loss if field is None else label_means.without_empty_mean(loss)
+        batch = rows_of(part.batch, part.samples, part.rows)
+        if field is None:
+            return self._scaled_loss(batch)
+        labels = label_means.labels_in(part.batch, field)
+        return label_means.weighted_loss(self._scaled_loss(batch), labels, field, part.rows)
+
+    def _scaled_loss(self, batch: Batch) -> Loss:
         found: Any = self._recipe.loss(self._recipe.prepare(batch, self._position), self._position)
         if found is None:
             return self._recipe.substitute_loss() if self._is_dry_run else self._skipped_loss()

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -13,6 +14,7 @@ from greedw_p2p.analysis.job_checks import program_info, sample_readers
 from greedw_p2p.analysis.splitting import analyze_splitting
 from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import (
+    BatchSlicing,
     LossKind,
     Precision,
     ProgramFindings,
@@ -20,8 +22,9 @@ from greedw_p2p.description.program_settings import (
 )
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.program_errors import LossError, ProgramError, format_names, is_out_of_memory
+from greedw_p2p.programs.batches import BatchSlice, SlicingError
 from greedw_p2p.programs.flat_layout import FlatLayout
-from greedw_p2p.programs.model_backend import ModelBackend
+from greedw_p2p.programs.model_backend import ModelBackend, Observer
 from greedw_p2p.programs.model_recipe import DRY_RUN_SAMPLES, ModelRecipe
 from greedw_p2p.programs.observations import Inspection, LossCall, Observation, SplitAnalysis
 from greedw_p2p.programs.program import Batch, Program
@@ -97,6 +100,7 @@ def inspect_program(
             metric_names=_metric_names(program, backend, recipe),
             averaging_obstacle=obstacle,
             pass_samples_min=_NORMALIZED_SAMPLES_MIN * normalizes_parts,
+            slicing=splitting.slicing,
         )
     findings = program.complete_findings(findings)
     micro_batch = options.micro_batch or (batch if splitting.obstacle else MICRO_BATCH)
@@ -161,24 +165,53 @@ def _read_batch(program: Program, backend: ModelBackend, seed: int, positions: r
 def _detect_splitting(
     program: Program, backend: ModelBackend, seed: int, batch: int
 ) -> SplitAnalysis:
+    """Return the first way to split batches that is exact, or else the analysis without slicing."""
+    results: dict[BatchSlicing | None, SplitAnalysis] = {}
     with backend.observing() as observer:
+        for slicing in (None,) if program.obstacle else program.slicings:
+            with suppress(SlicingError):
+                found = results[slicing] = _analyze(
+                    program, backend, observer, seed, batch, slicing
+                )
+                if not found.obstacle and not found.uncertainty:
+                    return found
+    return results[None]
 
-        def observe(positions: range, call: LossCall) -> Observation:
-            return observer(_read_batch(program, backend, seed, positions), len(positions), call)
 
-        analyze = partial(analyze_splitting, program, observe, batch, backend.host.measure_headroom)
-        analysis = analyze()
-        if program.obstacle and analysis is not None:
-            analysis = replace(analysis, obstacle=program.obstacle)
-        if program.late_step and analysis is not None and not analysis.obstacle:
-            # A loss that knows its step may have a term that starts late.
-            program.locate(program.late_step, range(batch), range(batch), LossKind.MEAN)
+def _analyze(
+    program: Program,
+    backend: ModelBackend,
+    observer: Observer,
+    seed: int,
+    batch: int,
+    slicing: BatchSlicing | None,
+) -> SplitAnalysis:
+    group = range(0)
+
+    def observe(positions: range, call: LossCall) -> Observation:
+        nonlocal group
+        if call.part is None or slicing is None:
+            group = positions
+        content = _read_batch(program, backend, seed, group)
+        if slicing is not None:
+            content = BatchSlice(content, len(group), call.part or range(len(group)), slicing)
+        return observer(content, len(positions), call)
+
+    analyze = partial(
+        analyze_splitting, program, observe, batch, backend.host.measure_headroom, slicing
+    )
+    analysis = analyze()
+    if program.obstacle and analysis is not None:
+        analysis = replace(analysis, obstacle=program.obstacle)
+    if program.late_step and analysis is not None and not analysis.obstacle:
+        # A loss that knows its step may have a term that starts late.
+        program.locate(program.late_step, range(batch), range(batch), LossKind.MEAN)
+        try:
             late = analyze() or analysis
+        finally:
             program.reset()
-            change = (
-                "" if late.kind is analysis.kind else "the loss changes its form during training"
-            )
-            analysis = replace(analysis, obstacle=late.obstacle or change)
+        change = "" if late.kind is analysis.kind else "the loss changes its form during training"
+        analysis = replace(analysis, obstacle=late.obstacle or change)
     is_weighted = program.declares_weight and backend.declared_kind is LossKind.WEIGHTED
     if is_weighted and analysis is not None and analysis.kind is not LossKind.WEIGHTED:
         obstacle = analysis.obstacle or "the loss is not a sum that its weight divides"

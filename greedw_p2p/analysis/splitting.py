@@ -3,15 +3,16 @@
 The loss is computed for a group of samples and for its two halves, with dropout and other random
 draws held fixed. For a mean over samples, the group's loss and gradient equal the mean over the
 halves. For a sum, they equal the sum over the halves. Anything else, such as in-batch negatives,
-class weights or a mean over unpadded tokens, makes the batch unsplittable. A batch is also
-unsplittable if its write to the model's state is not the mean of the halves' writes.
+makes the batch unsplittable. So does a write to the model's state that is not the mean of the
+halves' writes. A script's mean over labels passes as a mean over samples once it is weighted
+(``label_means.py``).
 
 Groups start small and double up to the batch size, as time and memory allow.
 """
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -19,9 +20,10 @@ from typing import Final
 
 import numpy as np
 
-from greedw_p2p.description.program_settings import LossKind
+from greedw_p2p.description.program_settings import BatchSlicing, LossKind
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.program_errors import ProgramError, UnsupportedError
+from greedw_p2p.programs.batches import SlicingError
 from greedw_p2p.programs.host import MeasureHeadroom
 from greedw_p2p.programs.observations import LossCall, Observation, SplitAnalysis
 from greedw_p2p.programs.program import Program
@@ -86,7 +88,11 @@ class _GroupComparison:
 
 
 def analyze_splitting(
-    program: Program, observe: Observe, batch: int, measure_headroom: MeasureHeadroom
+    program: Program,
+    observe: Observe,
+    batch: int,
+    measure_headroom: MeasureHeadroom,
+    slicing: BatchSlicing | None,
 ) -> SplitAnalysis | None:
     """Compare groups of samples with their halves. Return None if the loss fails on all.
 
@@ -95,19 +101,25 @@ def analyze_splitting(
         observe: computes its loss.
         batch: the number of samples in one step.
         measure_headroom: limits the groups to the free memory.
+        slicing: how ``observe`` forms the halves.
 
     Raises:
+        SlicingError: a group differs from its slices.
         ProgramError: the loss returns two values whose meaning is ambiguous.
     """
     samples, name = program.epoch_samples, program.name
     largest = min(max(batch, _FIRST_GROUP_SIZE), samples)
+    groups: list[_GroupComparison] = []
     # Perturbed parameters may be outside the domain of a root or a logarithm.
-    groups = _compare_groups(observe, samples, largest, measure_headroom) or _compare_groups(
-        lambda positions, call: observe(positions, replace(call, is_initial=True)),
-        samples,
-        largest,
-        measure_headroom,
-    )
+    for is_initial in (False, True):
+        for group in _compare_groups(
+            observe, samples, largest, measure_headroom, is_initial=is_initial
+        ):
+            if slicing is not None and min(map(max, group.deviation.values())) > 1:
+                raise SlicingError("the slices of a batch do not give its loss")
+            groups.append(group)
+        if groups:
+            break
     if not groups:
         return None
     is_noisy = any(max(group.noise) > 1 for group in groups)
@@ -121,8 +133,13 @@ def analyze_splitting(
     second = _classify_second_value(program, observe, groups) if is_count and is_sum else None
     is_weighted = second in {_SecondValueKind.WEIGHT, _SecondValueKind.WEIGHT_BY_MODEL}
     obstacle = ""
+    weighs_classes = slicing and slicing.labels and slicing.labels.has_class_weights
     # Class weights are recognized directly, because the samples may lack a rare class.
-    if kind is LossKind.MEAN and any(group.whole.has_class_weights for group in groups):
+    if (
+        kind is LossKind.MEAN
+        and not weighs_classes
+        and any(g.whole.has_class_weights for g in groups)
+    ):
         obstacle = "a mean with class weights is divided by the weights of the whole batch"
     elif kind is None:
         obstacle = "the loss of a batch is neither the mean nor the sum of the losses of its halves"
@@ -137,6 +154,7 @@ def analyze_splitting(
         groups[0].whole.has_extra_values and not is_weighted,
         any(group.whole.has_batch_norm for group in groups),
         second is _SecondValueKind.WEIGHT_BY_MODEL,
+        slicing,
     )
 
 
@@ -194,8 +212,13 @@ def _classify_second_value(
 
 
 def _compare_groups(
-    observe: Observe, samples: int, largest: int, measure_headroom: MeasureHeadroom
-) -> list[_GroupComparison]:
+    observe: Observe,
+    samples: int,
+    largest: int,
+    measure_headroom: MeasureHeadroom,
+    *,
+    is_initial: bool,
+) -> Iterator[_GroupComparison]:
     groups: list[_GroupComparison] = []
     size, start, started = min(_FIRST_GROUP_SIZE, largest), 0, time.perf_counter()
     for group_number in range(_GROUPS_MAX):
@@ -210,15 +233,18 @@ def _compare_groups(
 
         def compare(positions: range = positions, group_number: int = group_number) -> None:
             call = LossCall(
-                group_number, step_offset=_STEP_OFFSETS[group_number % len(_STEP_OFFSETS)]
+                group_number,
+                step_offset=_STEP_OFFSETS[group_number % len(_STEP_OFFSETS)],
+                is_initial=is_initial,
             )
             if (group := _compare_group(observe, positions, call)) is not None:
                 groups.append(group)
 
+        known = len(groups)
         headroom = measure_headroom(compare)
+        yield from groups[known:]
         start += size
         size = min(2 * size, largest) if headroom >= _HEADROOM_MIN else size
-    return groups
 
 
 def _compare_group(observe: Observe, positions: range, call: LossCall) -> _GroupComparison | None:

@@ -5,11 +5,49 @@ import dataclasses
 from collections import UserDict
 from collections.abc import Callable, Mapping, Sequence
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
+from greedw_p2p.description.program_settings import BatchSlicing
+from greedw_p2p.program_errors import UnsupportedError
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
+
+
+class SlicingError(UnsupportedError):
+    """Rows of a batch cannot be computed apart from the others."""
+
+
+class BatchSlice(NamedTuple):
+    """A micro-batch that consists of some ``rows`` of a collated batch of ``samples`` samples."""
+
+    batch: Any
+    samples: int
+    rows: range
+    slicing: BatchSlicing
+
+
+def rows_of(batch: Any, samples: int, rows: range) -> Any:  # noqa: ANN401
+    """Return some rows of a collated batch.
+
+    Raises:
+        SlicingError: a field does not have one row per sample.
+    """
+    kind: Any = type(batch)  # pyright: ignore[reportUnknownVariableType]
+    if is_mapping(batch):
+        return _mapping_like(
+            batch, {key: rows_of(one, samples, rows) for key, one in batch.items()}
+        )
+    if is_list_or_tuple(batch):
+        if len(batch) == samples and all(isinstance(one, str | int | float) for one in batch):
+            return batch[rows.start : rows.stop]
+        return getattr(kind, "_make", kind)([rows_of(one, samples, rows) for one in batch])
+    shape = getattr(batch, "shape", None)
+    if shape == () or isinstance(batch, str | int | float | None):
+        return batch
+    if not shape or shape[0] != samples:
+        raise SlicingError(f"a {kind.__name__} in the batch does not have one row per sample")
+    return batch[rows.start : rows.stop]
 
 
 def stack_samples(samples: Sequence[Any]) -> Any:  # noqa: ANN401

@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from greedw_p2p.description.program_settings import LossKind, ProgramOptions
+from greedw_p2p.description.program_settings import BatchSlicing, LossKind, ProgramOptions
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.flat_layout import FlatLayout
 
@@ -77,6 +77,7 @@ class SplitAnalysis:
 
     has_batch_norm: bool = False
     is_weighted_by_model: bool = False
+    slicing: BatchSlicing | None = None
 
 
 @dataclass(frozen=True, slots=True)

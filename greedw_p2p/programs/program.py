@@ -16,7 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
-from greedw_p2p.description.program_settings import LossKind, ProgramFindings
+from greedw_p2p.description.program_settings import BatchSlicing, LossKind, ProgramFindings
 from greedw_p2p.program_errors import ProgramError, wrap_user_errors
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.observations import Inspection
@@ -111,6 +111,9 @@ class Program(ABC):
 
         self.obstacle = ""
         """A known reason why batches cannot be split, or empty."""
+
+        self.slicings: Sequence[BatchSlicing | None] = (None,)
+        """The ways to form micro-batches, in the order in which the analysis tries them."""
 
         self.directory: Final = path.parent
         self.launch: Final = launch or LaunchSettings.read(self.directory)

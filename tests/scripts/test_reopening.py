@@ -46,11 +46,12 @@ def reopen(path, request):
     return spec, results
 
 
-def compare_with_fresh_workers(directory, script, *options):
-    def in_new_process(function, *arguments):
-        with multiprocessing.get_context("fork").Pool(1) as pool:
-            return pool.apply_async(function, arguments).get(WAIT_S)
+def in_new_process(function, *arguments):
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        return pool.apply_async(function, arguments).get(WAIT_S)
 
+
+def compare_with_fresh_workers(directory, script, *options):
     importlib.import_module("torch._dynamo")  # each process's optimizer would import it
     path = Path(directory, SCRIPT_FILE)
     spec, results = in_new_process(reopen, path, in_new_process(submit, path, script, options))

@@ -19,6 +19,7 @@ from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
+from greedw_p2p.programs.batches import BatchSlice
 from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
 from greedw_p2p.programs.model_recipe import DRY_RUN_SAMPLES, ModelRecipe
 from greedw_p2p.programs.program import Batch, Program, format_samples
@@ -48,6 +49,8 @@ class ProgramRunner:
         """Use a model that has passed its dry run."""
         self._spec, self._program, self._backend = spec, program, backend
         self._size_limit = program.batch_size or spec.batch
+        findings = None if spec.program is None else spec.program.findings
+        self._slicing = None if findings is None else findings.slicing
         is_old = ModelRecipe.from_spec(spec).is_from_0_2
         self._orders = EpochOrders(spec.seed, spec.samples) if is_old else program.orders(spec.seed)
         self._share_tracker = ShareTracker(spec, program.batch_size)
@@ -237,7 +240,14 @@ class ProgramRunner:
         return self._share_tracker.upcoming(self.size_limit)
 
     def _read(self, micro_batch: MicroBatch) -> Batch:
-        return self._batch_of(self._sample_indices(micro_batch), micro_batch.epoch)
+        epoch, start, stop = micro_batch
+        if self._slicing is None:
+            return self._batch_of(self._sample_indices(micro_batch), epoch)
+        size = self._program.batch_size
+        first = start - start % size
+        numbers = self._orders.at(epoch, range(first, min(first + size, self._spec.samples)))
+        rows = range(start - first, stop - first)
+        return BatchSlice(self._batch_of(numbers, epoch), len(numbers), rows, self._slicing)
 
     def _batch_of(self, numbers: Sequence[int], epoch: int) -> Batch:
         """Read samples and collate them into a batch."""

@@ -20,7 +20,9 @@ class Classifier(lightning.LightningModule):
 
     def training_step(self, batch, batch_idx):
         logits = self.net(batch[0])
-        loss = cross_entropy(logits, batch[1], label_smoothing=0.2 / (1 + self.current_epoch))
+        weights = torch.tensor([1.0, 3.0]) if has("--class-weights") else None
+        smoothing = 0.2 / (1 + self.current_epoch)
+        loss = cross_entropy(logits, batch[1], weights, label_smoothing=smoothing)
         self.log("train_loss", loss)
         self.log("train_accuracy", self.accuracy(logits, batch[1]))
         self.losses.append(loss.detach())

@@ -1,0 +1,104 @@
+"""A script's mean over labels is split among machines, with the result of the script alone."""
+
+import importlib
+import os
+import runpy
+import shutil
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from greedw_p2p.description.program_settings import SCRIPT_FILE
+from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.programs.batches import SlicingError
+from tests.programs.rounds import Rounds, examine_program
+from tests.scripts.conftest import WAIT_S
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+
+from greedw_p2p.pytorch.model import label_means
+from greedw_p2p.pytorch.tensors import torch
+from tests.scripts.test_reopening import in_new_process, submit
+
+SPLIT = "smoothed class weights", "shifted in the loss", "own division", "selection"
+WHOLE = "two means", "in-batch negatives", "sequence first"
+SHARES = [(0, 1), (1, 1), (2, 3), (5, 1), (6, 6)]
+
+
+def train_with_python(script, option):
+    sys.argv = [script, "out", option]
+    found = runpy.run_path(script, run_name="__main__")
+    return found["losses"], {k: v.numpy() for k, v in found["model"].state_dict().items()}
+
+
+def train_as_job(path, request, shares):
+    programs = ProgramLoader()
+    spec, notes = examine_program(path, programs, **request | {"micro_batch": None})
+    rounds = Rounds(spec, programs=programs)
+    for _ in range(spec.rounds):
+        rounds.step(shares)
+    return rounds.losses, rounds.arrays(), spec.unit_samples, notes
+
+
+def compare(script, option):
+    path = Path(SCRIPT_FILE).absolute()
+    request = in_new_process(submit, path, script, [option])
+    losses, arrays, unit, notes = in_new_process(train_as_job, path, request, SHARES)
+    assert (unit, "stay whole" in notes) == ((8, True) if option in WHOLE else (2, False)), option
+    if option == "random masks":  # python draws other masks
+        expected = in_new_process(train_as_job, path, request, None)
+    else:
+        expected = in_new_process(train_with_python, script, option)
+    np.testing.assert_allclose(losses, expected[0], 1e-4, equal_nan=False, err_msg=option)
+    for name, array in expected[1].items():
+        np.testing.assert_allclose(arrays[name], array, atol=1e-5, equal_nan=False, err_msg=option)
+
+
+def compare_all(directory):
+    os.chdir(directory)
+    importlib.import_module("torch._dynamo")  # each process's optimizer would import it
+    for loss in (*SPLIT, "random masks", *WHOLE):
+        compare("tagger.py", loss)
+    for module in ("trainer_seq2seq", "models.t5.modeling_t5"):
+        importlib.import_module(f"transformers.{module}")
+    compare("translator.py", "0")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("accelerate"), reason="pip install transformers accelerate")
+def test_scripts_give_the_result_of_python_with_whole_batches_only_if_needed(tmp_path, monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    project = shutil.copytree(Path(__file__).with_name("label_samples"), tmp_path / "project")
+    command = [sys.executable, "-c", f"from {__name__} import *; compare_all(sys.argv[1])", project]
+    subprocess.run(command, cwd=Path(__file__).parents[2], timeout=2 * WAIT_S, check=True)
+
+
+def loss_of(labels, **options):
+    logits = torch.zeros(len(labels), 3, requires_grad=True)
+    return torch.nn.functional.cross_entropy(logits, labels, **options), logits
+
+
+def test_part_with_another_divisor_than_its_labels_is_an_error():
+    labels = torch.tensor([1, 2, -100, 0])
+    field = label_means.find_labels([labels], loss_of(labels)[0])
+    with pytest.raises(SlicingError, match="no longer a mean over the labels"):
+        label_means.weighted_loss(loss_of(labels[:2], ignore_index=2)[0], labels, field, range(2))
+
+
+def test_batch_without_labels_has_a_loss_and_a_gradient_of_zero():
+    labels, none = torch.tensor([1, -100]), torch.tensor([-100, -100])
+    field = label_means.find_labels([labels], loss_of(labels)[0])
+    loss, logits = loss_of(none[:1])
+    (loss := label_means.weighted_loss(loss, none, field, range(1))).backward()
+    assert (loss.item(), logits.grad.tolist()) == (0, [[0, 0, 0]])
+
+
+def test_class_weights_are_not_used_for_another_term_although_the_rare_class_is_missing():
+    labels = torch.zeros(4, dtype=torch.int64)
+    loss, logits = loss_of(labels, weight=torch.tensor([1.0, 1.0, 9.0]))
+    assert label_means.find_labels([labels], loss).has_class_weights
+    assert label_means.find_labels([labels], loss + logits[:, 0].mean()) is None
