@@ -45,6 +45,10 @@ class Speed(Record, frozen=True, order=True):
         run_queue_us_per_s: the run-queue wait in microseconds per second of CPU time.
         best_cpu_unit_ns: the best ``cpu_unit_ns`` that the node can sustain as the solo trainer; 0
             before its first segment.
+        solo_ns: the time of a round in single-node mode, from the job's loading or from the node's
+            newest segment; 0 if the job was not timed in that mode. Unlike the other times, it has
+            none of the costs of data-parallel rounds.
+        is_origin: whether the job was submitted on this node.
     """
 
     node: NodeIdField
@@ -59,6 +63,18 @@ class Speed(Record, frozen=True, order=True):
     cpu_time_us: Counter = 0
     run_queue_us_per_s: Counter = 0
     best_cpu_unit_ns: Counter = 0
+    solo_ns: Counter = 0
+    is_origin: bool = False
+
+    @property
+    def is_from_segment(self) -> bool:
+        """Whether the times are those of a solo segment."""
+        return self.is_new and self.best_cpu_unit_ns > 0
+
+    def idle_solo_ns(self, units: int) -> int:
+        """Return the time of a round of this size in single-node mode, without run-queue wait."""
+        extrapolated_ns = self.cpu_fixed_ns + units * self.cpu_unit_ns
+        return min(extrapolated_ns, self.solo_ns or extrapolated_ns)
 
 
 class RoundReport(Record, frozen=True, order=True):
@@ -91,6 +107,7 @@ class RoundReport(Record, frozen=True, order=True):
         is_origin: in a job's first reports, whether the job was submitted on this node.
         fault: the cause of the node's skipped samples or non-finite loss. Only the leader reads it;
             entries omit it.
+        solo_us: in a job's first reports, the node's ``StepTime.solo_us``.
     """
 
     node: NodeIdField
@@ -110,6 +127,7 @@ class RoundReport(Record, frozen=True, order=True):
     reserved: Counter = 0
     is_origin: bool = False
     fault: FaultText = ""
+    solo_us: Counter = 0
 
     @property
     def busy_us(self) -> int:
@@ -285,6 +303,8 @@ class View(Record, frozen=True, dict=True):
         switch_progress_percent: the time that consecutive entries have lost by not using the best
             other execution mode, in percent of the cost of a switch. A switch is permitted at 100
             (``plan.mode``).
+        lost_ns: the time that data-parallel rounds have lost against a timed solo trainer, net of
+            later gains; never negative.
     """
 
     entry: EntryIndexField
@@ -301,6 +321,7 @@ class View(Record, frozen=True, dict=True):
     active_set: ActiveMembers | None = None
     sustained_percent: Counter = 0
     switch_progress_percent: Counter = 0
+    lost_ns: Counter = 0
 
     def __post_init__(self) -> None:
         if list(self.members) != sorted(set(self.members)):

@@ -34,6 +34,6 @@ def remaining_work(job: JobState | None) -> RemainingWork | None:
     if job is None or job.phase is not JobPhase.RUNNING:
         return None
     spec = job.spec
-    return (
-        RemainingWork(spec.rounds - job.next_round, spec.state_bytes) if spec.allows_solo else None
-    )
+    rounds, intervals = spec.rounds - job.next_round, spec.script.keep_every if spec.script else ()
+    kept_states = rounds // min(intervals) if intervals else 0
+    return RemainingWork(rounds, spec.state_bytes, kept_states) if spec.allows_solo else None

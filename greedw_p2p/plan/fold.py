@@ -120,6 +120,7 @@ def next_view(
         mode.active_set,
         mode.sustained_percent,
         mode.switch_progress_percent,
+        mode.lost_ns,
     )
     after.derived.update(cache)
     cache_network(after, network)

@@ -20,9 +20,15 @@ The second condition filters timing noise. It is waived when the cause is not no
 the solo trainer is paused or has left, a member reports outside a segment (a newcomer's speed, a
 CPU throttle), or even the predicted time of a single data-parallel round exceeds the alternative by
 the cost of a switch. It is also waived between active sets, where a switch only changes the plan.
+
+**Timed solo rounds.** A member's speed in data-parallel rounds includes copying and compressing its
+gradient, and the CPU time that its daemon takes. PyTorch jobs are therefore also timed in
+single-node mode (``Speed.solo_ns``). That time does not share the rounds' delays, such as those
+during a script's evaluation, so the second condition needs more evidence: the cumulative sum of the
+measured rounds' losses (``View.lost_ns``) must reach ``LOST_PERCENT`` of the remaining time.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median_low
 from typing import Final
@@ -66,6 +72,12 @@ LOSING_ENTRIES_MAX: Final = 8
 """Number of consecutive entries slower than another mode that cause a switch, however small the
 difference is."""
 
+LOST_PERCENT: Final = 2
+"""Part of its remaining time that a job may lose against a timed solo trainer before a switch."""
+
+LOST_NS_MAX: Final = 30_000_000_000
+"""Upper limit of that loss, for long jobs."""
+
 ERROR_DECAY_SEGMENTS: Final = 32
 """Time constant, in solo segments, with which the prediction error of data-parallel rounds decays
 in single-node mode. The decay makes the cluster retry data-parallel mode occasionally."""
@@ -88,6 +100,8 @@ class RemainingWork:
 
     rounds: int
     state_bytes: int
+    kept_states: int = 0
+    """The number of states that a script will read on the node that has submitted the job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +113,7 @@ class ModeState:
     active_set: ActiveMembers | None = None
     sustained_percent: int = 0
     switch_progress_percent: int = 0
+    lost_ns: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,20 +209,15 @@ def next_mode(
         workload: the size of a round, and which modes the job permits.
         remaining: the job's remaining work; if None, state transfer costs are ignored.
     """
-    solo, prediction_error_ns, active_set, sustained_percent, progress_percent = (
-        None,
-        None,
-        None,
-        0,
-        0,
-    )
+    solo = prediction_error_ns = active_set = None
+    sustained_percent = 0
     if view is not None:
         solo, prediction_error_ns, active_set = (
             view.solo_trainer,
             view.prediction_error_ns,
             view.active_set,
         )
-        sustained_percent, progress_percent = view.sustained_percent, view.switch_progress_percent
+        sustained_percent = view.sustained_percent
         if {speed.node for speed in speeds} - {speed.node for speed in view.speeds}:
             prediction_error_ns = None  # the predictions included a member that did not take part
         if workload.rounding_signatures != view.workload.rounding_signatures:
@@ -230,6 +240,9 @@ def next_mode(
     prediction_error_ns = next_prediction_error(
         prediction_error_ns, reports, planned_ns, is_solo=solo is not None
     )
+    if view is not None and prediction_error_ns is not None and _is_first_segment(view, reports):
+        # The segment's speed lacks the costs of rounds, which a return to them would bring back.
+        prediction_error_ns += max(active.planned_ns(view.speeds, workload) - planned_ns, 0)
     if workload.standby_units:
         active = _next_active_set(
             active, all_members, config, links, speeds, workload, prediction_error_ns
@@ -243,7 +256,15 @@ def next_mode(
     current, network = Mode(solo=solo), all_members.network
     round_ns = {Mode(solo=n): ns for n, ns in solo_times(network.nodes, speeds, workload).items()}
     round_ns[Mode()] = active.round_ns(speeds, workload, prediction_error_ns)
-    transfer_ns = _transfer_ns(all_members, config, links, remaining, reports)
+    origins = {speed.node for speed in speeds if speed.is_origin}
+    transfer_ns = _transfer_ns(all_members, config, links, remaining, origins - {solo})
+    if remaining is not None and remaining.kept_states:
+        # A trainer is no faster than the transfers of the states to a script on another node.
+        round_ns |= {
+            mode: max(ns, remaining.kept_states * transfer_ns.get(mode.solo, 0))
+            for mode, ns in round_ns.items()
+            if mode.solo not in origins
+        }
     costs = mode_costs(current, round_ns, transfer_ns)
     send_costs: dict[NodeId | None, tuple[int, int]] = {
         node: (transfer_ns.get(node, 0), upload)
@@ -253,10 +274,28 @@ def next_mode(
     best = select(current, costs, send_costs, is_measured=is_measured)
     if view is None or current not in costs or len(costs) == 1:
         return replace(state, solo=best.solo)
+    if solo is None and any(speed.solo_ns for speed in speeds):
+        alternative_ns = min(ns for mode, ns in costs.items() if mode != current)
+        lost_ns, is_proven = _lost_time(view.lost_ns, reports, alternative_ns, remaining)
+        if is_proven and best != current:
+            return replace(state, solo=best.solo)
+        return replace(state, lost_ns=lost_ns)
+    state = replace(state, switch_progress_percent=view.switch_progress_percent)
+    return _with_hysteresis(state, best, costs, reports, active.planned_ns(speeds, workload))
 
+
+def _with_hysteresis(
+    state: ModeState,
+    best: Mode,
+    costs: dict[Mode, int],
+    reports: Sequence[RoundReport],
+    planned_ns: int,
+) -> ModeState:
+    """Return the state in the best mode if a switch is justified, else with its lost time."""
+    current, is_measured = Mode(solo=state.solo), state.prediction_error_ns is not None
     alternative_ns = min(ns for mode, ns in costs.items() if mode != current)
-    if solo is None:
-        planned_ns = active.planned_ns(speeds, workload)
+    progress_percent = state.switch_progress_percent
+    if state.solo is None:
         latest_ns, switch_ns = _measured_ns(reports) or planned_ns, PARALLEL_SWITCH_NS
         is_certain = planned_ns - alternative_ns >= switch_ns
     else:
@@ -273,8 +312,28 @@ def next_mode(
             else 0
         )
     if best != current and (is_certain or progress_percent >= 100):
-        return replace(state, solo=best.solo)
+        return replace(state, solo=best.solo, switch_progress_percent=0)
     return replace(state, switch_progress_percent=min(progress_percent, 100))
+
+
+def _is_first_segment(view: View, reports: Sequence[RoundReport]) -> bool:
+    """Return whether a segment replaces a timed member's speed in data-parallel rounds."""
+    trainers = {report.node for report in reports if report.solo_rounds}
+    return any(s.node in trainers and s.solo_ns and not s.is_from_segment for s in view.speeds)
+
+
+def _lost_time(
+    before_ns: int, reports: Sequence[RoundReport], solo_ns: int, remaining: RemainingWork | None
+) -> tuple[int, bool]:
+    """Return ``View.lost_ns`` after an entry, and whether it justifies leaving the rounds.
+
+    It takes at least three rounds, because the first ones of a job or after a snapshot are slow.
+    """
+    remaining_ns = 0 if remaining is None else remaining.rounds * solo_ns
+    limit_ns = min(max(remaining_ns * LOST_PERCENT // 100, PARALLEL_SWITCH_NS), LOST_NS_MAX)
+    measured_ns = _measured_ns([report for report in reports if report.units]) or solo_ns
+    lost_ns = before_ns + min(measured_ns - solo_ns, limit_ns // 3 + 1)
+    return min(max(lost_ns, 0), limit_ns), lost_ns >= limit_ns
 
 
 def _lost_time_percent(loss_ns: int, switch_ns: int) -> int:
@@ -318,18 +377,17 @@ def _transfer_ns(
     config: Config,
     links: Links,
     remaining: RemainingWork | None,
-    reports: Sequence[RoundReport],
+    origins: Container[NodeId],
 ) -> dict[NodeId | None, int]:
     """Return each member's state transfer cost per remaining round.
 
-    It is zero for the node that submits a job: the user gets the result there without a transfer.
+    It is zero for ``origins``: the user of the job gets the result there without a transfer.
     """
     if remaining is None:
         return {}
     network, oldest = all_members.network, config.nodes[0]
     ns_per_mib = links.cached("transfers", oldest, lambda: state_transfer_costs(network, oldest))
     nbytes = remaining.state_bytes // max(remaining.rounds, 1)
-    origins = {report.node for report in reports if report.is_origin}
     return {node: ns * nbytes // MIB for node, ns in ns_per_mib.items() if node not in origins}
 
 
@@ -396,10 +454,16 @@ def solo_times(
     micro_batches = count_micro_batches(workload.solo_units, workload.micro_batch_size)
     timings = timings_of(members, per_micro_batch(tuple(known.values()), workload.micro_batch_size))
     return {
-        node: fixed + micro_batches * unit
+        node: _capped_ns(fixed + micro_batches * unit, known[node])
         for node, (fixed, unit) in zip(members, timings, strict=True)
         if node in known and (fixed, unit) != PAUSED
     }
+
+
+def _capped_ns(extrapolated_ns: int, speed: Speed) -> int:
+    """Limit a time that was extrapolated from a member's shares to that of its timed solo round."""
+    timed_ns = speed.solo_ns * 100 // max(speed.allowed_percent, 1)
+    return min(extrapolated_ns, timed_ns or extrapolated_ns)
 
 
 def next_prediction_error(
@@ -432,7 +496,7 @@ def _sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: 
 
     Run-queue wait is excluded because it does not carry over to the other members.
     """
-    predicted_ns = {speed.node: speed.cpu_fixed_ns + units * speed.cpu_unit_ns for speed in before}
+    predicted_ns = {speed.node: speed.idle_solo_ns(units) for speed in before}
     for speed in speeds:
         if speed.best_cpu_unit_ns and predicted_ns.get(speed.node):
             percent = (
@@ -457,5 +521,10 @@ def _sustained_speeds(speeds: Iterable[Speed], percent: int) -> tuple[Speed, ...
             ns * (1_000_000 + speed.run_queue_us_per_s) * own_percent // 100_000_000
             for ns in (speed.cpu_unit_ns, speed.cpu_fixed_ns)
         )
-        sustained.append(msgspec.structs.replace(speed, unit_ns=unit_ns, fixed_ns=fixed_ns))
+        solo_ns = (
+            speed.solo_ns * (percent if percent and not speed.best_cpu_unit_ns else 100) // 100
+        )
+        sustained.append(
+            msgspec.structs.replace(speed, unit_ns=unit_ns, fixed_ns=fixed_ns, solo_ns=solo_ns)
+        )
     return tuple(sustained)

@@ -94,7 +94,17 @@ def first_reports(
             for node, time in times.items()
         }
     return tuple(
-        RoundReport(node, batch, time.step_us, time.fixed_us, 0, 0, 0, is_origin=node == origin)
+        RoundReport(
+            node,
+            batch,
+            time.step_us,
+            time.fixed_us,
+            0,
+            0,
+            0,
+            is_origin=node == origin,
+            solo_us=time.solo_us,
+        )
         for node, time in sorted(times.items())
         if time.step_us
     )

@@ -27,10 +27,15 @@ class StepTime(Record, frozen=True):
     Attributes:
         step_us: the time of the step; 0 if it is unknown.
         fixed_us: the part of that time that does not shrink with a smaller share.
+        solo_us: the time in single-node mode, which copies no gradient and computes no digest; 0 if
+            it was not measured.
+        load_us: the time to load the program and the data, which one machine needs too.
     """
 
     step_us: Counter = 0
     fixed_us: Counter = 0
+    solo_us: Counter = 0
+    load_us: Counter = 0
 
 
 class ModeOptions(Record, frozen=True):

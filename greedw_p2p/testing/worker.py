@@ -409,8 +409,10 @@ def measured_step_time(spec: JobSpec, unit_us: int) -> StepTime:
     """Return the round time measured when a job is loaded, if its mode depends on that time.
 
     Otherwise return 0, so that the job starts without a measured throughput, like a real job that
-    is too small to time.
+    is too small to time. A job with ``--fastest`` also has a solo time, like a PyTorch job.
     """
+    is_timed = spec.mode.solo_enabled or spec.mode.choice
+    step_us = FIXED_US + spec.round_size * unit_us if is_timed else 0
     return StepTime(
-        FIXED_US + spec.round_size * unit_us if spec.mode.solo_enabled or spec.mode.choice else 0
+        step_us, solo_us=step_us if spec.mode.is_fastest and spec.mode.local is None else 0
     )

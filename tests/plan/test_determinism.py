@@ -19,29 +19,29 @@ SCRIPT = Path(__file__).with_name("plan_digests.py")
 # nodes of this version and the previous one compute different plans: raise PROTOCOL_VERSION.
 GOLDEN: dict[str, str] = {
     "equal nodes, exact search": (
-        "f5b5858ea02d1298183a1595939c6a5b 8509eff851b8a4b9c7069fb7eea3c008 "
-        "94126249c27fb22ecdaa6b9327fbed7a 818080a06fb9da7065c64538b77a7516 "
-        "44a521dcca886fd46fe87e435e4a258a"
+        "14c0d014cc8520af80c762fb6b82faeb 5608e998a924af944d7d4212e93b9ad7 "
+        "37c852b726be7217012c5f2fca617aa1 4322c4b61bba501d49f3a3d062a4ece4 "
+        "1f5f09a03215ccd3c0baa04c7102b187"
     ),
     "unequal nodes, exact search": (
-        "3edc8c2b6ec246d2903c5522ed0dccae 9281b7d283ea6bf4f77a0dd5a8b9e805 "
-        "7ac00e88dcd340fa6e7f1db9b0e41956 c841bebae0298d9f35eda39c86047ae8 "
-        "982003045ab23256555e83b38861b5a7"
+        "2e09907c8dbe1a2b13e563d371705579 6b08ecd7989274048decc333014de6c1 "
+        "1b4d8ed3ed8244acca86e11b096c8cf7 3ebe74839e25427503e1b77e62f3937c "
+        "bf3c7527e2605963673db8893d4a360c"
     ),
     "slow pairs, exact search": (
-        "e9002b779a38c84f729d6bbeebd4130d 7fe1ff2b79c3adcd7973db9d56e52c16 "
-        "b6aae4f3b5d7cbc0b00523c99d78b64e e48d41d70a1d57859b9f74a3499d2c0d "
-        "20be9f30a5024834c81e7c77769b4f9f"
+        "87d09b2256985a7380917d90e8e0a5ce e5de3e642b743cc278b6c44a38bbd46c "
+        "3a3668c23985eff7ff59c865eee253fa c1a6b2c77968055720a48481fbb2c1f2 "
+        "347b0e22709cc161799735b1427db823"
     ),
     "unequal nodes, growth": (
-        "b526be193ce9b76235832507026346d5 89c1b2a536f79b228ab17164318cea49 "
-        "5516b1d4055ac077ac8213c97ce32d28 ab30b7e5b121bd95ff44425bcab42204 "
-        "ccb686aa6f041b89a7ce62d17d5998c7"
+        "7b1ae95ab3551c28a28a1ca844b85ce9 073186084d7fbb4bd3fa93c4e82cd8a2 "
+        "2f6f8bb5818522fff596786ab6ccbe65 8793579e6192a3d104ed839a9aced454 "
+        "81911d62a3e60c90bbeb6b815d9083cb"
     ),
     "slow pairs, growth": (
-        "33f9c4dcc159e468f34246124508eab5 6a1940c5f837c43edaeaa6fc5d244e94 "
-        "d6bacb0c831e72c1773a8a47fe631dac 9220b8aef6c474bbdd8e0ada318dc88f "
-        "84b12bc71e1731d5f6eaa075226c0f10"
+        "5fbb0fe96bc10c07d24b9770f27a4c2a 030010cfb4f86df17fe8249dbcb45cac "
+        "c0a0bf64b92182fb0b6dd8b195142f13 d9f4ba1f5d6686db6112b01e6a27049a "
+        "1c7a23784bfbc92c5ba8ee2493742f62"
     ),
 }
 

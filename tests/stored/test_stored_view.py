@@ -16,6 +16,7 @@ from greedw_p2p.ids import Incarnation
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.followers import SEGMENT_US_MIN, segment_us
 from greedw_p2p.plan.mode import RemainingWork
+from greedw_p2p.record import digest
 from greedw_p2p.view import RoundReport, View, ViewDelta
 
 STORED = (
@@ -36,8 +37,14 @@ def test_stored_fields_keep_their_positions():
     assert (VIEW.solo_trainer, VIEW.switch_progress_percent) == (VIEW.members[2], 150)
     fields = msgspec.structs.astuple(VIEW.workload)
     *stored_workload, rounding_signatures, is_fallen_back = fields[:9]
-    as_stored = msgspec.structs.replace(VIEW, workload=stored_workload)
-    assert as_stored.digest().hex() == "4e67586dacef205825907306378e59be"
+    speeds = {
+        name: [msgspec.structs.astuple(speed)[:12] for speed in getattr(VIEW, name)]
+        for name in ("speeds", "share_speeds", "next_share_speeds")
+    }
+    as_stored = msgspec.structs.replace(VIEW, workload=stored_workload, **speeds)
+    assert (
+        digest(msgspec.structs.astuple(as_stored)[:14]).hex() == "4e67586dacef205825907306378e59be"
+    )
     assert rounding_signatures is DELTA.rounding_signatures is None
     assert not is_fallen_back
     assert (DELTA.reports[2].reserved, DELTA.reports[2].is_origin) == (100, True)

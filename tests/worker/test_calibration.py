@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -13,6 +14,7 @@ from greedw_daemon.worker.calibration import (
     BUDGET_NS,
     PASSES_MAX,
     SAMPLES_MAX,
+    Calibration,
     FixedCost,
     calibrate_job,
     fit_cost,
@@ -23,6 +25,7 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.loading.registry import open_data, open_replica
+from greedw_p2p.reduction.parts import MetricSums
 
 
 def _times(fixed_ns: int, unit_ns: int, sizes: list[int]) -> Callable[[int], int]:
@@ -224,3 +227,27 @@ def test_real_size_model_is_timed_in_at_most_three_passes(
     cost = program_cost(_times(8 * unit_ns, unit_ns, sizes), 32, micro_batch_size)
     assert sizes == expected
     assert (cost.duration_ns(32), cost.fixed_units) == pytest.approx((step_ms * 1e6, 8))
+
+
+def test_solo_time_has_the_fixed_cost_but_none_of_the_costs_of_rounds() -> None:
+    spec = JobRequest("mnist-2nn", batch=32).spec(JobId("job-1"), open_data("mnist-2nn", ""))
+    spent_ms: list[int] = []
+
+    def spend(ms: int) -> MetricSums:
+        spent_ms.append(ms)
+        return MetricSums(1, 1.0, 0)
+
+    def compute(_round, _start, count, *, gradient, ready):
+        return spend(100 + 25 * count + 150 * (gradient is not None))
+
+    replica = SimpleNamespace(
+        accumulates=True,
+        begin_share=lambda *_, **__: None,
+        compute=compute,
+        apply=lambda *_: spend(100),
+        digest=lambda: spend(50),
+        train=lambda _: spend(100 + 25 * 32 + 100),
+    )
+    cost = calibrate_job(replica, aligned_floats(1), spec, lambda: 1_000_000 * sum(spent_ms))
+    assert cost == Calibration(sample_ns=25e6, fixed_ns=250e6, apply_ns=150e6, solo_ns=1e9)
+    assert sum(spent_ms) < 2_500

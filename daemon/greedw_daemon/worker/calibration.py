@@ -16,11 +16,13 @@ timings for very different share sizes, which correct the estimate.
 
 A node must also apply each round's result before it starts the next round. The time to apply it
 does not depend on the node's share, so a slow machine must get fewer samples to compensate.
+
+A PyTorch job's whole step is timed in single-node mode, because that is the alternative to rounds.
 """
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
@@ -50,9 +52,20 @@ WHOLE_STEP_PASSES: Final = 3
 WHOLE_STEP_NS_MAX: Final = 1_000_000_000
 """The longest step that is timed whole. A longer one saturates the device with a part of it."""
 
+SOLO_STEP_NS_PER_ROUND: Final = 40_000_000
+SOLO_STEP_NS_MAX: Final = 5_000_000_000
+"""A longer job can afford to time a longer step in single-node mode, up to this limit."""
+
 APPLY_PASSES: Final = 5
 APPLY_BUDGET_NS: Final = 100_000_000
 """Time budget for timing the application of a result."""
+
+
+@dataclass(frozen=True, slots=True)
+class Calibration(JobCost):
+    """A job's cost in data-parallel rounds, and ``solo_ns`` for a round in single-node mode."""
+
+    solo_ns: float = 0.0
 
 
 class FixedCost:
@@ -124,7 +137,7 @@ def initialize_for_timing(replica: Replica, spec: JobSpec) -> None:
         replica.initialize()
 
 
-def compute_for_timing(replica: Replica, gradient: Gradient, count: int) -> float:
+def compute_for_timing(replica: Replica, gradient: Gradient | None, count: int) -> float:
     """Compute a share of the first ``count`` samples, and return their total loss."""
     replica.begin_share(count, lambda: None, extends=False)
     return replica.compute(0, 0, count, gradient=gradient, ready=lambda _bucket: None).loss_sum
@@ -139,7 +152,7 @@ def calibrate_job(
     quota_ns: Callable[[], int] = lambda: 0,
     *,
     is_finite: Callable[[Gradient], bool] = lambda _: True,
-) -> JobCost:
+) -> Calibration:
     """Time a compiled job after ``initialize_for_timing``. This changes its state.
 
     ``now_ns`` is the clock. ``run_queue_ns`` returns this thread's total run-queue wait, which is
@@ -150,8 +163,9 @@ def calibrate_job(
     machine.
     """
     if is_benchmark(spec.kind):
-        return JobCost()
+        return Calibration()
     losses: list[float] = []
+    times: list[tuple[int, int]] = []
 
     def timed(work: Callable[[], object]) -> int:
         # This order ensures that the measured wait lies within the elapsed time.
@@ -161,26 +175,67 @@ def calibrate_job(
         return max(now_ns() - started - wait_ns, quota_ns() - quota_before)
 
     def time_of(count: int) -> int:
-        return timed(lambda: losses.append(compute_for_timing(replica, gradient, count)))
+        elapsed_ns = timed(lambda: losses.append(compute_for_timing(replica, gradient, count)))
+        times.append((count, elapsed_ns))
+        return elapsed_ns
 
     def apply() -> None:
         replica.apply(0, gradient)
         replica.digest()
 
     samples = spec.round_samples
-    measure = program_cost if spec.kind == PROGRAM else fit_cost
+    # A program's scheduler may refuse more steps than the job has.
+    rounds = spec.rounds - spec.first_round
+    times_solo = replica.accumulates and spec.mode.local is None and rounds >= APPLY_PASSES
+    measure = program_cost if spec.kind == PROGRAM and not times_solo else fit_cost
     cost = measure(time_of, samples, spec.unit_samples) if spec.mode.local is None else JobCost()
     if not cost.sample_ns and (spec.mode.local is not None or spec.kind == PROGRAM):
         cost = JobCost(measure_sample_ns(time_of, min(spec.unit_samples, samples)))
     if not cost.sample_ns:
-        return JobCost()
+        return Calibration()
     if spec.kind == PROGRAM and not (math.isfinite(sum(losses)) and is_finite(gradient)):
-        return JobCost()
+        return Calibration()
+    affordable_ns = min(max(rounds * SOLO_STEP_NS_PER_ROUND, WHOLE_STEP_NS_MAX), SOLO_STEP_NS_MAX)
+    if times_solo and cost.duration_ns(samples) <= affordable_ns:
+        return _time_solo(replica, gradient, min(times), samples, timed)
     if spec.kind != PROGRAM:  # for a program, all zeros would mark every parameter as unused
         gradient[:] = 0
-    # A program's scheduler may refuse more steps than the job has.
-    passes = min(APPLY_PASSES, spec.rounds)
-    return replace(cost, apply_ns=measure_apply_ns(lambda: timed(apply), passes))
+    apply_ns = measure_apply_ns(lambda: timed(apply), min(APPLY_PASSES, spec.rounds))
+    return Calibration(cost.sample_ns, cost.fixed_ns, apply_ns)
+
+
+def _time_solo(
+    replica: Replica,
+    gradient: Gradient,
+    smallest: tuple[int, int],
+    samples: int,
+    timed: Callable[[Callable[[], object]], int],
+) -> Calibration:
+    """Time a round in single-node mode, and fit the cost of shares to it and to a small share.
+
+    ``smallest`` is the size and the time of the smallest share that was timed. The optimizer takes
+    at most ``APPLY_PASSES`` steps.
+    """
+    (count, share_ns), are_usable = smallest, list[bool]()
+
+    def fastest_ns(work: Callable[[], object]) -> int:
+        return _min_time(lambda: timed(work), WHOLE_STEP_PASSES, BUDGET_NS)
+
+    copy_ns = 0
+    if count < samples:
+        copy_ns = max(share_ns - timed(lambda: compute_for_timing(replica, None, count)), 0)
+    first_ns = timed(lambda: replica.apply(0, gradient))  # this allocates the optimizer's state
+    solo_ns = fastest_ns(lambda: are_usable.append(replica.train(0).is_usable))
+    if not all(are_usable):
+        return Calibration()
+    update_ns = min(first_ns, timed(lambda: replica.apply(0, gradient)))
+    apply_ns = update_ns + timed(replica.digest)
+    if count == samples:
+        return Calibration(share_ns / samples, 0.0, apply_ns, solo_ns)
+    whole_ns = max(solo_ns - update_ns + copy_ns, share_ns, 1)
+    slope_ns = (whole_ns - share_ns) / (samples - count)
+    sample_ns = min(max(slope_ns, whole_ns / (samples + SAMPLES_MAX)), whole_ns / samples)
+    return Calibration(sample_ns, max(whole_ns - samples * sample_ns, 0.0), apply_ns, solo_ns)
 
 
 def step_time(cost: JobCost, samples: int, step_us: int) -> StepTime:

@@ -6,20 +6,26 @@ In a lab, this module wraps the job to slow it down. No other worker code knows 
 import gc
 import sys
 import time
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
 import threadpoolctl
 
 from greedw_daemon.emulation.conditions import current_lab_node, job_hash
 from greedw_daemon.emulation.slow_job import with_slowdown
 from greedw_daemon.system.cgroup_limits import cpu_quota
 from greedw_daemon.system.system_calls import trim_heap
-from greedw_daemon.worker.calibration import calibrate_job, initialize_for_timing, step_time
+from greedw_daemon.worker.calibration import (
+    Calibration,
+    calibrate_job,
+    initialize_for_timing,
+    step_time,
+)
 from greedw_daemon.worker.device_loss import DeviceGuard
 from greedw_daemon.worker.messages import (
     JobOpened,
@@ -103,9 +109,13 @@ class JobLoader:
         self._early_imports: EarlyImports | None = None
         self._load_error: DataSetError | None = None
         self._labels = ""
-        self._costs: dict[tuple[object, ...], JobCost] = {}
+        self._costs: dict[tuple[object, ...], Calibration] = {}
         """The timings so far, by the parts of a mode that affect them."""
 
+        self._size_limits: dict[tuple[object, ...], int] = {}
+        """The host's ``micro_batch_max`` for each of these timings."""
+
+        self._load_ns, self._run_queue = 0, RunQueueWait()
         self._free_bytes = 0
         """The free memory before this worker built a model, which the job's footprint includes."""
 
@@ -126,7 +136,8 @@ class JobLoader:
         imports, self._early_imports = self._early_imports, None
         with nullcontext() if imports is None else imports.checking():
             try:
-                self._programs.load(request.path)
+                with self._timing_load():
+                    self._programs.load(request.path)
                 if request.options is not None:
                     self._programs.prepare(request.path, request.options)
             except DataSetError as error:
@@ -140,10 +151,13 @@ class JobLoader:
         """
         self._begin_loading(request.kind)
         if request.kind != kinds.PROGRAM:
-            return registry.open_data(request.kind, request.data_dir, request.options)
+            with self._timing_load():
+                return registry.open_data(request.kind, request.data_dir, request.options)
         if self._load_error is not None:
             raise self._load_error
         options = request.options if isinstance(request.options, ProgramOptions) else None
+        with self._timing_load():
+            self._programs.load(request.data_dir)
         return self._programs.inspect(request.data_dir, options)
 
     def open_job(self, request: OpenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
@@ -173,7 +187,7 @@ class JobLoader:
         guard = DeviceGuard(emulated, request.device_losses)
         opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
         return opened, _opened_report(
-            replica, self._host, digest, cost, warning, _step_time(spec, cost)
+            replica, self._host, digest, cost, warning, _step_time(spec, cost, self._load_ns)
         )
 
     def reopen_job(self, request: ReopenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
@@ -202,6 +216,12 @@ class JobLoader:
             self._host.make_reader = partial(LoaderPool, max_loaders=self._loaders)
         self._free_bytes = available_bytes()
         return ProgramLoader(self._host)
+
+    @contextmanager
+    def _timing_load(self) -> Generator[None]:
+        started_ns = self._run_queue.begin()
+        yield
+        self._load_ns += max(self._run_queue.worked_ns(started_ns), 0)
 
     def _begin_loading(self, kind: str) -> None:
         """Set the number of compute threads, and report the stage."""
@@ -239,13 +259,17 @@ class JobLoader:
 
     def _time(
         self, replica: Replica, spec: JobSpec, gradient: Gradient, is_finite: IsFinite
-    ) -> JobCost:
+    ) -> Calibration:
+        """Time a job. A program is not timed again for a compression, which its rounds measure."""
         initialize_for_timing(replica, spec)
-        if spec.kind == kinds.PROGRAM:
-            check_micro_batch(replica, spec, gradient, self._host)
-        key = spec.mode.reduction, spec.mode.local, spec.mode.micro_batch_size
+        is_program = spec.kind == kinds.PROGRAM
+        key = is_program or spec.mode.reduction, spec.mode.local, spec.mode.micro_batch_size
         if key not in self._costs:
+            if is_program:
+                check_micro_batch(replica, spec, gradient, self._host)
             self._costs[key] = _calibrate(replica, gradient, spec, is_finite)
+            self._size_limits[key] = self._host.micro_batch_max
+        self._host.micro_batch_max = self._size_limits[key]
         return self._costs[key]
 
 
@@ -269,7 +293,9 @@ def _preload_kernels(kind: str) -> None:
         registry.open_replica(spec).warm()
 
 
-def _calibrate(replica: Replica, gradient: Gradient, spec: JobSpec, is_finite: IsFinite) -> JobCost:
+def _calibrate(
+    replica: Replica, gradient: Gradient, spec: JobSpec, is_finite: IsFinite
+) -> Calibration:
     """Time a job. A lab uses CPU time, because its nodes share the cores.
 
     Lab nodes also measure one at a time, because they all load a job simultaneously.
@@ -301,7 +327,7 @@ def _run_queue_wait() -> RunQueueWait:
     return RunQueueWait(PROCESS_DEFAULTS.thread_pool.run_queue_ns)
 
 
-def _step_time(spec: JobSpec, cost: JobCost) -> StepTime:
+def _step_time(spec: JobSpec, cost: Calibration, load_ns: int) -> StepTime:
     """Return the time of a whole round on this machine, which is 0 if the job was not timed."""
     if not cost.sample_ns:
         return StepTime()
@@ -312,7 +338,9 @@ def _step_time(spec: JobSpec, cost: JobCost) -> StepTime:
         step_ns = int(
             lab_node.slowdown * lab_node.conditions.round_ns(lab_node.node, rounds, measured_ns)
         )
-    return step_time(cost, samples, step_ns // 1_000)
+    solo_us = 0 if lab_node else int(cost.solo_ns / 1_000)  # a lab has equal delays in all modes
+    timing = step_time(cost, samples, step_ns // 1_000)
+    return msgspec.structs.replace(timing, solo_us=solo_us, load_us=load_ns // 1_000)
 
 
 def _opened_report(

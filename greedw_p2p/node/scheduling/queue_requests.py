@@ -219,7 +219,7 @@ def _forecast_mode(context: Context, job: QueuedJob, own: StepTime) -> ChosenMod
         return None
     relative = {s.node: max(s.fixed_ns + spec.batch * s.unit_ns, 1) for s in ledger.view.speeds}
     slowest = max(relative.values(), default=1)
-    own_ns, own_us = relative.get(job.origin, slowest), (own.step_us, own.fixed_us)
+    own_ns, own_us = relative.get(job.origin, slowest), (own.step_us, own.fixed_us, own.solo_us)
     times = {
         member.node: StepTime(*(us * relative.get(member.node, slowest) // own_ns for us in own_us))
         for member in ledger.config.ids

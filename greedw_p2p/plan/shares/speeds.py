@@ -65,6 +65,7 @@ def fold_speeds(
         speed, allowed = speeds.get(report.node), report.allowed_percent
         if report.node in reported:
             speed = _fold_report(speed, report.node, reported[report.node])
+            speed = _with_solo_time(speed, report)
         if speed is not None and speed.allowed_percent != allowed:
             speed = msgspec.structs.replace(speed, allowed_percent=allowed)
         if speed is not None:
@@ -72,6 +73,16 @@ def fold_speeds(
     known = tuple(speeds[node] for node in members if node in speeds)
     units = sum(report.units for report in reports if report.node in members)
     return equalize_similar(known, units // len(members)) if known and units else known
+
+
+def _with_solo_time(speed: Speed, report: RoundReport) -> Speed:
+    """Add the facts of a job's first report, or replace its solo time by that of a segment."""
+    if report.solo_us or report.is_origin:
+        solo_ns = min(1_000 * report.solo_us, TIME_NS_MAX)
+        return msgspec.structs.replace(speed, solo_ns=solo_ns, is_origin=report.is_origin)
+    if report.solo_rounds and speed.solo_ns:
+        return msgspec.structs.replace(speed, solo_ns=min(1_000 * report.busy_us, TIME_NS_MAX))
+    return speed
 
 
 def _with_cpu_timings(speed: Speed) -> Speed:
@@ -98,6 +109,8 @@ def _fold_report(before: Speed | None, node: NodeId, reported: ReportedSpeed) ->
     """Update a node's speed with one report."""
     best_cpu_unit_ns = 0 if before is None else before.best_cpu_unit_ns
     fresh = Speed(node, 0, 0, 0, 0, is_new=True, best_cpu_unit_ns=best_cpu_unit_ns)
+    if before is not None:
+        fresh = msgspec.structs.replace(fresh, solo_ns=before.solo_ns, is_origin=before.is_origin)
     if reported.is_from_segment:
         # A segment lasts seconds, so it is never an outlier. ``plan.mode`` decides whether a
         # slowdown persists.

@@ -1,14 +1,17 @@
 """Solo training moves to the best machine, although only the trainer reports throughput."""
 
+from itertools import groupby
+
 import pytest
 
 from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.node.consensus import attempts
 from greedw_p2p.testing.cluster import SimCluster
 
 SECOND_US = 1_000_000
 
 
-def training(*unit_us: int, members: int = 0, seed: int = 2) -> SimCluster:
+def training(*unit_us: int, members: int = 0, seed: int = 2, **job) -> SimCluster:
     cluster, members = SimCluster(len(unit_us), seed), members or len(unit_us)
     for host, us in zip(cluster.hosts, unit_us, strict=True):
         host.unit_us = us
@@ -18,7 +21,7 @@ def training(*unit_us: int, members: int = 0, seed: int = 2) -> SimCluster:
         cluster.join(number)
     cluster.run_until(lambda: cluster.are_members(*range(members)), within_us=30 * SECOND_US)
     cluster.run_for(3 * SECOND_US)
-    cluster.submit(0, samples=6_400, epochs=1_000_000, alone=True)
+    cluster.submit(0, **{"samples": 6_400, "epochs": 1_000_000, "alone": True} | job)
     return cluster
 
 
@@ -92,3 +95,19 @@ def test_second_fastest_host_takes_over_when_fastest_crashes(unit_us: tuple[int,
     assert job.mode.solo_trainer == cluster.hosts[unit_us.index(200)].node.status(0).name
     cluster.restart(1)
     wait_for_trainer(cluster, 1)
+
+
+def test_rounds_that_prove_slower_than_one_machine_end_and_do_not_return(monkeypatch) -> None:
+    monkeypatch.setattr(attempts, "next_samples", lambda *_: None)  # PyTorch does not speculate
+    cluster = training(60_000, 60_000, samples=16 * 60, epochs=1, fastest=True)
+    for host in cluster.hosts:
+        host.apply_us = 800_000  # the timing has missed this cost
+    ledger, kinds = cluster.hosts[0].node.ledger, {}
+
+    def has_ended() -> bool:
+        if ledger.entry.kind.trains:
+            kinds[ledger.index] = ledger.entry.kind
+        return bool(kinds) and ledger.running_job is None
+
+    cluster.run_until(has_ended, within_us=66 * SECOND_US)  # one machine needs 58 s
+    assert [kind for kind, _ in groupby(kinds.values())] == [EntryKind.ROUND, EntryKind.SEGMENT]
