@@ -95,7 +95,8 @@ class RoundReport(Record, frozen=True, order=True):
             result, in the previous attempt.
         sent_bytes: the bytes sent on bulk connections in the previous attempt.
         round_us: the time from the start of the newest training round to its commit; 0 if the node
-            did not take part.
+            did not take part. If the job permits single-node mode, it includes the usual gap
+            between two rounds.
         correct: the number of correct predictions among the computed samples.
         is_finite: whether the node's loss and gradients were finite.
         allowed_percent: the CPU limit from now on, in percent of the node's speed.

@@ -96,6 +96,10 @@ class Measurements:
         self.round_us = 0
         """Duration of the latest round on this node, or 0 if this node did not participate."""
 
+        self._committed_us: int | None = None
+        self._gap_us = 0
+        """Time between the commit of a round and the start of the next one, as last measured."""
+
         self._consensus_us = 0
         """Non-compute time of the latest evaluation in a benchmark job."""
 
@@ -105,12 +109,12 @@ class Measurements:
         """Reset the per-job counters."""
         self.reports.clear()
         self.sent_bytes.clear()
-        self.round_us = 0
-        self._consensus_us = 0
+        self.round_us = self._gap_us = self._consensus_us = 0
 
     def committed(self, entry: OpenEntry, value: Entry, now_us: int) -> None:
         """Record the reports in the committed ``value``; ``entry`` is its pre-commit state."""
-        job = value.job
+        job, previous_us = value.job, self._committed_us
+        self._committed_us = now_us if value.kind is EntryKind.ROUND else None
         if job is None or value.kind is EntryKind.CONFIG:
             return
         for report in value.delta.reports:
@@ -130,6 +134,12 @@ class Measurements:
         elapsed_us = 0 if entry.started_us is None else now_us - entry.started_us
         if value.kind is EntryKind.ROUND:
             self.round_us = elapsed_us
+            if job.spec.allows_solo and previous_us is not None and entry.started_us is not None:
+                # A round starts after the optimizer's step, which a solo round includes too. A
+                # single long gap, such as a wait for disk space, does not count.
+                gap_us = max(entry.started_us - previous_us, 0)
+                self.round_us += min(gap_us, self._gap_us)
+                self._gap_us = gap_us
             self._record_round(rounds, entry, value)
         elif value.kind is EntryKind.SEGMENT:
             self.round_us = 0  # a solo segment does not indicate the data-parallel round time
