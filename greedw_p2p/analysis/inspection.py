@@ -99,6 +99,7 @@ def inspect_program(
             has_flexible_micro_batch=is_flexible,
             metric_names=_metric_names(program, backend, recipe),
             averaging_obstacle=obstacle,
+            untouched_bytes=backend.untouched_bytes(batch),
             pass_samples_min=_NORMALIZED_SAMPLES_MIN * normalizes_parts,
             slicing=splitting.slicing,
         )

@@ -168,6 +168,9 @@ class ProgramFindings(Record, frozen=True):
     slicing: BatchSlicing | None = None
     """None if each micro-batch is collated from its own samples."""
 
+    untouched_bytes: Counter = 0
+    """The estimated float32 bytes of the embedding rows that a step does not use."""
+
 
 class ProgramSettings(Record, frozen=True):
     """A packed program's digest and size, and the settings for computing its loss.

@@ -103,6 +103,10 @@ class ModelBackend(Protocol):
         """Return to the state after the dry run, for another job."""
         ...
 
+    def untouched_bytes(self, batch: int) -> int:
+        """Return the estimated float32 bytes of the embedding rows that a batch does not use."""
+        ...
+
     def collate(self, samples: list[object]) -> Batch:
         """Collate samples with the framework's default, for programs without ``collate()``."""
         ...

@@ -106,6 +106,11 @@ class NumpyBackend:
             view.flags.writeable = False
             self._model[name] = view
 
+    def untouched_bytes(self, batch: int) -> int:
+        """Return 0, because plain arrays do not show which of them are embeddings."""
+        del batch
+        return 0
+
     def collate(self, samples: list[object]) -> Batch:
         """Stack samples into an array, or into one array per field of a tuple or dict."""
         return stack_samples(samples)

@@ -33,6 +33,7 @@ from greedw_p2p.pytorch.export.saving import describe_model
 from greedw_p2p.pytorch.model.dry_run import ModelDryRun
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, uncompiled
 from greedw_p2p.pytorch.model.replicated_slots import is_of_batch_norm, is_statistic
+from greedw_p2p.pytorch.state.embedding_rows import EmbeddingRows
 from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.state.program_optimizer import OptimizerProbe, ProgramOptimizer
 from greedw_p2p.pytorch.state.share_sums import BucketSink, ShareSums
@@ -117,6 +118,8 @@ class TorchBackend:
         # One backward pass finds the gradients that are accumulated in several parts.
         self._backward(self._forward(dry_run.batch, seed)[0], 1.0, None)
         self.state.guard.check()
+        rows = EmbeddingRows(dry_run.model, dry_run.trained, self.sums.gradients, len(samples))
+        self.untouched_bytes: Final = rows.untouched_bytes
         self.sums.clear()
         del dry_run.batch
 
