@@ -10,8 +10,8 @@ from typing import Final
 import numpy as np
 
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.jobs.formats.exact import RANGE, fraction_bits, mean_divisor
 from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.wrappers.exact_sums import RANGE, fraction_bits, mean_divisor
 from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.pytorch.devices import start_copy_to_host
@@ -62,7 +62,7 @@ class VectorSink:
 
 
 class FixedPointSink:
-    """A ``BucketSink`` that adds micro-batches to int64 sums on the device (``exact_sums.py``)."""
+    """A ``BucketSink`` that adds micro-batches to int64 sums on the device (``exact.py``)."""
 
     def __init__(self, spec: JobSpec, state: ModelState) -> None:
         self.next_bucket = 0
