@@ -6,7 +6,8 @@ that the trainer's own ``training_step`` passes to ``accelerator.backward``.
 
 import math
 import os
-from contextlib import ExitStack, suppress
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from typing import Any, Final
 
@@ -50,6 +51,9 @@ _ONLINE_TRAINERS: Final = frozenset(
     }
 )
 _UNSUPPORTED_ARGUMENTS: Final = ("auto_find_batch_size", "deepspeed", "fsdp", "ignore_data_skip")
+_STEP_ATTRIBUTES: Final = frozenset({"global_step", "epoch", "__dict__", "__reduce_ex__"})
+"""The attributes of a trainer's state through which a loss can read or copy its step."""
+
 _MEMBER_ARGUMENTS: Final = {
     "eval_on_start": False,
     "output_dir": ".trainer-output",
@@ -135,7 +139,7 @@ class _TrainerAdapter:
         self._recipe: Recipe | None = None
         self.replacements: Final = ExitStack()
         self._restarts: Final = TrainerRestarts(trainer, session.restart_checkpoint)
-        self._has_begun = False
+        self._has_begun = self._has_read_step = False
         self._divides_by_items = self._divides_by_batches = False
 
     def replace_methods(self) -> None:
@@ -202,6 +206,7 @@ class _TrainerAdapter:
             self._batch_factor,
             owners=[trainer],
             clips_model_only=True,
+            has_read_step=lambda: self._has_read_step,
             find_obstacle=lambda: (
                 "each data set has its own loss"
                 if is_mapping(getattr(trainer, "loss", None))
@@ -265,12 +270,32 @@ class _TrainerAdapter:
     def _loss(self, batch: Batch, position: BatchPosition) -> Loss:
         assert self._recipe is not None
         epoch = position.step / self._recipe.settings.steps_per_epoch
-        with assigned(self._trainer.state, global_step=position.step, epoch=epoch):
+        with (
+            assigned(self._trainer.state, global_step=position.step, epoch=epoch),
+            self._watching_step(),
+        ):
             items = self._count_items(batch)
             if items is None or not self._divides_by_items:
                 return self._captured_loss(batch, items, 1)
             divisor = items.clamp(min=1)
             return self._captured_loss(batch, divisor, 1) * divisor, float(items)
+
+    @contextmanager
+    def _watching_step(self) -> Generator[None]:
+        """Record whether the trainer's step or epoch is read."""
+        state = self._trainer.state
+        own_class = state.__class__
+
+        def read(_: object, name: str) -> object:
+            if name in _STEP_ATTRIBUTES:
+                self._has_read_step, state.__class__ = True, own_class
+            return own_class.__getattribute__(state, name)
+
+        state.__class__ = type(own_class.__name__, (own_class,), {"__getattribute__": read})
+        try:
+            yield
+        finally:
+            state.__class__ = own_class
 
     def _batch_factor(self, batches: int) -> float:
         return 1 / batches if self._divides_by_batches else 1.0

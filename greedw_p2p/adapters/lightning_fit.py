@@ -148,7 +148,7 @@ class _FitAdapter:
         self._recipe: Recipe | None = None
         self._no_loggers, self._has_begun = _dummy_loggers(package), False
         self._first_batch: Batch = None
-        self._position = BatchPosition(0, 0)
+        self._position, self._has_read_step = BatchPosition(0, 0), False
         self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
         self._repeats: list[Callable[[Tensor], object]] = []
         self._returns_mapping = False
@@ -185,6 +185,7 @@ class _FitAdapter:
             lambda _: 1 / settings.accumulate,
             self._prepare,
             find_obstacle=self._find_obstacle,
+            has_read_step=lambda: self._has_read_step,
         )
         self._session.watch_optimizer(optimizer)
         self.replacements.enter_context(assigned(self._module, training_step=self._training_step))
@@ -341,12 +342,15 @@ class _FitAdapter:
             trainer.__class__, trainer.loggers = own_class, own_loggers
 
     def _with_clock(self, own_class: type) -> type:
-        def epoch(_: object) -> int:
-            assert self._recipe is not None
-            return self._position.step // self._recipe.settings.steps_per_epoch
+        def step(_: object) -> int:
+            self._has_read_step = True
+            return self._position.step
 
-        step = property(lambda _: self._position.step)
-        members = {"global_step": step, "current_epoch": property(epoch)}
+        def epoch(trainer: object) -> int:
+            assert self._recipe is not None
+            return step(trainer) // self._recipe.settings.steps_per_epoch
+
+        members = {"global_step": property(step), "current_epoch": property(epoch)}
         return type(own_class.__name__, (own_class,), members)
 
     @contextmanager

@@ -93,7 +93,6 @@ class ScriptProgram(Program):
             self.batch_size = recipe.orders.batch_size
         settings = self._recipe_summary.settings
         self.first_step = settings.first_step
-        self.late_step = settings.steps - 1 if recipe.loss_uses_position else 0
         self._is_verified = False
         self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
         self._is_dry_run = True
@@ -111,6 +110,11 @@ class ScriptProgram(Program):
     def epoch_samples(self) -> int:
         """The number of samples that the script's sampler draws per epoch."""
         return self._recipe.orders.samples
+
+    @property
+    def late_step(self) -> int:
+        """The last step, if the loss has read the trainer's step or epoch."""
+        return self._recipe_summary.settings.steps - 1 if self._recipe.has_read_step() else 0
 
     def orders(self, seed: int) -> SampleOrders:
         """Return the orders of the script's sampler."""

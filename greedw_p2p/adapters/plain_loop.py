@@ -79,7 +79,6 @@ def step_losses(
         loss,
         lambda batches: 1 / batches,
         lambda batch, _: to_device(batch, next(model.parameters()).device),
-        loss_uses_position=False,
     )
     optimizer.zero_grad()
     if session is None:

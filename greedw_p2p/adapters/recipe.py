@@ -84,8 +84,8 @@ class Recipe:
     find_obstacle: Callable[[], str] = lambda: ""
     """Returns a reason against splitting batches that a test of the first samples may not show."""
 
-    loss_uses_position: bool = True
-    """Whether the position can affect the results of ``prepare`` and ``loss``."""
+    has_read_step: Callable[[], bool] = lambda: False
+    """Returns whether any call of ``prepare`` or ``loss`` has used its position's step."""
 
     def __post_init__(self) -> None:
         for scheduler, _ in self.schedulers:

@@ -106,9 +106,6 @@ class Program(ABC):
         self.first_step = 0
         """The steps that the optimizer and the schedulers have taken before the job."""
 
-        self.late_step = 0
-        """A second step at which the loss is analyzed; 0 if the loss cannot depend on its step."""
-
         self.obstacle = ""
         """A known reason why batches cannot be split, or empty."""
 
@@ -171,6 +168,11 @@ class Program(ABC):
     @abstractmethod
     def epoch_samples(self) -> int:
         """The number of training samples per epoch."""
+
+    @property
+    def late_step(self) -> int:
+        """A second step at which to analyze the loss; 0 if no call so far has read its step."""
+        return 0
 
     @abstractmethod
     def orders(self, seed: int) -> SampleOrders:

@@ -44,11 +44,11 @@ def train_as_job(path, request, shares):
     return rounds.losses, rounds.arrays(), spec.unit_samples, notes
 
 
-def compare(script, option):
+def compare(script, option, *, is_whole):
     path = Path(SCRIPT_FILE).absolute()
     request = in_new_process(submit, path, script, [option])
     losses, arrays, unit, notes = in_new_process(train_as_job, path, request, SHARES)
-    assert (unit, "stay whole" in notes) == ((8, True) if option in WHOLE else (2, False)), option
+    assert (unit, "stay whole" in notes) == ((8, True) if is_whole else (2, False)), option
     if option == "random masks":  # python draws other masks
         expected = in_new_process(train_as_job, path, request, None)
     else:
@@ -62,10 +62,11 @@ def compare_all(directory):
     os.chdir(directory)
     importlib.import_module("torch._dynamo")  # each process's optimizer would import it
     for loss in (*SPLIT, "random masks", *WHOLE):
-        compare("tagger.py", loss)
+        compare("tagger.py", loss, is_whole=loss in WHOLE)
     for module in ("trainer_seq2seq", "models.t5.modeling_t5"):
         importlib.import_module(f"transformers.{module}")
-    compare("translator.py", "0")
+    compare("translator.py", "plain", is_whole=False)
+    compare("translator.py", "late term", is_whole=True)
 
 
 @pytest.mark.slow

@@ -40,9 +40,11 @@ def test_fit_validates_logs_saves_and_resumes_as_it_does_alone(greedw, pair):
     for directory in ("resumed", "resumed-alone"):
         Path(directory).mkdir()
         shutil.copy("out/step=4.ckpt", directory)
-    reference = Reference.start("lightning_mlp.py", "resumed-alone", "--resume")
-    resumed = greedw(*command, "resumed", "--resume", limit_s=WAIT_S)
+    options = "--resume", "--class-weights"
+    reference = Reference.start("lightning_mlp.py", "resumed-alone", *options)
+    resumed = greedw(*command, "resumed", *options, limit_s=WAIT_S)
     assert resumed.code == 0, resumed
+    assert "stay whole" not in resumed.err
     assert_same_output(resumed.out, reference.output())
     assert_same_values("resumed", "resumed-alone")
 

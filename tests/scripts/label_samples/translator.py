@@ -1,4 +1,4 @@
-"""A tiny T5 with Seq2SeqTrainer. An argument sets the label smoothing."""
+"""A tiny T5 with Seq2SeqTrainer. An argument adds a loss term that starts late."""
 
 import sys
 
@@ -27,12 +27,18 @@ def collate(samples):
     return {"input_ids": labels.clamp(min=0), "labels": labels, "decoder_input_ids": shifted}
 
 
+class Translator(Seq2SeqTrainer):
+    def compute_loss(self, model, inputs, **options):
+        loss, outputs = super().compute_loss(model, inputs, return_outputs=True, **options)
+        is_late = sys.argv[2] == "late term" and self.state.global_step > 1
+        return loss + outputs.logits.var(0).mean() if is_late else loss
+
+
 arguments = Seq2SeqTrainingArguments(
     sys.argv[1],
     num_train_epochs=2,
     per_device_train_batch_size=8,
     gradient_accumulation_steps=2,
-    label_smoothing_factor=float(sys.argv[2]),
     optim="sgd",
     learning_rate=0.1,
     logging_steps=1,
@@ -40,6 +46,6 @@ arguments = Seq2SeqTrainingArguments(
     report_to="none",
     use_cpu=True,
 )
-trainer = Seq2SeqTrainer(model, arguments, collate, [{"labels": text} for text in texts])
+trainer = Translator(model, arguments, collate, [{"labels": text} for text in texts])
 trainer.train()
 losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
