@@ -2,6 +2,7 @@
 
 from greedw_p2p.config import Config
 from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.round_traffic import sent_bytes
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_CONTENT, MemberId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
@@ -50,7 +51,7 @@ def next_samples(
 def plan_attempt(view: View, job: JobState, start: Start) -> Plan:
     """Return the plan that every participant derives from a ``Start``."""
     first, stop = units_of(start.kind, job)
-    nbytes = job.spec.gradient_bytes if start.kind is EntryKind.ROUND else 0
+    nbytes = sent_bytes(job.spec) if start.kind is EntryKind.ROUND else 0
     return make_plan(
         view,
         nodes_of(start.participants),

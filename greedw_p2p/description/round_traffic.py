@@ -1,0 +1,37 @@
+"""The bytes that a job's rounds send, and the computation that overlaps with sending them."""
+
+from greedw_p2p.description.program_settings import Precision
+from greedw_p2p.description.spec import JobSpec
+
+
+def untouched_bytes(spec: JobSpec) -> int:
+    """Return ``ProgramFindings.untouched_bytes``. Unless it is 0, the job's chunks are sparse."""
+    findings = None if spec.program is None else spec.program.findings
+    return 0 if findings is None else findings.untouched_bytes
+
+
+def sent_bytes(spec: JobSpec) -> int:
+    """Return the expected size of the reduced vector on a link.
+
+    Low-rank factors are dense. So are the deltas of local SGD, with momentum or weight decay.
+    """
+    nbytes, plain_bytes = spec.gradient_bytes, spec.sizes.plain_bytes
+    if spec.mode.local is not None or spec.mode.rank or untouched_bytes(spec) >= plain_bytes:
+        return nbytes
+    return nbytes - nbytes * untouched_bytes(spec) // plain_bytes
+
+
+def overlap_units(spec: JobSpec) -> int:
+    """Return ``Workload.overlap_units``.
+
+    Float16 gradients are final only after the whole pass has been checked for an overflow. Only a
+    PyTorch program has its own optimizer or flexible micro-batches; a numpy program has no overlap.
+    """
+    program, script = spec.program, spec.script
+    if program is None or program.precision is Precision.FLOAT16:
+        return 0
+    if not spec.streams_buckets or spec.mode.rank:
+        return 0
+    if spec.has_flexible_micro_batch:
+        return spec.batch if script is None else script.batch_size
+    return spec.unit_samples if spec.has_optimizer else 0
