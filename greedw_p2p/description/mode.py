@@ -73,6 +73,9 @@ class LocalSgd(Record, frozen=True):
     scales_own_optimizer: bool = False
     """Whether the step scaling for Adam also applies to a program's own Adam optimizers."""
 
+    splits_batches: bool = False
+    """Whether each node divides its batches, so that it takes about ``round_steps`` steps."""
+
 
 class RoundIntervals(Record, frozen=True):
     """The intervals of the schedule and of the evaluations, converted to the rounds of a mode."""

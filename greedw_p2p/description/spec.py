@@ -137,7 +137,8 @@ class JobSpec(Record, frozen=True):
     @property
     def stealing(self) -> bool:
         """Whether nodes that finish a round early take samples from a straggler."""
-        return self.mode.local is not None if self.mode.stealing is None else self.mode.stealing
+        is_default = self.mode.local is not None and not self.splits_local_batches
+        return is_default if self.mode.stealing is None else self.mode.stealing
 
     @property
     def streams_buckets(self) -> bool:
@@ -148,11 +149,13 @@ class JobSpec(Record, frozen=True):
     def allows_solo(self) -> bool:
         """Whether the job may run in single-node mode when that is faster.
 
-        Local SGD rules this out: its result depends on the participants, so all members take part.
+        Local SGD on whole batches rules this out, because its learning rate assumes all members.
         """
         mode = self.mode
         is_automatic = mode.plan is PlanStyle.AUTO and mode.shares is Shares.ADAPTIVE
-        is_free = mode.max_share_percent == 100 and mode.local is None
+        is_free = mode.max_share_percent == 100 and (
+            mode.local is None or self.splits_local_batches
+        )
         return mode.solo_enabled and is_automatic and is_free and not is_benchmark(self.kind)
 
     @property
@@ -173,6 +176,22 @@ class JobSpec(Record, frozen=True):
     def overlap_steps(self) -> int:
         """``LocalSgd.overlap_steps``, or 0 without local SGD."""
         return 0 if self.mode.local is None else self.mode.local.overlap_steps
+
+    @property
+    def splits_local_batches(self) -> bool:
+        """``LocalSgd.splits_batches``, or False without local SGD."""
+        return self.mode.local is not None and self.mode.local.splits_batches
+
+    @property
+    def batch_parts_max(self) -> int:
+        """The number of local steps into which a batch can be divided."""
+        return -(-self.batch // self.part_samples)
+
+    @property
+    def part_samples(self) -> int:
+        """The samples of which each part of a divided batch is a multiple."""
+        is_flexible = self.has_flexible_micro_batch
+        return (self.pass_samples_min or 1) if is_flexible else self.mode.micro_batch_size
 
     @property
     def local_units(self) -> int:

@@ -108,7 +108,8 @@ class Replica(Protocol):
     def train(self, round_number: int) -> MetricSums:
         """Compute and apply a whole round, for single-node mode.
 
-        If the metrics are not ``is_usable``, the state has not changed.
+        If the metrics are not ``is_usable``, the state has not changed. Local SGD calls the
+        ``step_done`` of the preceding ``begin_share``.
         """
         ...
 

@@ -180,14 +180,13 @@ class LocalSgdReplica(ABC):
         ready: Callable[[int], None],
     ) -> MetricSums:
         """Extend the trajectory, and write its weighted parameter delta after the last piece."""
-        trajectory, size = self._trajectory, self._spec.batch
+        trajectory = self._trajectory
         assert trajectory is not None, "a share has begun"
         total = MetricSums(0, 0.0, 0)
-        for first in range(start, start + count, size):
+        for positions in trajectory.steps_of(round_number, range(start, start + count)):
             if self._device_fault or math.isnan(total.loss_sum):
                 total = MetricSums(count, math.nan, 0, fault=total.fault)
                 break
-            positions = range(first, min(first + size, start + count))
             total = total.plus(self._take_step(round_number, positions, trajectory))
             trajectory.samples_done += len(positions)
             self._step_done()
@@ -215,8 +214,17 @@ class LocalSgdReplica(ABC):
             self._trajectory = self._overlap = None
 
     def train(self, round_number: int) -> MetricSums:
-        """Fail, because a job with local SGD never runs in single-node mode."""
-        raise AssertionError(f"round {round_number} of a local SGD job is in a solo segment")
+        """Take all steps of a round, and adopt the resulting parameters if they are finite."""
+        start, stop = self._spec.batch_range(round_number)
+        self.begin_share(stop - start, self._step_done, extends=False)
+        metrics = self.compute(
+            round_number, start, stop - start, gradient=None, ready=lambda _: None
+        )
+        self._trajectory = None
+        if not metrics.is_usable or not finite.is_finite(local := self._local_parameters()):
+            return MetricSums(stop - start, math.nan, 0, fault=metrics.fault)
+        self._agreed[...], self._is_at_agreed = local, True
+        return metrics
 
     def evaluate(self, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples with the agreed parameters."""

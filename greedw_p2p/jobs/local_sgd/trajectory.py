@@ -25,10 +25,16 @@ Rules:
    of rounds) gave a higher loss.
 6. The learning rate schedule advances with the samples, not with the rounds. Rounds are few and
    would turn the schedule into a coarse staircase.
+7. With ``LocalSgd.splits_batches``, a node that has 1/k of a round divides each of its batches into
+   about k steps, so that it takes as many steps as one machine would. Its own k replaces the number
+   of nodes in rule 4. A node with the whole round therefore trains exactly as one machine does.
 """
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
 
 import msgspec
 
@@ -37,6 +43,9 @@ from greedw_p2p.description.optimizer_settings import ADAPTIVE, OptimizerKind, S
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.local_sgd.noise_probe import is_probed_round
 from greedw_p2p.optim.schedule import rate_factor
+
+_PARTS_SLACK: Final = 0.25
+"""The parts of a batch are rounded up from this fraction: too few steps raise the loss."""
 
 
 def inner_spec(spec: JobSpec) -> JobSpec:
@@ -84,10 +93,22 @@ class Trajectory:
     samples: int = 0
     samples_done: int = 0
 
+    def steps_of(self, round_number: int, positions: range) -> Iterator[range]:
+        """Divide a piece of the share into the samples of its steps."""
+        spec, size, parts = self.spec, self.spec.part_samples, self._division(round_number)[1]
+        for first in range(0, len(positions), spec.batch):
+            batch = positions[first : first + spec.batch]
+            cuts = (-(-len(batch) // size) * part // parts * size for part in range(parts + 1))
+            yield from (batch[start:stop] for start, stop in pairwise(cuts) if start < stop)
+
     def step_factor(self, round_number: int) -> float:
-        """Return the multiplier of the next step's learning rate (rules 4 and 6)."""
+        """Return the multiplier of the next step's learning rate (rules 4, 6 and 7)."""
         spec, (step, steps) = self.spec, self._progress
         assert spec.mode.local is not None, "the job does not use local SGD"
+        if spec.splits_local_batches:
+            assert spec.has_optimizer, "only scripts split their batches"
+            ratio, parts = self._division(round_number)
+            return ratio / math.sqrt(parts)
         by_steps = msgspec.structs.replace(
             spec.schedule,
             warmup_rounds=spec.schedule.warmup_rounds * steps,
@@ -101,6 +122,8 @@ class Trajectory:
     def job_step(self, round_number: int) -> int:
         """Estimate the total steps of all nodes, assuming that all are equally far in a round."""
         first, (step, steps) = self.spec.steps_before(round_number), self._progress
+        if self.spec.splits_local_batches and self.samples:
+            step, steps = min(self.samples_done, self.samples - 1), self.samples
         return first + step * (self.spec.steps_before(round_number + 1) - first) // steps
 
     def is_probed(self, round_number: int, first: int) -> bool:
@@ -111,7 +134,21 @@ class Trajectory:
         """
         size, steps = self.spec.batch, self._progress[1]
         is_due = is_probed_round(round_number, steps) and self.samples_done // size == steps // 2
-        return is_due and first + 2 * size <= self.spec.samples
+        return (
+            is_due and first + 2 * size <= self.spec.samples and not self.spec.splits_local_batches
+        )
+
+    def _division(self, round_number: int) -> tuple[float, int]:
+        """Return k of rule 7, and the steps per batch.
+
+        The limit on k keeps the learning rate of a node with a very small share in a stable range.
+        """
+        spec, local = self.spec, self.spec.mode.local
+        if local is None or not local.splits_batches:
+            return 1.0, 1
+        ratio = spec.samples_between(round_number, round_number + 1) / max(self.samples, 1)
+        ratio = max(min(ratio, 2 * local.members, spec.batch_parts_max), 1)
+        return ratio, math.ceil(ratio - _PARTS_SLACK)
 
     @property
     def _progress(self) -> tuple[int, int]:

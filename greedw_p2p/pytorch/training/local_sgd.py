@@ -71,6 +71,15 @@ class LocalSgdTorchReplica(LocalSgdReplica):
     def apply(self, round_number: int, result: Gradient) -> None:
         """Apply the mean parameter delta, and advance the schedulers to the end of the round."""
         super().apply(round_number, result)
+        self._advance_schedulers(round_number)
+
+    def train(self, round_number: int) -> MetricSums:
+        """Take all steps of a round, and advance the schedulers to its end."""
+        if (metrics := super().train(round_number)).is_usable:
+            self._advance_schedulers(round_number)
+        return metrics
+
+    def _advance_schedulers(self, round_number: int) -> None:
         if isinstance(optimizer := self.trainer.optimizer, OwnOptimizer):
             optimizer.advance_schedulers(self._spec.steps_before(round_number + 1))
 
