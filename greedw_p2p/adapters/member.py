@@ -53,6 +53,7 @@ from greedw_p2p.programs.program import Batch, Functions, Program, SampleOrders
 from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.programs.type_guards import attributes_of, is_pair
 from greedw_p2p.pytorch.model import label_means
+from greedw_p2p.pytorch.model.adapter_training import adapter_obstacle
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.record import unpack
 
@@ -185,8 +186,11 @@ class ScriptProgram(Program):
         script = msgspec.structs.replace(
             settings, batch_size=self.batch_size, last_step_factor=factor
         )
-        # The script's own process checks its optimizer, before ``_optimizer`` wraps it.
-        return msgspec.structs.replace(findings, script=script, averaging_obstacle="")
+        # The inspection sees the optimizer only as ``_optimizer`` wraps it.
+        recipe = self._recipe
+        obstacle = adapter_obstacle(recipe.module, recipe.trained, recipe.optimizer)
+        obstacle = (obstacle or recipe.local_sgd_obstacle())[:200]
+        return msgspec.structs.replace(findings, script=script, averaging_obstacle=obstacle)
 
     def notes(self, inspection: Inspection) -> Iterator[str]:
         """Yield a note on a script whose result depends on the size of its forward passes."""

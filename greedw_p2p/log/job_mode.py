@@ -15,15 +15,12 @@ from greedw_p2p.ids import NO_STATE, NodeId
 from greedw_p2p.log.workload import workload_after
 from greedw_p2p.plan.mode_choice import choose_mode
 from greedw_p2p.plan.mode_records import ChosenMode, ModeName, ModeOptions, StepTime
+from greedw_p2p.plan.split_steps import SPLIT_MEMBERS_MAX
 from greedw_p2p.reduction.parts import NOISE_UNIT
 from greedw_p2p.view import RoundingSignatures, View
 
-ROUNDS_MIN: Final = 10
-"""Minimum number of rounds of local SGD, if the job has that many steps. The goodput model was not
-measured with fewer averages."""
-
 AUTO_ROUNDS_MIN: Final = 30
-"""The same for ``--local-steps auto``, whose users give a warm-up in rounds."""
+"""Minimum number of rounds with ``--local-steps auto``, whose users give a warm-up in rounds."""
 
 _FASTEST: Final = OpenChoice(may_quantize=True)
 
@@ -56,10 +53,11 @@ def choose_job_mode(
         steps=spec.rounds - spec.first_round,
         state_bytes=spec.state_bytes,
         int8_bytes=spec.sizes.int8_bytes if choice.may_quantize else 0,
-        round_steps_max=0 if spec.averaging_obstacle else round_steps_max,
+        round_steps_max=0 if local_sgd_obstacle(spec, len(times)) else round_steps_max,
         may_overlap=spec.allows_overlap,
         noise=NOISE_UNIT * noise_scale // (noise_scale + spec.batch) if noise_scale else None,
-        rounds_min=max(choice.rounds_min, ROUNDS_MIN if is_fastest else AUTO_ROUNDS_MIN),
+        rounds_min=max(choice.rounds_min, AUTO_ROUNDS_MIN),
+        splits_batches=is_fastest,
     )
     workload = replace(
         workload_after(JobState.started(spec, NO_STATE)), rounding_signatures=rounding_signatures
@@ -73,9 +71,29 @@ def with_mode(spec: JobSpec, chosen: ChosenMode) -> JobSpec:
     return with_chosen_mode(
         spec,
         Reduction.INT8 if mode.is_int8 else spec.mode.reduction,
-        LocalSgd(chosen.local_steps * members, members, mode.overlap_steps, mode.fallback_noise),
+        LocalSgd(
+            chosen.round_steps,
+            members,
+            mode.overlap_steps,
+            mode.fallback_noise,
+            splits_batches=mode.splits_batches,
+        ),
         is_local=mode.name is ModeName.LOCAL_SGD,
     )
+
+
+def local_sgd_obstacle(spec: JobSpec, members: int) -> str:
+    """Return why ``choose_job_mode`` does not consider local SGD for a job; empty if it does."""
+    is_auto = spec.mode.choice is not None and not spec.mode.is_fastest
+    if is_auto or spec.averaging_obstacle:
+        return spec.averaging_obstacle
+    obstacles = {
+        "--fastest uses it only for scripts that train adapters, such as LoRA": not spec.script,
+        "the model has batch normalization": spec.pass_samples_min > 0,
+        f"it may raise the loss on over {SPLIT_MEMBERS_MAX} machines": members > SPLIT_MEMBERS_MAX,
+        "a batch cannot be split among all machines": spec.batch_parts_max < members,
+    }
+    return next((text for text, applies in obstacles.items() if applies), "")
 
 
 def _could_use_fastest(spec: JobSpec) -> bool:

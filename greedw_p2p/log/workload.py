@@ -23,8 +23,8 @@ def _workload_of(spec: JobSpec, *, is_fallen_back: bool) -> Workload:
         spec.unit_samples,
         spec.mode.max_share_percent,
         spec.mode.shares,
-        spec.batch * spec.allows_solo,
-        spec.batch * spec.allows_standby,
+        spec.round_size * spec.allows_solo,
+        spec.round_size * spec.allows_standby,
         is_fallen_back=is_fallen_back,
     )
 
@@ -35,5 +35,6 @@ def remaining_work(job: JobState | None) -> RemainingWork | None:
         return None
     spec = job.spec
     rounds, intervals = spec.rounds - job.next_round, spec.script.keep_every if spec.script else ()
-    kept_states = rounds // min(intervals) if intervals else 0
+    steps = spec.optimizer_steps - spec.steps_before(job.next_round)
+    kept_states = steps // min(intervals) if intervals else 0
     return RemainingWork(rounds, spec.state_bytes, kept_states) if spec.allows_solo else None

@@ -1,9 +1,12 @@
-"""The cost of local SGD: its round time, and the samples that it needs for the same loss.
+"""The cost of local SGD on whole batches, for ``--local-steps auto``.
 
 *Goodput* is throughput times statistical efficiency (Qiao et al., "Pollux", OSDI 2021). Machines
 that step in parallel act like one machine with a larger batch. A larger batch saves steps only up
 to the *gradient noise scale* (McCandlish et al., "An Empirical Model of Large-Batch Training",
 2018). Local steps lose a little more, because the replicas drift apart between averages.
+
+The constants assume a constant learning rate that is tuned for local SGD. With one machine's
+schedule, the model underestimates the samples, so it only ranks candidates and is not printed.
 """
 
 from bisect import bisect_left
@@ -16,16 +19,15 @@ from greedw_p2p.plan.shares.allocation import makespan_ns, split
 from greedw_p2p.reduction.parts import NOISE_UNIT
 
 ASSUMED_NOISE_BATCHES: Final = 3
-"""Noise scale, in batches, of a job that has not measured one. The workloads of
-``benchmarks/local_sgd_methods.py`` have 1.5 to 11."""
+"""Noise scale, in batches, of a job that has not measured one. Small models had 1.5 to 11."""
 
 DRIFT_EXPONENT_PERMILLE: Final = 165
 """The samples grow with this power of the local steps per round, times the fraction of the work
-that other machines than the fastest do. It is fitted to that benchmark, at speedups of 2 and 3."""
+that other machines than the fastest do. It is fitted to small models, at speedups of 2 and 3."""
 
 OVERLAP_WASTE_PERCENT: Final = 30
 """Progress that a step loses if it is taken during an all-reduce, because it starts from stale
-parameters. The same benchmark measures it."""
+parameters."""
 
 OVERLAP_MARGIN_PERCENT: Final = 5
 """Speedup that overlapping must give."""

@@ -22,6 +22,7 @@ from greedw_p2p.plan.goodput import best_local_sgd, break_even_noise, mean_step_
 from greedw_p2p.plan.mode import RemainingWork, estimate_modes, is_faster
 from greedw_p2p.plan.mode_records import ChosenMode, ModeCandidate, ModeName, ModeOptions, StepTime
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
+from greedw_p2p.plan.split_steps import best_split_steps
 from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
 
 
@@ -87,12 +88,9 @@ def first_reports(
     With these reports, the first round already has shares in proportion to speed, or a solo
     trainer. ``chosen`` is the mode that was applied to the job after it was timed, if any.
     """
-    if chosen is not None and (steps := chosen.mode.local_steps * chosen.members):
-        batch *= steps
-        times = {
-            node: StepTime(min(steps * time.step_us, TIME_NS_MAX // 1_000))
-            for node, time in times.items()
-        }
+    if chosen is not None and chosen.mode.local_steps:
+        batch *= chosen.round_steps
+        times = {node: _of_local_round(time, chosen) for node, time in times.items()}
     return tuple(
         RoundReport(
             node,
@@ -108,6 +106,12 @@ def first_reports(
         for node, time in sorted(times.items())
         if time.step_us
     )
+
+
+def _of_local_round(time: StepTime, chosen: ChosenMode) -> StepTime:
+    parts_us = (time.fixed_us, time.solo_us) if chosen.mode.splits_batches else ()
+    limit_us = TIME_NS_MAX // 1_000
+    return StepTime(*(min(chosen.round_steps * us, limit_us) for us in (time.step_us, *parts_us)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +152,10 @@ class _Estimator:
         if is_int8 := options.int8_bytes > 0 and not network_of(view).is_cpu_bound:
             view = self.first_view(replace(workload, nbytes=options.int8_bytes))
             yield replace(self._exact(view)[1], is_int8=True)
-        if options.round_steps_max >= len(view.members):
+        if options.splits_batches:
+            if found := best_split_steps(options, self.times.values(), _exchange_ns(view)):
+                yield replace(found, is_int8=is_int8)
+        elif options.round_steps_max >= len(view.members):
             local = best_local_sgd(options, self.step_ns, _exchange_ns(view))
             noise = break_even_noise(local, self.step_ns) if workload.solo_units else 0
             yield replace(local, is_int8=is_int8, fallback_noise=noise)

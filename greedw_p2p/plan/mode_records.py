@@ -51,6 +51,7 @@ class ModeOptions(Record, frozen=True):
         may_overlap: whether local steps may continue during the all-reduce.
         noise: the noise fraction (``NoiseSums``) that an earlier job measured, if any.
         rounds_min: the fewest rounds of local SGD, if the job has that many steps per member.
+        splits_batches: whether local SGD must split batches, which keeps one machine's steps.
     """
 
     batch: Annotated[int, msgspec.Meta(ge=1, lt=2**62)]
@@ -61,6 +62,7 @@ class ModeOptions(Record, frozen=True):
     may_overlap: bool = False
     noise: NoiseFraction | None = None
     rounds_min: Annotated[int, msgspec.Meta(ge=1, lt=2**32)] = 1
+    splits_batches: bool = False
 
 
 class ModeCandidate(Record, frozen=True):
@@ -77,6 +79,7 @@ class ModeCandidate(Record, frozen=True):
         fallback_noise: the noise fraction below which local SGD is slower to a loss than rounds of
             its fastest member; 0 if the job must keep all members.
         rank: the rank of the compressed gradient matrices; 0 without that compression.
+        splits_batches: ``LocalSgd.splits_batches``.
     """
 
     name: ModeName
@@ -89,6 +92,7 @@ class ModeCandidate(Record, frozen=True):
     samples_permille: Counter = 1_000
     fallback_noise: NoiseFraction = 0
     rank: Annotated[int, msgspec.Meta(ge=0, le=RANK_MAX)] = 0
+    splits_batches: bool = False
 
 
 class ChosenMode(Record, frozen=True):
@@ -111,6 +115,11 @@ class ChosenMode(Record, frozen=True):
     fastest: NodeIdField
     step_ns: Counter
     is_noise_measured: bool
+
+    @property
+    def round_steps(self) -> int:
+        """``LocalSgd.round_steps``: the batches of all members in a round of local SGD."""
+        return self.local_steps * (1 if self.mode.splits_batches else self.members)
 
     @property
     def local_steps(self) -> int:

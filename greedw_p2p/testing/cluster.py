@@ -194,6 +194,7 @@ class SimCluster:
         data_dir: str = "",
         may_queue: bool = False,
         fastest: bool = False,
+        auto_steps: bool = False,
         local: LocalSgd | None = None,
     ) -> JobId:
         """Submit a job on a host, and return its id.
@@ -220,7 +221,7 @@ class SimCluster:
                 plan=style,
                 solo_enabled=alone,
                 stealing=stealing,
-                choice=OpenChoice(may_quantize=True) if fastest else None,
+                choice=OpenChoice(may_quantize=True) if fastest or auto_steps else None,
                 is_fastest=fastest,
             ),
             sizes=JOB_SIZES,

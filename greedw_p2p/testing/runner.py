@@ -275,7 +275,8 @@ class Run:
             micro_batch_size=plan.batch if is_unsplittable else plan.micro_batch_size,
             alone=plan.profile.solo_enabled,
             may_queue=may_queue,
-            fastest=fastest,
+            fastest=fastest and not is_unsplittable,
+            auto_steps=is_unsplittable,
         )
 
 

@@ -4,18 +4,25 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import to_builtins
+from msgspec.structs import replace
 
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.mode_choice import describe_choice, recommended_speedup
 from greedw_p2p.description.mode import LocalSgd, Reduction
 from greedw_p2p.description.optimizer_settings import OptimizerKind
-from greedw_p2p.description.program_settings import ProgramFindings
-from greedw_p2p.ids import NO_CONTENT, JobId
+from greedw_p2p.description.program_settings import ProgramFindings, ScriptSettings
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.jobs.local_sgd.trajectory import Trajectory
-from greedw_p2p.log.job_mode import ROUNDS_MIN, choose_job_mode, with_mode
+from greedw_p2p.log.job_mode import choose_job_mode, with_mode
+from greedw_p2p.log.workload import workload_after
+from greedw_p2p.plan.fold import next_view
+from greedw_p2p.plan.mode_choice import first_reports
 from greedw_p2p.plan.mode_records import ModeName
+from greedw_p2p.plan.split_steps import ROUND_STEPS_MAX, ROUNDS_MIN
+from greedw_p2p.view import ViewDelta
 from tests.plan.test_mode_choice import HOME, cluster_of, times_of
 
 PROGRAM = {"kind": "program", "program": "0" * 32}
@@ -35,13 +42,25 @@ def spec_of(request, samples=64_000, *, has_flexible_micro_batch=True):
     return request.spec(JobId("job-1"), info)
 
 
+def script_spec(steps=400, keep_every=(), *, fastest=True, batch=24, **found):
+    script = ScriptSettings(steps, steps, keep_every=keep_every, batch_size=batch)
+    findings = ProgramFindings(
+        has_optimizer=True, has_flexible_micro_batch=True, script=script, **found
+    )
+    info = DataSetInfo(NO_CONTENT, steps * batch, 0, payload_bytes=2**21, findings=findings)
+    request = request_of(steps=steps, batch=batch, fastest=fastest, **PROGRAM)
+    return request.spec(JobId("job-1"), info)
+
+
 def choose(spec, mbit, step_ms=HOME, noise_scale=0):
     cluster = cluster_of([mbit] * len(step_ms))
     return choose_job_mode(spec, *cluster, times_of(step_ms), None, noise_scale)
 
 
 def test_choice_has_the_released_json_keys():
-    spec = spec_of(request_of(batch=32, steps=10_000))
+    spec = spec_of(
+        request_of(batch=32, steps=10_000, fastest=False, local_steps=0, reduction="int8")
+    )
     chosen = choose(spec, 12)
     found = to_builtins(describe_choice(chosen, spec, {chosen.fastest: "desk"}))
     assert found.keys() >= {
@@ -57,7 +76,7 @@ def test_choice_has_the_released_json_keys():
 
 
 def test_recommendation_is_the_speedup_that_fastest_would_announce():
-    plain, fastest = (spec_of(request_of(steps=10_000, fastest=is_on)) for is_on in (False, True))
+    plain, fastest = (script_spec(fastest=is_on) for is_on in (False, True))
     announced = describe_choice(choose(fastest, 12), fastest, {}).speedup
     assert recommended_speedup(choose(plain, 12)) == announced
     assert recommended_speedup(choose(plain, 5_000)) is None
@@ -98,13 +117,54 @@ def test_every_choice_gives_a_valid_job_with_the_users_hyperparameters(
     plain = spec_of(request, samples)
     found = choose(plain, mbit)
     spec = with_mode(plain, found)
-    assert (spec.mode.local is not None) == (found.mode.name is ModeName.LOCAL_SGD)
+    assert spec.mode.local is None, "local SGD would raise the loss of this model"
     assert spec.rule.learning_rate == plain.rule.learning_rate
-    assert steps <= spec.optimizer_steps < steps + 4 * found.local_steps
+    assert spec.optimizer_steps == steps
     assert spec.schedule.warmup_rounds < spec.rounds
-    if spec.mode.local is not None:
-        assert (spec.rule.optimizer, spec.unit_samples) == (plain.rule.optimizer, 32)
-        assert spec.rounds >= min(ROUNDS_MIN, steps // 4)
+
+
+@given(steps=st.integers(1, 3_000), keep=st.integers(1, 500), mbit=st.sampled_from([1, 12, 5_000]))
+def test_fastest_keeps_a_scripts_steps_and_averages_often_enough(steps, keep, mbit):
+    plain = script_spec(steps, (keep,))
+    spec = with_mode(plain, choose(plain, mbit))
+    assert spec.optimizer_steps == steps
+    if (local := spec.mode.local) is not None:
+        assert (local.splits_batches, local.overlap_steps, local.fallback_noise) == (True, 0, 0)
+        assert local.members <= local.round_steps <= ROUND_STEPS_MAX
+        assert spec.rounds >= ROUNDS_MIN
+
+
+@pytest.mark.parametrize(
+    ("options", "members", "obstacle"),
+    [
+        ({"averaging_obstacle": "no adapters"}, 4, "no adapters"),
+        ({"pass_samples_min": 2}, 4, "batch normalization"),
+        ({"batch": 3}, 4, "cannot be split"),
+        ({}, 7, "over 6 machines"),
+    ],
+)
+def test_fastest_avoids_local_sgd_where_it_may_raise_the_loss(options, members, obstacle):
+    spec = script_spec(**options)
+    found = describe_choice(choose(spec, 12, (300,) * members), spec, {})
+    assert obstacle in found.obstacle
+    assert ModeName.LOCAL_SGD not in found.takes_ms
+
+
+@pytest.mark.parametrize(("slowdown", "is_left"), [(1, False), (5, True)])
+def test_local_sgd_of_fastest_is_left_if_its_rounds_are_slower_than_one_machine(slowdown, is_left):
+    chosen = choose(script_spec(), 12)
+    spec = with_mode(script_spec(), chosen)
+    assert spec.splits_local_batches
+    (view, config), workload = (
+        cluster_of([12] * 4),
+        workload_after(JobState.started(spec, NO_STATE)),
+    )
+    reports = first_reports(times_of(HOME), spec.batch, None, chosen)
+    for _ in range(4):
+        view = next_view(view, config, ViewDelta(reports=reports), workload)
+        round_us = slowdown * chosen.mode.round_ns // 1_000
+        reports = tuple(replace(report, round_us=round_us) for report in reports)
+    assert (view.solo_trainer is not None) == is_left
 
 
 def test_fastest_keeps_the_models_defaults_and_counts_rounds_as_steps_of_one_machine():

@@ -136,8 +136,7 @@ class Rounds:
         """The first replica's reader of samples."""
         if trainer := getattr(self.replica, "trainer", None):
             return trainer.runner
-        job = getattr(self.replica.job, "_job", self.replica.job)
-        return getattr(job, "inner", job)._runner
+        return self.replica.job._runner
 
     @property
     def flat(self) -> FlatLayout:

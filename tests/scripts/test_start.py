@@ -26,11 +26,12 @@ while is_member and len(open(loads).readlines()) < 3:
     time.sleep(0.02)
 
 torch.manual_seed(0)
-model = torch.nn.Linear(4, 1)
-loader = torch.utils.data.DataLoader(torch.randn(400, 4), 4)
+model = torch.nn.Sequential(torch.nn.Linear(4, 1), torch.nn.Linear(1, 32, bias=False))
+model[1].requires_grad_(False)  # the first layer counts as an adapter
+loader = torch.utils.data.DataLoader(torch.randn(300, 4), 3)
 
 def loss(model, batch):
-    time.sleep(0.004)  # a fixed cost, which only local SGD divides
+    time.sleep(0.005 * min(len(batch), 3))  # only local SGD can halve three samples
     return model(batch).square().mean()
 
 for step in greedw.train(model, loader, torch.optim.Adam(model.parameters(), 0.05), loss, epochs=1):

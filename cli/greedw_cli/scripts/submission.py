@@ -70,8 +70,8 @@ class ScriptSubmission:
             print_stderr(f"note: {note}")
         settings, orders = recipe_summary.settings, recipe.orders
         options = self._record.job_options
-        if options.get("fastest") and (obstacle := recipe.local_sgd_obstacle()):
-            print_stderr(f"--fastest is not used, and the training is exact: {obstacle}.")
+        if options.get("local_steps") and (obstacle := recipe.local_sgd_obstacle()):
+            print_stderr(f"--local-steps is not used, and the training is exact: {obstacle}.")
             options = {n: options[n] for n in options.keys() - {"fastest", "local_steps"}}
         training = {
             "program_name": self._invocation.name,
@@ -89,7 +89,7 @@ class ScriptSubmission:
             request=json.dumps(call.arguments()).encode(),
             program=request.program,
         )
-        response = self._send(client, call, recipe)
+        response = self._send(client, call)
         job, choice = response.job, response.mode_choice
         self._directory.update(job=job, waits_for="")
         if choice and choice.best is ModeName.LOCAL_SGD:
@@ -100,11 +100,11 @@ class ScriptSubmission:
         print_stderr(f"Job {job}: {settings.steps:,} steps of {request.batch:,} samples.")
         return job
 
-    def _send(self, client: WaitingClient, call: SubmitTraining, recipe: Recipe) -> SubmissionReply:
+    def _send(self, client: WaitingClient, call: SubmitTraining) -> SubmissionReply:
         """Submit the job, as soon as the queue has a free place."""
         while True:
             try:
-                return submit(client, call, can_use_fastest=lambda: not recipe.local_sgd_obstacle())
+                return submit(client, call)
             except DaemonError as error:
                 if QUEUE_FULL not in str(error):
                     if error.exit_code not in {Exit.NOT_RUNNING, Exit.UNREACHABLE}:

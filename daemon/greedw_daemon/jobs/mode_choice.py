@@ -8,6 +8,7 @@ import msgspec
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeId
+from greedw_p2p.log.job_mode import local_sgd_obstacle
 from greedw_p2p.plan.mode_records import ChosenMode, ModeName
 
 RECOMMENDED_SPEEDUP_MIN: Final = 1.2
@@ -69,7 +70,7 @@ def describe_choice(chosen: ChosenMode, spec: JobSpec, names: Mapping[NodeId, st
         reduction=Reduction.INT8 if mode.is_int8 else spec.mode.reduction,
         overlap_steps=mode.overlap_steps,
         speedup=_speedup(chosen),
-        obstacle=spec.averaging_obstacle or _cluster_obstacle(spec, chosen),
+        obstacle=_cluster_obstacle(spec, chosen) or local_sgd_obstacle(spec, chosen.members),
         fallback_noise=mode.fallback_noise,
     )
 

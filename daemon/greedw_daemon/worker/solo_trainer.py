@@ -134,9 +134,7 @@ class SoloTrainer:
             return
         now_ns = time.perf_counter_ns()
         sleep_us = self._duty_cycle.required_sleep_us(now_ns // 1000)
-        if now_ns - self._last_report_ns > KEEPALIVE_US * 500:
-            self._last_report_ns, self._are_losses_due = now_ns, True
-            self._report_stage(Stage.READY)
+        self._keep_alive()
         if sleep_us:
             time.sleep(min(sleep_us, SLEEP_US_MAX) / 1e6)
         else:
@@ -149,6 +147,11 @@ class SoloTrainer:
         spec = self._opened.spec
         is_kept = self._round > self._first_round and spec.keeps_state_after(self._round)
         return self._must_pause or is_full or is_kept or self._round >= spec.rounds
+
+    def _keep_alive(self) -> None:
+        if (now_ns := time.perf_counter_ns()) - self._last_report_ns > KEEPALIVE_US * 500:
+            self._last_report_ns, self._are_losses_due = now_ns, True
+            self._report_stage(Stage.READY)
 
     def _should_deliver(self, request: TrainSegment) -> bool:
         rounds, rounds_left = (
@@ -166,6 +169,8 @@ class SoloTrainer:
         start, stop = spec.batch_range(number)
         started_ns = opened.run_queue.begin()
         self._state.begin_change()
+        if spec.mode.local is not None:  # such a round may outlast the watchdog's timeout
+            opened.replica.begin_share(stop - start, self._keep_alive, extends=False)
         metrics = opened.guard.train(number, stop - start).with_truncated_fault()
         self._injected_fault.inject(number)
         if metrics.is_usable:

@@ -33,7 +33,7 @@ class LocalSgdFlatReplica(LocalSgdReplica):
         unquantized: Sequence[ElementIndices],
     ) -> None:
         super().__init__(spec, BucketLayout(job.layout.gradient.buckets), arrays, unquantized)
-        self._job, self._inner_rounds = job, inner_spec(spec).rounds
+        self.job, self._inner_rounds = job, inner_spec(spec).rounds
         elements = job.layout.gradient.elements
         rows = job.layout.state_bytes // (ELEMENT_BYTES * elements)
         self._local_state, self._next_state = (aligned_floats(rows, elements) for _ in range(2))
@@ -44,7 +44,7 @@ class LocalSgdFlatReplica(LocalSgdReplica):
     def warm(self) -> None:
         """Compile the kernels, or load them from the cache."""
         super().warm()
-        self._job.warm()
+        self.job.warm()
 
     def load(self, snapshot: Snapshot, on_piece: OnPiece, *, parameters_only: bool = False) -> None:
         """Replace the agreed parameters, and restart the optimizer."""
@@ -59,7 +59,7 @@ class LocalSgdFlatReplica(LocalSgdReplica):
         return False
 
     def _initialize_model(self) -> None:
-        self._job.initial_state(_bytes_of(self._local_state))
+        self.job.initial_state(_bytes_of(self._local_state))
 
     def _read_parameters(self, vector: Floats) -> None:
         vector[...] = self._local_state[0]
@@ -75,10 +75,10 @@ class LocalSgdFlatReplica(LocalSgdReplica):
         self._local_state[1:] = 0
 
     def _evaluate(self, start: int, count: int) -> MetricSums:
-        return self._job.evaluate(_bytes_of(self._local_state), start, count)
+        return self.job.evaluate(_bytes_of(self._local_state), start, count)
 
     def _step(self, step: LocalStep) -> MetricSums:
-        job, mean = self._job, self._mean
+        job, mean = self.job, self._mean
         number, first, size = step.inner_round, step.positions.start, len(step.positions)
         before, after = _bytes_of(self._local_state), _bytes_of(self._next_state)
         probe, stride = None, probe_stride(len(mean))

@@ -11,7 +11,7 @@ from tests.node.scheduling.test_slow_loading import SECOND_US, formed
 
 
 def submit(cluster, origin, **options):
-    return cluster.submit(origin, samples=6_400, epochs=1, fastest=True, **options)
+    return cluster.submit(origin, samples=6_400, epochs=1, auto_steps=True, **options)
 
 
 def finished_spec(cluster, number, job):
@@ -68,7 +68,7 @@ def test_queued_job_gets_its_mode_from_the_members_that_are_present_at_its_start
 
 def test_member_that_is_still_loading_at_the_start_joins_in_the_chosen_mode():
     cluster = formed(2_000, 2_000, 2_000, load_s=12)
-    job = cluster.submit(0, samples=6_400, epochs=100, alone=True, fastest=True)
+    job = cluster.submit(0, samples=6_400, epochs=100, alone=True, auto_steps=True)
     late, ledger = cluster.hosts[2], cluster.hosts[0].node.ledger
     cluster.run_until(lambda: ledger.running_job, within_us=11 * SECOND_US)
     assert late.workers[job].is_loading
