@@ -26,6 +26,7 @@ Internal invariants are checked with ``assert``, so that ``except GreedwError`` 
 """
 
 from enum import IntEnum
+from typing import Final
 
 
 class Exit(IntEnum):
@@ -48,6 +49,12 @@ class Exit(IntEnum):
     """Working but degraded; used by ``greedw status --check`` and ``greedw doctor``."""
 
     INTERRUPTED = 130
+
+
+NO_ROOM: Final = "has no room for the job's data"
+"""Part of every refusal for lack of disk space. The leader starts a job without such a member."""
+
+NO_ROOM_HINT: Final = "free some space there with greedw clean, or lower greedwd --free-disk SIZE"
 
 
 class GreedwError(Exception):

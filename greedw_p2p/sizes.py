@@ -28,6 +28,12 @@ def parse_size(text: str) -> int:
     return int(size)
 
 
+def format_shortage(nbytes: int) -> str:
+    """Format missing space, rounded up so that the text rarely changes during a wait."""
+    unit = 10 ** max(len(str(nbytes)) - 2, 6)
+    return format_size(-(-nbytes // unit) * unit)
+
+
 def format_size(nbytes: int) -> str:
     """Format a size with a decimal unit and three significant digits: ``6.65 MB``."""
     amount, power = float(nbytes), 0

@@ -193,7 +193,12 @@ class NodeRuntime:
         self.programs = ProgramDistributor(self.store, files, self.data_sets)
         self._open_results()
         self.provisional_results = ProvisionalResults(
-            self._node, self._checkpoints, history, self._metrics_log, feed
+            self._node,
+            self._checkpoints,
+            history,
+            self._metrics_log,
+            feed,
+            self.script_results.space,
         )
         self._last_checkpoint = LastCheckpoint(self._node, self.provisional_results)
         self._jobs = self._create_job_table()
@@ -228,7 +233,7 @@ class NodeRuntime:
         self.runs = RunRegistry(
             self.member,
             self._node,
-            self.state_dir,
+            self.store,
             self._history,
             peers=self.mesh.members,
             send=self._send_content,
@@ -260,8 +265,13 @@ class NodeRuntime:
         self.post(events.Ticked(lag_us, self._progress, self._active_peers, *host))
 
     def _reserve_disk_space(self) -> None:
+        job = None if self._node.ledger is None else self._node.ledger.job
+        saving = {one.entry.job.spec.id for one in self._checkpoint_writer.pending if one.entry.job}
+        if job is not None and self._node.save_status(job.spec.id).pending:
+            saving.add(job.spec.id)
         job = None if self._node.ledger is None else self._node.ledger.running_job
-        self.script_results.update(job, is_writing=bool(self._checkpoint_writer.pending))
+        is_excluded = job is not None and self.me.node in job.spec.excluded_nodes
+        self.script_results.update(None if is_excluded else job, saving=saving)
 
     def _live_progress(self) -> LiveProgress | None:
         """Return this node's progress in the running job, if it is the solo trainer."""

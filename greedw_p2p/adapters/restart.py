@@ -18,6 +18,7 @@ import numpy as np
 
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.recipe_summary import optimizer_state_of, set_optimizer_state
+from greedw_p2p.disk_limit import RECORD_BYTES_MAX, wait_for_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.host import print_warning
@@ -50,10 +51,14 @@ class RestartCheckpoint:
 
     def write(self, parts: Mapping[str, object]) -> None:
         """Write the parts durably, and bytes as they are; raises OSError or CheckpointError."""
+        files = {n: part if isinstance(part, bytes) else _encode(part) for n, part in parts.items()}
+        if (nbytes := sum(map(len, files.values()))) > RECORD_BYTES_MAX:
+            # Skipping the checkpoint would keep the job's earlier states on disk.
+            wait_for_room(self.path.parent, "restart files", nbytes, print_warning)
         self.path.mkdir(parents=True)
-        for name, value in {**parts, _MARKER: b""}.items():
+        for name, content in {**files, _MARKER: b""}.items():
             with (self.path / name).open("wb") as file:
-                file.write(value if isinstance(value, bytes) else _encode(value))
+                file.write(content)
                 file.flush()
                 os.fsync(file.fileno())
         descriptor = os.open(self.path, os.O_RDONLY)

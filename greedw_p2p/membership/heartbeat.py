@@ -42,10 +42,11 @@ class LiveProgress(Record, frozen=True):
 
 
 class StorageReport(Record, frozen=True):
-    """A node has disk space for a job's kept states up to ``rounds_max`` rounds; None for all."""
+    """A node's disk space for a job. The fields are those of the event ``StorageReported``."""
 
     job: JobIdField
     rounds_max: Counter | None
+    missing_bytes: Counter = 0
 
 
 class Heartbeat(Record, frozen=True):

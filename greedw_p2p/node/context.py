@@ -304,7 +304,7 @@ class Context:
     def announced_disk_shortage(self) -> tuple[NodeId, ...]:
         """The members for whose disk space the running job waits, according to the leader."""
         job = None if self.ledger is None else self.ledger.running_job
-        if job is None or job.spec.script is None or (leader := self.leader) is None:
+        if job is None or (leader := self.leader) is None:
             return ()
         if leader == self.id:
             return self.disk_shortage

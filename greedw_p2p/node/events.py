@@ -316,14 +316,16 @@ class CheckpointEnded(msgspec.Struct, frozen=True):
 
 
 class StorageReported(msgspec.Struct, frozen=True):
-    """This node's disk space for a script's job; posted at the job's start and on every tick.
+    """This node's disk space for the running job; posted at the job's start and on every tick.
 
     All kept states fit while the job's ``next_round`` is at most ``rounds_max``; None means no
     limit. The limit may rise and fall, but a round that has already started is still committed.
+    It is 0 without room for the final checkpoint. ``missing_bytes`` more would raise the limit.
     """
 
     job: JobId
     rounds_max: int | None
+    missing_bytes: int = 0
 
 
 class Recover(msgspec.Struct, frozen=True):

@@ -10,7 +10,8 @@ import msgspec
 
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.disk_limit import growth_bytes, require_room
+from greedw_p2p.errors import DataSetError, MalformedMessageError
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.model_file import ModelFile
@@ -30,11 +31,19 @@ def model_file_of(program: Program, backend: ModelBackend) -> ModelFile:
 
 
 def save_model_file(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
-    """Write a job's model file if its program is stored in a state directory."""
+    """Write a job's model file if its program is stored in a state directory.
+
+    Raises:
+        DataSetError: the file does not fit within the owner's limit.
+    """
     path = model_file_path(spec)
     if path is None or read_model_file(path) is not None:
         return
     content = pack(model_file_of(program, backend))
+    try:
+        require_room(path, growth_bytes(0, len(content)))
+    except OSError as error:
+        raise DataSetError(str(error.strerror)) from error
     try:
         path.parent.mkdir(mode=0o700, exist_ok=True)
         with path.open("wb") as file:

@@ -22,7 +22,7 @@ SCRIPT = Path(__file__).with_name("gated.py")
 EPOCHS = 40
 STATE_BYTES = 2 * 257 * 256 * 4
 RESERVE_BYTES = 200_000_000
-DISK_BYTES = RESERVE_BYTES + 17 * STATE_BYTES
+DISK_BYTES = RESERVE_BYTES + 26 * STATE_BYTES
 
 
 @pytest.fixture(scope="module")
@@ -158,4 +158,4 @@ class Home:
             assert len(saved[0]) == EPOCHS + 1
             torch.testing.assert_close(*saved, rtol=1e-4, atol=1e-6)
         self.wait(lambda: not any(map(self.kept_states, (self.desk, self.laptop))), "the release")
-        assert self.least_free_bytes >= RESERVE_BYTES - STATE_BYTES  # the state at a stop
+        assert self.least_free_bytes >= RESERVE_BYTES

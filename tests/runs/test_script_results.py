@@ -2,6 +2,7 @@
 
 import asyncio
 import struct
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -15,6 +16,7 @@ from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.runs.reservations import Reservations
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.runs.script_results import ScriptResults
+from greedw_daemon.store.local import NoRoomError
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.errors import CheckpointError, PeerError
@@ -48,7 +50,7 @@ class Member(Machine):
 
     async def limit_after(self, step):
         await self.results.flush()
-        self.results.update(checkpoint_after(step).entry.job, is_writing=False)
+        self.results.update(checkpoint_after(step).entry.job)
         await self.results.flush()
         return self.reports[-1].rounds_max
 
@@ -117,15 +119,41 @@ def test_failed_write_holds_the_job_back_and_is_repeated(tmp_path):
     asyncio.run(check())
 
 
-def test_disk_at_its_limit_takes_no_state_but_that_of_a_stop(tmp_path):
+def test_disk_at_its_limit_takes_only_the_states_that_have_a_reservation(tmp_path):
     async def check():
         member = Member(tmp_path / "a")
-        member.limits = DataLimits(0, 2**60, 100)
-        assert await member.limit_after(0) == 1
+        free, member.limits = member.limits, (full := DataLimits(0, 2**60, 100))
+        assert await member.limit_after(0) == 0
+        for step, phase in ((2, JobPhase.RUNNING), (3, JobPhase.STOPPED)):
+            with pytest.raises(CheckpointError, match="free-disk"):
+                member.write(step, phase)
+        member.limits = free
+        limit = await member.limit_after(0)
+        member.limits = full
+        member.write(2)
+        assert await member.limit_after(2) == limit
         with pytest.raises(CheckpointError, match="free-disk"):
-            member.write(2)
+            member.write(3)
+        with pytest.raises(CheckpointError, match="free-disk"):
+            member.results.space.write_provisional(checkpoint_after(3), snapshot_at(3))
+        with pytest.raises(NoRoomError):
+            await member.results.fetch_loss(SPEC.id, 10**6)
         member.write(3, JobPhase.STOPPED)
-        assert member.files.steps() == [3]
+        assert member.files.steps() == [2, 3]
+
+    asyncio.run(check())
+
+
+def test_checkpoint_without_room_replaces_the_previous_one(tmp_path):
+    async def check():
+        member = Member(tmp_path / "a")
+        limit = await member.limit_after(0)
+        member.write(1)
+        member.limits = DataLimits(0, 2**60, 100)
+        for step in (3, 5):
+            member.results.write_checkpoint(checkpoint_after(step), snapshot_at(step), 3)
+        assert [one.checkpoint.index for one in member.checkpoints.list_checkpoints()] == [5]
+        assert await member.limit_after(0) == limit
 
     asyncio.run(check())
 
@@ -147,10 +175,15 @@ def test_missed_results_come_from_the_member_that_has_them(tmp_path):
     asyncio.run(check())
 
 
-@given(st.integers(2, 8), st.lists(st.booleans(), max_size=100))
-def test_job_never_overfills_a_disk_for_two_states_and_ends_if_its_script_reads(capacity, reads):
+@given(st.integers(3, 8), st.lists(st.booleans(), max_size=100))
+def test_job_never_overfills_a_disk_for_three_states_and_ends_if_its_script_reads(capacity, reads):
     stored, done = 0, 0
-    reservations = Reservations(SPEC, GB, lambda nbytes: stored + nbytes // GB <= capacity)
+
+    def resize(nbytes, headroom=0):
+        return max(stored + (nbytes + headroom) // GB - capacity, 0)
+
+    reservations = Reservations(SPEC, SimpleNamespace(resize=resize))
+    reservations.file_bytes = GB
     for is_read in (*reads, *[True] * SPEC.rounds):
         stored -= is_read and stored > 1  # the newest state that the script has read stays
         reservations.extend(done, stored)
@@ -159,5 +192,5 @@ def test_job_never_overfills_a_disk_for_two_states_and_ends_if_its_script_reads(
             if SPEC.keeps_state_after(done):
                 reservations.rounds.remove(done)
                 stored += 1
-        assert stored <= capacity
+        assert stored < capacity  # the final checkpoint always fits
     assert done == SPEC.rounds

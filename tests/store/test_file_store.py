@@ -27,6 +27,7 @@ from greedw_daemon.store.entries import (
 )
 from greedw_daemon.store.file_store import FileStore, NotFetchedError
 from greedw_daemon.store.local import LocalStore, NoRoomError
+from greedw_p2p.disk_limit import RECORDS_BYTES
 from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.ids import NodeId
 from tests.jobs.conftest import OTHER, run
@@ -68,7 +69,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
 
     def simulated(_path: Path) -> object:
         sizes = {p.stat().st_ino: p.stat().st_size for p in tmp_path.rglob("*") if p.is_file()}
-        return usage._replace(free=500_000 - sum(sizes.values()))
+        return usage._replace(free=RECORDS_BYTES + 500_000 - sum(sizes.values()))
 
     monkeypatch.setattr(shutil, "disk_usage", simulated)
     return Machine(tmp_path / "lab-2")
@@ -107,7 +108,7 @@ def test_owners_limits_refuse_a_copy_but_not_a_link(machine: Machine, tmp_path: 
     for machine.limits, check, message in (
         (DataLimits(200_000, 0, 100), store.check_size, "300 kB, but lab-2 accepts at most 200 kB"),
         (DataLimits(0, 0, 100), store.check_size, "lab-2 accepts no data from other members"),
-        (DataLimits(0, 250_000, 100), store.make_room, "lab-2 .* 250 kB must stay free"),
+        (DataLimits(0, 250_000, 100), store.make_room, "lab-2 .* 1.3 MB must stay free"),
     ):
         with pytest.raises(DataSetError, match=message) as refused:
             check(300_000)
@@ -184,7 +185,7 @@ def test_fetch_skips_peers_without_a_valid_copy_and_reports_each_reason(tmp_path
         with pytest.raises(NoRoomError):
             await fetcher.store.fetch(entry, verify=verify)
         assert os.listdir(tmp_path / "d") == []
-        path = await fetcher.store.fetch(entry, verify=verify, reserve_max=0)
+        path = await fetcher.store.fetch(entry, verify=verify, is_record=True)
         assert (path, path.read_bytes()) == (tmp_path / "d" / entry, b"model")
 
         right.store.put(program_entry(PROGRAM), "files/output", b"model")

@@ -6,12 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from greedw_daemon.store.local import LocalStore
+from greedw_daemon.store.reserved_space import ReservedSpace
 from greedw_daemon.worker import snapshot_files
 from greedw_daemon.worker.snapshot_files import (
     SnapshotFile,
     release_inherited_snapshots,
     store_snapshot,
 )
+from greedw_p2p.disk_limit import publish_limit
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
@@ -48,11 +51,22 @@ def test_only_a_large_snapshot_is_on_disk_and_it_has_no_name(tmp_path: Path) -> 
     large.verify(STATE)
 
 
-def test_large_snapshot_is_in_memory_if_the_disk_is_nearly_full(
+def test_large_snapshot_is_in_memory_if_the_disk_is_nearly_full(tmp_path: Path) -> None:
+    publish_limit(tmp_path, shutil.disk_usage(tmp_path).total)
+    assert location_of(store_snapshot(tmp_path, content_of(LARGE), STATE)).startswith("/memfd:")
+
+
+def test_snapshot_without_free_memory_takes_the_reserved_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshot_files, "DISK_RESERVE_BYTES", shutil.disk_usage(tmp_path).total)
-    assert location_of(store_snapshot(tmp_path, content_of(LARGE), STATE)).startswith("/memfd:")
+    space = ReservedSpace(LocalStore(tmp_path), is_shared=True)
+    assert space.resize(LARGE + 100) == 0
+    publish_limit(tmp_path, 2**60)
+    monkeypatch.setattr(snapshot_files, "available_bytes", lambda: 0)
+    store_snapshot(tmp_path, content_of(LARGE), STATE).verify(STATE)
+    assert space.nbytes == 100
+    with pytest.raises(CheckpointError, match="--free-disk"):
+        SnapshotFile(tmp_path, LARGE)
 
 
 def test_snapshot_is_written_again_in_memory_if_the_disk_fails(tmp_path: Path) -> None:

@@ -25,11 +25,13 @@ from greedw_cli.scripts.execution import (
     stdin_identity,
 )
 from greedw_cli.scripts.hook_variables import path_with_wrappers, with_hook
+from greedw_cli.scripts.output_recorder import OutputRecorder
 from greedw_cli.scripts.submitted_files import changed_files
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
+from greedw_daemon.runs.disk_waits import clear_waits
 from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.adapters.library_imports import MODULES_MAX
@@ -65,15 +67,24 @@ class _Supervisor:
             submitted=list(changed),
         )
         self._execution = CommandExecution.create(directory.path, settings, list(changed.values()))
+        clear_waits(directory.path)
+        self._recorders = [
+            OutputRecorder(directory.path, target, lambda: self._is_terminated)
+            for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))
+        ]
         self._process = subprocess.Popen(  # noqa: S603 - the user's own command
             self._command.argv(sys.executable),
             env=with_hook(
                 os.environ | {"PATH": path_with_wrappers(self._execution.path)},
                 self._execution.path,
             ),
+            stdout=self._recorders[0].pipe,
+            stderr=self._recorders[-1].pipe,
             preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
         )
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        for recorder in self._recorders:
+            recorder.start()
 
     def run(self) -> int:
         """Wait for the command, and return its exit code. If that ends the run, record it."""
@@ -86,6 +97,8 @@ class _Supervisor:
         status = self._process.wait()
         while self._execution.training_process() is not None:
             time.sleep(_POLL_S)
+        for recorder in self._recorders:
+            recorder.finish()
         code = 128 - status if status < 0 else status
         if code == 0 and self._execution.is_marked("failed"):
             code = int(Exit.FAILED)
@@ -93,6 +106,8 @@ class _Supervisor:
         is_killed = outcome == 0 or (status < 0 and outcome is None) or status == -signal.SIGKILL
         if not (is_killed or self._is_terminated or self._directory.is_stopped):
             self._end_run(code, outcome or TrainingOutcome(0))
+        for recorder in self._recorders:
+            recorder.detach()
         return code
 
     def _end_run(self, code: int, outcome: TrainingOutcome) -> None:

@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final, get_type_hints
 import platformdirs
 
 from greedw_daemon.cluster.state_dir import clean_name
-from greedw_daemon.configuration.data_limits import DataLimits
+from greedw_daemon.configuration.data_limits import DataLimits, default_free_bytes
 from greedw_daemon.configuration.last_start import read_last_start
 from greedw_daemon.configuration.program_permission import ProgramPolicy, read_program_permission
 from greedw_daemon.configuration.sources import DEFAULT, RawSetting, gather, user_directory
@@ -279,12 +279,13 @@ class Settings:
         ),
     ]
     free_disk: Annotated[
-        int,
+        int | None,
         Setting(
-            _size,
-            "disk space to leave free when storing the data of jobs",
+            lambda raw: None if raw.text == AUTO else _size(raw),
+            "disk space that the files of jobs leave free; auto: 5GB, or a twentieth of a disk "
+            "below 100GB",
             "SIZE",
-            "5GB",
+            AUTO,
             reloads=True,
         ),
     ]
@@ -399,7 +400,8 @@ class Settings:
     @property
     def data_limits(self) -> DataLimits:
         """Limits on data fetched from other members."""
-        return DataLimits(self.accept_data, self.free_disk, DAY_S * self.keep_data)
+        free = default_free_bytes(self.state_dir) if self.free_disk is None else self.free_disk
+        return DataLimits(self.accept_data, free, DAY_S * self.keep_data)
 
     @property
     def worker_resources(self) -> WorkerResources:

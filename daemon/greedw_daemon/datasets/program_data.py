@@ -102,7 +102,7 @@ class ProgramDataCopy:
         self._working_copy = (ContentVerifier if only_packs else WorkingCopy)(data.directory)
         entry, copy_entry = data_entry(data.program), working_copy_entry(data.program)
         if manifest_in(store.path(entry)) != manifest or not manifest.files:
-            store.put(entry, MANIFEST, data.manifest, reserve_max=0)
+            store.put(entry, MANIFEST, data.manifest, is_record=True)
         store.wait_for_eviction()
         with store.writing():
             store.path(entry, COMPLETE).touch()

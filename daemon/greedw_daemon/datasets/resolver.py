@@ -418,7 +418,7 @@ class DataSetResolver:
             rest = stored_bytes[file], file.nbytes - stored_bytes[file]
             await download.run(key, file.nbytes, (rest,), partial(write, file), report)
         await asyncio.to_thread(self._store.sync, [entry])
-        await asyncio.to_thread(self._store.put, entry, COMPLETE, b"", reserve_max=0)
+        await asyncio.to_thread(self._store.put, entry, COMPLETE, b"", is_record=True)
         return await asyncio.to_thread(self._stored_path, entry)
 
     def _begin_data_set(self, entry: Entry, listing: DataListing) -> dict[DataFile, int]:
@@ -429,7 +429,7 @@ class DataSetResolver:
             if store.path(entry, _LISTING).read_bytes() != packed:
                 store.delete(entry)
         store.delete(entry, COMPLETE)
-        store.put(entry, _LISTING, packed, reserve_max=0)
+        store.put(entry, _LISTING, packed, is_record=True)
         stored_bytes: dict[DataFile, int] = {}
         with store.writing():
             store.path(entry, _FILES).mkdir(exist_ok=True)

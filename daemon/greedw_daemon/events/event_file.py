@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.disk_limit import growth_bytes, require_room
 from greedw_p2p.limits import MIB
 
 FILE: Final = "events.jsonl"
@@ -79,7 +80,9 @@ class EventFile:
                     self._path.replace(self._path.with_name(OLD_FILE))
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
             with os.fdopen(os.open(self._path, flags, 0o600), "ab") as file:
-                file.write(b"".join(msgspec.json.encode(event) + b"\n" for event in events))
+                lines = b"".join(msgspec.json.encode(event) + b"\n" for event in events)
+                require_room(self._path, growth_bytes(file.tell(), file.tell() + len(lines)))
+                file.write(lines)
             self._is_failing = False
         except OSError as error:
             # Warn only once, because a failure such as a full disk usually persists.

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from greedw_daemon.jobs.provisional_results import POLL_INTERVAL_S, ProvisionalResults
 from greedw_daemon.system.clock import monotonic_us
-from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.errors import NO_ROOM_HINT, DaemonError, Exit
 from greedw_p2p.ids import JobId
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.state_sync.final_state import SaveStatus
@@ -34,6 +34,8 @@ class LastCheckpoint:
         """Add ``saving`` and ``save_error`` to a job's status; it shows as running until saved."""
         status = self.status(job.id)
         job = replace(job, save_error=status.error)
+        if job.waits_for and job.run is None:  # a run's status has its own text
+            job = replace(job, reason=job.reason or f"it waits for {job.waits_for}: {NO_ROOM_HINT}")
         if status.pending and job.state in _DELAYED_STATES:
             reason = f"it is {job.state}; {status.pending}"
             job = replace(job, state=JobStage.RUNNING, reason=reason, saving=True)

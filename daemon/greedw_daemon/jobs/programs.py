@@ -181,7 +181,7 @@ class ProgramDistributor:
             raise DaemonError(
                 "program: the uploaded bytes do not match the digest", hint="start the job again"
             )
-        self._store.make_room(len(packed), reserve_max=0)
+        self._store.make_room(len(packed))
         self._files.write_packed(digest, packed, is_local=True)
         return True
 
@@ -197,7 +197,7 @@ class ProgramDistributor:
 
     async def _extract(self, digest: ContentDigest) -> ExtractedProgram:
         async with self._write_lock:
-            return await asyncio.to_thread(self._files.extract, digest)
+            return await asyncio.to_thread(self._files.extract, digest, self._store.make_room)
 
     async def _ensure_stored(
         self, job: JobId, digest: ContentDigest, nbytes: int, holder: NodeId
@@ -223,7 +223,6 @@ class ProgramDistributor:
                 holder=holder,
                 retry_for_s=FETCH_TIMEOUT_S,
                 nbytes_max=nbytes,
-                reserve_max=0,
             )
         except PeerError as error:
             raise DataSetError(

@@ -23,6 +23,7 @@ from greedw_daemon.checkpoints.store import NO_LINEAGE, CheckpointStore
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.history.metrics_log import MetricsLog
+from greedw_daemon.runs.checkpoint_space import CheckpointSpace
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
@@ -61,10 +62,11 @@ class ProvisionalResults:
         history: JobHistoryStore,
         metrics: MetricsLog,
         feed: EventFeed,
+        space: CheckpointSpace,
     ) -> None:
         """Load the provisional results that earlier incarnations left on disk."""
         self._node = node
-        self._store = store
+        self._store, self._space = store, space
         self._history = history
         self._metrics_log = metrics
         self._feed = feed
@@ -197,7 +199,7 @@ class ProvisionalResults:
         view, digest = ledger.view, snapshot.state
         try:
             checkpoint = Checkpoint(entry, view, digest, None)
-            await asyncio.to_thread(self._store.write_provisional, checkpoint, snapshot)
+            await asyncio.to_thread(self._space.write_provisional, checkpoint, snapshot)
             if self._state_of(spec.id).is_busy:
                 committed_rounds = self._history.completed_rounds(spec.id, self._node.records())
                 await self._metrics_log.write_provisional(report, committed_rounds)
@@ -208,7 +210,7 @@ class ProvisionalResults:
         except CheckpointError as error:
             # The job still ends through the log, and its final checkpoint reports the disk error to
             # the user.
-            log.info("cannot save provisional result", job=spec.id, reason=str(error))
+            log.warning("cannot save provisional result", job=spec.id, reason=str(error))
             return
         if self._state_of(spec.id).is_busy:
             self._publish(report.job, digest)

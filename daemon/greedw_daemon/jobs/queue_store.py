@@ -10,7 +10,6 @@ import os
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from greedw_daemon.checkpoints.store import STATE
 from greedw_daemon.jobs.active_job import ActiveJob, refusal_reason
@@ -24,19 +23,15 @@ from greedw_daemon.store.entries import (
 )
 from greedw_daemon.system import proc_files
 from greedw_daemon.system.tasks import TaskSet
-from greedw_daemon.worker.snapshot_files import DISK_RESERVE_BYTES, open_snapshot
+from greedw_daemon.worker.snapshot_files import open_snapshot
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DataSetError, PeerError, WorkerError
 from greedw_p2p.ids import JobId, NodeId, StateDigest
 from greedw_p2p.jobs.data_files import has_transferable_data
-from greedw_p2p.limits import MIB
 from greedw_p2p.log.job_queue import QueuedJob
 from greedw_p2p.node.effects import StoreJob
 from greedw_p2p.node.events import JobStored
 from greedw_p2p.snapshot import Snapshot
-
-SMALL_STATE_BYTES: Final = 16 * MIB
-"""Size up to which an initial state, like a program, is exempt from ``free-disk``."""
 
 
 class QueueStore:
@@ -137,21 +132,15 @@ class QueueStore:
 
     async def _store_state(self, job: QueuedJob, source: NodeId, loaded: ActiveJob | None) -> None:
         store, entry = self._context.store, queue_entry(job.spec.id)
-        reserve_max = DISK_RESERVE_BYTES if job.spec.state_bytes <= SMALL_STATE_BYTES else None
         if loaded is None:
             verify = partial(_open_state, digest=job.initial_state)
-            await store.fetch(entry, STATE, verify=verify, holder=source, reserve_max=reserve_max)
+            await store.fetch(entry, STATE, verify=verify, holder=source)
             return
         saved = await asyncio.shield(loaded.snapshot_state())
         if isinstance(saved, str):
             raise CheckpointError(f"its initial state cannot be saved: {saved}")
-
-        def put() -> None:
-            store.make_room(0, reserve_max=reserve_max)  # a large snapshot is on disk already
-            path = proc_files.descriptor_path(saved.descriptor)
-            store.put(entry, STATE, path, reserve_max=reserve_max)
-
-        await asyncio.to_thread(put)
+        path = proc_files.descriptor_path(saved.descriptor)
+        await asyncio.to_thread(store.put, entry, STATE, path)
 
 
 def _open_state(path: Path, digest: StateDigest) -> Snapshot:

@@ -42,6 +42,7 @@ from greedw_daemon.runs.registry import RunRegistry
 from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.config import Config
+from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import JobId, NodeId, StateDigest
@@ -308,6 +309,9 @@ class JobSubmitter:
             )
 
         try:
+            is_idle = self._node.ledger is None or self._node.ledger.running_job is None
+            if is_idle and not is_benchmark(spec.kind):  # a running job may still free space
+                await self._results.require_room(spec)
             is_progressing = partial(self._node.is_being_submitted, spec.id)
             return await self._requests.make(event, SUBMIT_TIMEOUT_S, is_progressing)
         except asyncio.CancelledError:

@@ -11,6 +11,7 @@ Each program is an entry of the file store::
 All methods block.
 """
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +36,8 @@ DIRECTORY: Final = "programs"
 ENVIRONMENT_LINK: Final = "python"
 _LOCAL_MARKER: Final = "own"
 _FILES: Final = "files"
+
+_BLOCK_BYTES: Final = 4096
 
 log = get_logger()
 
@@ -115,8 +118,12 @@ class ProgramFiles:
         main = "main.py" if packed is None else unpack_program(packed).main
         return str(self.working_directory(digest) / main)
 
-    def extract(self, digest: ContentDigest) -> ExtractedProgram:
+    def extract(
+        self, digest: ContentDigest, make_room: Callable[[int], None] = lambda _: None
+    ) -> ExtractedProgram:
         """Write the files of a program's bundle that are missing or have changed.
+
+        ``make_room`` is called first, with the size of the missing files.
 
         Raises:
             DataSetError: the program is not stored on this machine, or cannot be unpacked.
@@ -128,6 +135,8 @@ class ProgramFiles:
                 hint="start the job again from the program's file: greedw train FILE",
             )
         bundle, directory = unpack_program(packed), self.working_directory(digest)
+        new = (data for name, data in bundle.files.items() if not os.path.exists(directory / name))
+        make_room(sum(len(data) + _BLOCK_BYTES for data in new))
         try:
             main = str(write(translate_bundle(bundle, directory.absolute()), directory))
             main.encode()

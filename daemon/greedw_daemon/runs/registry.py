@@ -6,14 +6,15 @@ import os
 import time
 from collections.abc import Callable, Container, Sequence
 from itertools import islice
-from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.runs.directory import DIRECTORY, RunDirectory
+from greedw_daemon.runs.disk_waits import evict_for_waits
 from greedw_daemon.runs.status import RunStatus, run_statuses
+from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.config import Member
@@ -48,7 +49,7 @@ class RunRegistry:
         self,
         me: Member,
         node: Node,
-        state_dir: Path,
+        store: LocalStore,
         history: JobHistoryStore,
         *,
         peers: Callable[[], Sequence[Member]],
@@ -56,7 +57,8 @@ class RunRegistry:
         on_change: Callable[[RunSummary], None],
     ) -> None:
         """``on_change`` is called with each new version of a run."""
-        self._me, self._node, self._state_dir, self._history = me, node, state_dir, history
+        self._me, self._node, self._history = me, node, history
+        self._store, self._state_dir = store, store.state_dir
         self._peers, self._send, self._on_change = peers, send, on_change
         self._scanning = asyncio.Lock()
         self._tasks = TaskSet()
@@ -171,6 +173,8 @@ class RunRegistry:
         for directory, _ in RunDirectory.all(self._state_dir):
             with contextlib.suppress(OSError, MalformedMessageError):  # it is being deleted
                 state, record = directory.state(), directory.read()
+                is_running = state is RunState.RUNNING
+                disk_wait = evict_for_waits(directory.path, self._store) if is_running else ""
                 if record.id:
                     runs[record.id] = RunSummary(
                         record.id,
@@ -180,7 +184,7 @@ class RunRegistry:
                         record.started_s or int(directory.path.stat().st_mtime),
                         state,
                         JobId(record.job) or None,
-                        record.waits_for,
+                        disk_wait or record.waits_for,
                         record.lost_after,
                         directory.is_closed(),
                         # The time keeps versions rising if a crash has lost the newest ones.

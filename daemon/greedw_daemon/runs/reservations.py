@@ -1,12 +1,13 @@
-"""Reserves disk space for a job's next kept states, before the job computes them.
+"""Reserves disk space for a job's final checkpoint and next kept states, before they are computed.
 
-A reservation is never withdrawn, because the leader learns of it with a delay. The job therefore
-waits before a step, and does not lose that step's state.
+The job therefore waits before a step and does not lose that step's state, and it can always be
+stopped. The leader learns of a reservation with a delay, so one is withdrawn only if the states are
+larger than estimated or a snapshot has taken its space.
 """
 
-from collections.abc import Callable
 from typing import Final
 
+from greedw_daemon.store.reserved_space import ReservedSpace
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.limits import KIB, MIB
 
@@ -18,47 +19,79 @@ _SEARCHED_ROUNDS: Final = 4096
 """Number of rounds that one update searches for kept steps, which bounds its duration."""
 
 _AHEAD_ROUNDS_MAX: Final = 2**18
-_MANIFEST_BYTES: Final = 32 * KIB
+_SMALL_FILES_BYTES_MAX: Final = 64 * MIB
+_HEADER_BYTES: Final = 16 * KIB
+MANIFEST_BYTES: Final = 16 * KIB
+
+
+def checkpoint_bytes(spec: JobSpec) -> int:
+    """Return the estimated size of a job's checkpoints."""
+    return spec.state_bytes + _HEADER_BYTES + MANIFEST_BYTES
 
 
 class Reservations:
-    """The kept states of one job for which this node has set space aside."""
+    """The states of one job for which this node has set space aside."""
 
-    def __init__(self, spec: JobSpec, state_bytes: int, has_room: Callable[[int], bool]) -> None:
-        """``has_room`` returns whether a number of bytes fits within the owner's limits."""
+    def __init__(self, spec: JobSpec, space: ReservedSpace) -> None:
         self.spec: Final = spec
-        self.state_bytes = state_bytes
-        """An estimate, until the first state has been written."""
-
-        self.rounds_max = spec.first_round
-        """The round up to which the job may train."""
-
+        self.space: Final = space
+        self.file_bytes = checkpoint_bytes(spec)
         self.rounds: set[int] = set()
-        """The rounds whose states have a reservation and are not written yet."""
+        """The rounds whose kept states have a reservation and are not written yet."""
 
-        self._has_room = has_room
+        self._searched_round = spec.first_round
+        self._has_final = self._is_writing = False
 
-    def extend(self, rounds_done: int, stored: int) -> bool:
-        """Reserve further states, besides ``stored`` ones. Return False if one has no room."""
-        ahead = min(max(_AHEAD_BYTES // self._file_bytes, _AHEAD_STATES[0]), _AHEAD_STATES[-1])
-        start = self.rounds_max = max(self.rounds_max, rounds_done)
+    @property
+    def rounds_max(self) -> int | None:
+        """The round up to which the job may train, as in ``StorageReported``."""
+        if not self._has_final:
+            return 0
+        return None if self.spec.run is None else self._searched_round
+
+    def extend(self, rounds_done: int, stored: int | None) -> int:
+        """Reserve further states, and return the bytes that are missing for the next one.
+
+        ``stored`` is the number of kept states on disk; None reserves only the final checkpoint.
+        """
+        while (missing := self.space.resize(self._nbytes)) and self.rounds:
+            self._searched_round = max(self.rounds) - 1
+            self.rounds.remove(max(self.rounds))
+        self._has_final = not missing
+        if missing or stored is None:
+            return missing
+        ahead = min(max(_AHEAD_BYTES // self.file_bytes, _AHEAD_STATES[0]), _AHEAD_STATES[-1])
+        start = self._searched_round = max(self._searched_round, rounds_done)
         last = min(start + _SEARCHED_ROUNDS, rounds_done + _AHEAD_ROUNDS_MAX, self.spec.rounds)
         for number in range(start + 1, last + 1):
             if self.spec.keeps_state_after(number):
                 if len(self.rounds) >= ahead:
                     break
-                # A script needs two states to advance. Beyond these, room for one more stays free:
-                # for an earlier state that the script must fetch, or for the state at a stop.
-                if not self.fits(1 if stored + len(self.rounds) < 2 else 2):
-                    return False
+                headroom = self._headroom(stored + len(self.rounds))
+                if missing := self.space.resize(self._nbytes + self.file_bytes, headroom):
+                    return missing
                 self.rounds.add(number)
-            self.rounds_max = number
-        return True
+            self._searched_round = number
+        return 0
 
-    def fits(self, states: int) -> bool:
-        """Return whether some states fit in addition to the reserved ones."""
-        return self._has_room((len(self.rounds) + states) * self._file_bytes)
+    def begin_write(self) -> None:
+        """Free the space of one state for a checkpoint that is about to be written."""
+        self._is_writing = True
+        self.space.allocate(max(self.space.nbytes - self.file_bytes, 0))
+
+    def end_write(self, rounds_done: int, freed_bytes: int) -> None:
+        """End a round's reservation, and take the space of a checkpoint that the write replaced."""
+        self._is_writing = False
+        self.rounds.discard(rounds_done)
+        self.space.allocate(min(self.space.nbytes + freed_bytes, self._nbytes))
+
+    def _headroom(self, states: int) -> int:
+        # A script needs two states to advance. Further ones leave room for an earlier state that
+        # the script must fetch, for its output, and for jobs that are queued meanwhile.
+        if states < 2:
+            return 0
+        return self.file_bytes + min(states * self.file_bytes // 2, _SMALL_FILES_BYTES_MAX)
 
     @property
-    def _file_bytes(self) -> int:
-        return self.state_bytes + _MANIFEST_BYTES
+    def _nbytes(self) -> int:
+        return (len(self.rounds) + 1 - self._is_writing) * self.file_bytes

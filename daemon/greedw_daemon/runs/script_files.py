@@ -15,6 +15,7 @@ from typing import Final
 
 from greedw_daemon.runs.step_losses import LOSS
 from greedw_daemon.store.entries import RELEASED, script_entry
+from greedw_p2p.disk_limit import growth_bytes
 from greedw_p2p.snapshot import Snapshot
 
 LOSSES: Final = "losses"
@@ -35,6 +36,11 @@ class ScriptFiles:
         with contextlib.suppress(OSError), self._losses.open("rb", buffering=0) as file:
             stored = os.pread(file.fileno(), LOSS.size, (step - 1) * LOSS.size)
         return None if stored == _UNKNOWN or len(stored) < LOSS.size else LOSS.unpack(stored)[0]
+
+    def loss_growth_bytes(self, step: int) -> int:
+        """Return the disk space that storing the losses up to a step needs."""
+        size = self._losses.stat().st_size if self._losses.exists() else 0
+        return growth_bytes(size, step * LOSS.size)
 
     def write_losses(self, losses: Iterable[tuple[int, bytes]], *, syncs: bool = False) -> None:
         """Store the losses of some steps; raises OSError."""

@@ -7,7 +7,7 @@ writing. A write that fails is retried, and the job gets no further disk space u
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from itertools import islice
@@ -17,7 +17,8 @@ from typing import Final
 from greedw_daemon.checkpoints.store import STATE, CheckpointStore
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.history.metrics_log import RoundMetrics
-from greedw_daemon.runs.reservations import Reservations
+from greedw_daemon.runs.checkpoint_space import CheckpointSpace
+from greedw_daemon.runs.reservations import checkpoint_bytes
 from greedw_daemon.runs.script_files import LOSSES, ScriptFiles, open_state, read_losses
 from greedw_daemon.runs.step_losses import stored_losses, stored_means
 from greedw_daemon.store.entries import (
@@ -32,9 +33,10 @@ from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.system import proc_files
 from greedw_daemon.system.failures import report_failure
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import CheckpointError, DataSetError, PeerError
+from greedw_p2p.errors import DaemonError, DataSetError, Exit, PeerError
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import unpack_floats
@@ -62,7 +64,7 @@ class ScriptResults:
         self._store, self._checkpoints, self._history = store, checkpoints, history
         self._loop, self._report = asyncio.get_running_loop(), report
         self._thread = ThreadPoolExecutor(1, "script-results")
-        self._reservations: Reservations | None = None
+        self.space: Final = CheckpointSpace(store, checkpoints, history)
         self._failed_writes: list[Callable[[], None]] = []
         self._update = self._submit(self._recover)
 
@@ -71,20 +73,26 @@ class ScriptResults:
         if spec.run is not None:
             self._submit(partial(self._pin, spec, spec.run))
 
-    def update(self, job: JobState | None, *, is_writing: bool) -> None:
+    async def require_room(self, spec: JobSpec) -> None:
+        """Raise DaemonError unless a new job's final checkpoint fits on this machine."""
+        try:
+            await asyncio.to_thread(self._store.make_room, checkpoint_bytes(spec))
+        except DataSetError as error:
+            raise DaemonError(f"{error}. {error.hint}", exit_code=Exit.INCOMPATIBLE) from error
+
+    def update(self, job: JobState | None, *, saving: Collection[JobId] = ()) -> None:
         """Retry failed writes, and reserve space for the running job.
 
-        ``is_writing`` means that a checkpoint of an earlier round may still be written.
+        ``saving`` has the jobs of which a checkpoint of an earlier round may still be written.
         """
-        is_followed = job is not None and job.spec.run is not None
-        if self._update.done() and (is_followed or self._failed_writes):
-            self._update = self._submit(partial(self._reserve, job, is_writing=is_writing))
+        if self._update.done():
+            self._update = self._submit(partial(self._reserve, job, saving))
 
     def record_rounds(self, spec: JobSpec, rounds: Sequence[RoundMetrics]) -> None:
         """Store the losses of committed rounds as the script's framework would compute them."""
         if spec.script is not None and spec.run is not None:
             losses = stored_losses(spec, spec.script, rounds)
-            self._submit(partial(self._files(spec.run).write_losses, losses))
+            self._submit(partial(self._write_losses, spec.run, list(losses)))
 
     def record_uncommitted(self, job: JobState, rounds_done: int, losses: bytes) -> None:
         """Store a solo trainer's newest losses, which end with round ``rounds_done``.
@@ -101,7 +109,7 @@ class ScriptResults:
                 if job.next_round < number < spec.rounds and math.isfinite(mean)
             )
             stored = stored_means(spec, spec.script, rounds)
-            self._submit(partial(self._files(spec.run).write_losses, stored))
+            self._submit(partial(self._write_losses, spec.run, list(stored)))
 
     def write_checkpoint(
         self, checkpoint: Checkpoint, snapshot: Snapshot | None, keep: int
@@ -109,24 +117,26 @@ class ScriptResults:
         """Write a checkpoint, and keep its state if a script needs it. Blocks.
 
         Raises:
-            CheckpointError: the write has failed, or the checkpoint of a run has no room.
+            CheckpointError: the write has failed, or the checkpoint has no room.
         """
         job = checkpoint.entry.job
-        if job is None or job.spec.run is None or snapshot is None:
+        if job is None or snapshot is None:
             self._checkpoints.write(checkpoint, snapshot, keep)
             return
-        if not self._thread.submit(self._has_room_for, job, snapshot.nbytes).result():
-            raise CheckpointError(
-                f"a checkpoint would leave less than free-disk free on {self._store.name}",
-                hint="free up disk space, for example with greedw clean",
-            )
-        # A job that continues from this checkpoint after a power failure repeats no earlier loss.
-        self._submit(partial(self._files(job.spec.run).write_losses, (), syncs=True)).result()
-        path = None
-        try:
-            path = self._checkpoints.write(checkpoint, snapshot, keep) / STATE
-        finally:
-            self._submit(partial(self._keep, job, path, snapshot)).result()
+        if job.spec.run is not None:
+            # A job that continues from here after a power failure repeats no earlier loss.
+            self._submit(partial(self._files(job.spec.run).write_losses, (), syncs=True)).result()
+        path, is_kept = None, job.phase is JobPhase.RUNNING and self.space.is_reserved(job)
+        with contextlib.ExitStack() as admission:
+            try:
+                replaces = admission.enter_context(self.space.admitting(job, snapshot))
+                is_kept = True
+                path = (
+                    self._checkpoints.write(checkpoint, snapshot, 1 if replaces else keep) / STATE
+                )
+            finally:
+                if is_kept and job.spec.run is not None:
+                    self._submit(partial(self._keep, job, path, snapshot)).result()
 
     def release(self, run: JobId, step: int) -> None:
         """Delete a run's states before a step, now and when they are added."""
@@ -165,11 +175,12 @@ class ScriptResults:
 
         await self.flush()
         if files.loss_of(step) is None:
+            await asyncio.to_thread(self._store.make_room, files.loss_growth_bytes(step))
             await self._store.fetch(
-                files.entry, LOSSES, verify=verify, save_as=_FETCHED_LOSSES, reserve_max=0
+                files.entry, LOSSES, verify=verify, save_as=_FETCHED_LOSSES, is_record=True
             )
             self._submit(partial(self._store.delete, files.entry, _FETCHED_LOSSES))
-            self._submit(partial(files.write_losses, losses.items()))
+            self._submit(partial(self._write_losses, run, list(losses.items())))
             await self.flush()
 
     async def fetch_state(self, run: JobId, step: int) -> Path:
@@ -239,45 +250,31 @@ class ScriptResults:
         if self.released_step(run) < ALL_STEPS:
             self._store.pin(_owner(run), job_entries(spec), is_durable=True)
 
-    def _reserve(self, job: JobState | None, *, is_writing: bool) -> None:
+    def _write_losses(self, run: JobId, losses: Sequence[tuple[int, bytes]]) -> None:
+        files = self._files(run)
+        self._store.make_room(files.loss_growth_bytes(max((s for s, _ in losses), default=0)))
+        files.write_losses(losses)
+
+    def _reserve(self, job: JobState | None, saving: Collection[JobId]) -> None:
+        self._store.publish_limit()
+        self.space.retain(saving if job is None else {*saving, job.spec.id})
         with contextlib.suppress(OSError, DataSetError):
             while self._failed_writes:
                 self._failed_writes[0]()
                 del self._failed_writes[0]
-        if job is None or (run := job.spec.run) is None:
+        if job is None or is_benchmark(job.spec.kind):
             return
-        spec, reservations = job.spec, self._reservations
-        if reservations is None or reservations.spec.id != spec.id:
-            self._pin(spec, run)
-            reservations = self._reservations = Reservations(spec, spec.state_bytes, self._has_room)
-        if not is_writing:  # this node has skipped the states of these rounds
-            reservations.rounds -= {n for n in reservations.rounds if n < job.next_round}
-        assert spec.script is not None, "a run's job has a script"
-        stored = sum(map(spec.script.keeps, self._files(run).steps()))
-        if not self._failed_writes and not reservations.extend(job.next_round, stored):
-            for one in (spec, *(state.spec for state in self._history.states())):
-                with contextlib.suppress(CheckpointError):
-                    if one.run is not None:
-                        self._checkpoints.remove_older(one.id)
-        limit = None if self.released_step(run) >= ALL_STEPS else reservations.rounds_max
-        self._loop.call_soon_threadsafe(self._report, StorageReported(spec.id, limit))
-
-    def _has_room(self, nbytes: int) -> bool:
-        try:
-            self._store.make_room(nbytes)
-        except DataSetError:
-            return False
-        return True
-
-    def _has_room_for(self, job: JobState, nbytes: int) -> bool:
-        """Return whether a checkpoint may be written. A job's last state is never given up."""
-        reservations = self._reservations
-        if job.phase is not JobPhase.RUNNING:
-            return True
-        if reservations is None or reservations.spec.id != job.spec.id:
-            return self._has_room(nbytes)
-        reservations.state_bytes = nbytes
-        return job.next_round in reservations.rounds or reservations.fits(2)
+        spec, stored = job.spec, None
+        is_closed = spec.run is not None and self.released_step(spec.run) >= ALL_STEPS
+        if spec.run is not None and spec.script is not None and not is_closed:
+            if spec.id not in self.space.jobs:
+                self._pin(spec, spec.run)
+            if not self._failed_writes:
+                stored = sum(map(spec.script.keeps, self._files(spec.run).steps()))
+        report = self.space.reserve(job, stored, is_writing=spec.id in saving)
+        if is_closed and not report.missing_bytes:
+            report = StorageReported(spec.id, None)
+        self._loop.call_soon_threadsafe(self._report, report)
 
     def _keep(self, job: JobState, path: Path | None, snapshot: Snapshot | None) -> None:
         spec, step = job.spec, job.spec.steps_before(job.next_round)
@@ -287,8 +284,6 @@ class ScriptResults:
         if path and spec.run and is_needed and step >= self.released_step(spec.run):
             files = self._files(spec.run)
             self._store.put(files.entry, files.state_path(step).name, path)
-        if self._reservations is not None and self._reservations.spec.id == spec.id:
-            self._reservations.rounds.discard(job.next_round)
 
     def _release(self, run: JobId, step: int) -> None:
         files = self._files(run)
@@ -296,7 +291,7 @@ class ScriptResults:
         if step >= ALL_STEPS:
             self._store.release(_owner(run))
         if step > files.released_step() and files.directory.is_dir():
-            self._store.put(files.entry, RELEASED, str(step).encode(), reserve_max=0)
+            self._store.put(files.entry, RELEASED, str(step).encode(), is_record=True)
 
     def _delete_states(self, run: JobId, steps: range) -> None:
         files = self._files(run)

@@ -4,6 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
+from greedw_p2p.errors import NO_ROOM_HINT
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.log.history import RunState, RunSummary
 from greedw_p2p.node.status import JobStage, JobStatus
@@ -107,5 +108,5 @@ def _wait_of(job: JobStatus, jobs: Sequence[JobStatus], commands: Mapping[JobId,
     if job.state is JobStage.WAITING:
         return f"the cluster: {job.reason}"
     if job.waits_for:
-        return f"{job.waits_for} (see greedw clean, and the setting free-disk)"
+        return f"{job.waits_for}: {NO_ROOM_HINT}"
     return ""

@@ -69,7 +69,7 @@ class FileStore(LocalStore):
         holder: NodeId | None = None,
         retry_for_s: float = 0.0,
         nbytes_max: int | None = None,
-        reserve_max: int | None = None,
+        is_record: bool = False,
     ) -> Path:
         """Fetch a file from the first peer that has a valid copy, store it, and return its path.
 
@@ -82,7 +82,7 @@ class FileStore(LocalStore):
             holder: the peer to ask first; by default the one that delivered the previous file.
             retry_for_s: the time for which the peers are asked again, if they may still get it.
             nbytes_max: the largest valid size, if it is known.
-            reserve_max: as for ``make_room``.
+            is_record: as for ``make_room``.
 
         Raises:
             NotFetchedError: no peer has delivered the file.
@@ -92,11 +92,11 @@ class FileStore(LocalStore):
 
         async def fetch_from(peer: NodeId) -> Path:
             with self.pinning(entry), self.temporary_file(self.state_dir) as path:
-                await self._download(peer, key, path, nbytes_max, reserve_max)
+                await self._download(peer, key, path, nbytes_max, is_record=is_record)
                 await asyncio.to_thread(verify, path)
                 self._last_source = peer
                 return await asyncio.to_thread(
-                    self.put, entry, save_as or name, path, reserve_max=reserve_max
+                    self.put, entry, save_as or name, path, is_record=is_record
                 )
 
         while True:
@@ -136,7 +136,7 @@ class FileStore(LocalStore):
         await asyncio.to_thread(self.record_releases)
 
     async def _download(
-        self, peer: NodeId, key: bytes, path: Path, nbytes_max: int | None, reserve_max: int | None
+        self, peer: NodeId, key: bytes, path: Path, nbytes_max: int | None, *, is_record: bool
     ) -> None:
         download = DataDownload(self._fetch, peer, is_busy=lambda: False)
         total, first = await download.start(key)
@@ -145,7 +145,7 @@ class FileStore(LocalStore):
         with self.writing(), path.open("xb") as file:
 
             def write(part: memoryview) -> None:
-                self.make_room(total - file.tell(), reserve_max=reserve_max)
+                self.make_room(total - file.tell(), is_record=is_record)
                 file.write(part)
 
             await asyncio.to_thread(write, first)

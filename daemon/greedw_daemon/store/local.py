@@ -25,7 +25,8 @@ from greedw_daemon.store.implied_pins import implied_pins
 from greedw_daemon.store.packs import manifest_in, with_packs
 from greedw_daemon.store.working_copy import remove_working_copy
 from greedw_daemon.system.log_setup import get_logger
-from greedw_p2p.errors import DataSetError, StateDirError
+from greedw_p2p.disk_limit import RECORD_BYTES_MAX, RECORDS_BYTES, missing_bytes, publish_limit
+from greedw_p2p.errors import NO_ROOM, NO_ROOM_HINT, DataSetError, StateDirError
 from greedw_p2p.sizes import format_size
 
 GRACE_S: Final = 600.0
@@ -59,7 +60,7 @@ class LocalStore:
         """``name`` is the machine's name in messages; ``limits`` returns the current limits.
 
         A store without limits never evicts to make room. Commands use it, because they do not know
-        the daemon's pins.
+        the daemon's pins. It obeys the limit that the daemon has published.
         """
         self.state_dir: Final = state_dir
         self.name: Final = name
@@ -73,6 +74,7 @@ class LocalStore:
         self._released_s: dict[Entry, float] = {}
         """Times of use that are not on disk yet."""
 
+        self._claimed_bytes, self._claim_lock = 0, threading.RLock()
         self._pin_lock, self._eviction_lock = threading.Lock(), threading.Lock()
 
     def path(self, entry: Entry, name: str = "") -> Path:
@@ -138,11 +140,11 @@ class LocalStore:
     # -- files ----------------------------------------------------------------------------------
 
     def put(
-        self, entry: Entry, name: str, source: Path | bytes, *, reserve_max: int | None = None
+        self, entry: Entry, name: str, source: Path | bytes, *, is_record: bool = False
     ) -> Path:
         """Store a file atomically and durably, as a hard link if possible, and return its path.
 
-        ``reserve_max`` is as for ``make_room``.
+        ``is_record`` is as for ``make_room``.
 
         Raises:
             NoRoomError: a copy is needed, and does not fit within the limits.
@@ -151,11 +153,12 @@ class LocalStore:
         with self.pinning(entry), self.writing(), self.temporary_file(path.parent) as temporary:
             make_parents(path.parent)
             if isinstance(source, bytes):
-                self.make_room(len(source), reserve_max=reserve_max)
+                self.make_room(len(source), is_record=is_record)
                 temporary.write_bytes(source)
-            elif not _link(source, temporary):
-                self.make_room(source.stat().st_size, reserve_max=reserve_max)
-                shutil.copyfile(source, temporary)
+            elif not link_file(source, temporary):
+                self.make_room(source.stat().st_size, is_record=is_record)
+                with self.claiming(source.stat().st_size):
+                    shutil.copyfile(source, temporary)
             temporary.chmod(0o600)
             _sync_file(temporary)
             temporary.replace(path)
@@ -211,36 +214,51 @@ class LocalStore:
 
     def room(self) -> int:
         """Return the bytes that fit within ``free-disk`` without evicting; may be negative."""
-        return self._free_bytes() - self._limits().free_bytes
+        return self._free_bytes() - self._reserve_bytes()
 
-    def make_room(self, nbytes: int, *, reserve_max: int | None = None) -> None:
+    def evict_for(self, nbytes: int) -> int:
+        """Evict unpinned entries until ``nbytes`` fit, and return the bytes that still do not."""
+        if nbytes <= 0:
+            return 0
+        if not self._is_daemon:
+            return missing_bytes(self.state_dir, nbytes)
+        if self.room() < nbytes:
+            # An unpinned script entry is small, and records a release that a peer may have missed.
+            kinds = [kind for kind in Kind if kind is not Kind.SCRIPT]
+            self.evict(kinds, lambda entry: not self._is_in_grace(entry) and self.room() < nbytes)
+        return max(nbytes - self.room(), 0)
+
+    def make_room(self, nbytes: int, *, is_record: bool = False) -> None:
         """Evict unpinned entries until ``nbytes`` fit within ``free-disk``.
 
-        ``reserve_max`` caps ``free-disk``, for small files without which no job could run.
+        A small file that ``is_record`` always fits (``greedw_p2p.disk_limit``).
 
         Raises:
             NoRoomError: they do not fit. The message names the machine and the sizes.
         """
-        reserve = self._limits().free_bytes
-        reserve = reserve if reserve_max is None else min(reserve, reserve_max)
-
-        def is_short() -> bool:
-            return self._free_bytes() < nbytes + reserve
-
-        if is_short() and self._is_daemon:
-            # An unpinned script entry is small, and records a release that a peer may have missed.
-            kinds = [kind for kind in Kind if kind is not Kind.SCRIPT]
-            self.evict(kinds, lambda entry: not self._is_in_grace(entry) and is_short())
-        if is_short():
+        if missing := self.evict_for(0 if is_record and nbytes <= RECORD_BYTES_MAX else nbytes):
+            free = self._free_bytes()
             raise NoRoomError(
-                f"{self.name} has no room for the job's data: {format_size(nbytes)} are needed, "
-                f"{format_size(self._free_bytes())} are free on the disk of {self.state_dir}, and "
-                f"{format_size(reserve)} must stay free",
-                hint=(
-                    f"free some space on {self.name}, for example with greedw clean, or lower the "
-                    "reserve there with greedwd --free-disk SIZE"
-                ),
+                f"{self.name} {NO_ROOM}: {format_size(nbytes)} are needed, "
+                f"{format_size(free)} are free on the disk of {self.state_dir}, and "
+                f"{format_size(free + missing - nbytes)} must stay free",
+                hint=NO_ROOM_HINT,
             )
+
+    @contextmanager
+    def claiming(self, nbytes: int) -> Generator[None]:
+        """Keep other writers from taking the space of an admitted write while it is in progress."""
+        self._claim(nbytes)
+        try:
+            yield
+        finally:
+            self._claim(-nbytes)
+
+    def publish_limit(self) -> None:
+        """Tell this machine's workers and scripts how much space must stay free."""
+        if self._is_daemon:
+            with self._claim_lock:
+                publish_limit(self.state_dir, self._reserve_bytes())
 
     def check_size(self, nbytes: int) -> None:
         """Raise DataSetError unless the owner accepts data of this size from other members."""
@@ -338,6 +356,14 @@ class LocalStore:
         is_recent = time.time() - max(self._last_used_s(entry), self._opened_s) < GRACE_S
         return is_recent and kind_of(entry) in _KINDS_WITH_GRACE
 
+    def _claim(self, nbytes: int) -> None:
+        with self._claim_lock:
+            self._claimed_bytes += nbytes
+            self.publish_limit()
+
+    def _reserve_bytes(self) -> int:
+        return self._limits().free_bytes + RECORDS_BYTES + self._claimed_bytes
+
     def _free_bytes(self) -> int:
         with self.writing():
             return shutil.disk_usage(self.state_dir).free
@@ -358,7 +384,7 @@ def _temporary_path(directory: Path) -> Path:
     return directory / f"{_TEMPORARY}{secrets.token_hex(8)}"
 
 
-def _link(source: Path, target: Path) -> bool:
+def link_file(source: Path, target: Path) -> bool:
     """Create a hard link; return False if the file must be copied."""
     with source.open("rb") as file, suppress(OSError):
         # With a directory descriptor, Python calls linkat, which can also name an unnamed file.

@@ -62,6 +62,11 @@ def open_unnamed(directory: Path) -> int:
     return os.open(directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
 
 
+def allocate(descriptor: int, start: int, nbytes: int) -> None:
+    """Allocate disk space for a range of a file; raises OSError."""
+    os.posix_fallocate(descriptor, start, nbytes)
+
+
 def trim_heap() -> None:
     """Return the allocator's free memory to the system, if the C library is glibc."""
     with suppress(AttributeError):

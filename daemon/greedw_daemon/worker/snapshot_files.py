@@ -2,7 +2,8 @@
 
 A snapshot of up to ``SNAPSHOT_IN_MEMORY_BYTES_MAX`` is a memfd. A larger one is a file without a
 name, so that no crash leaves it behind, and a checkpoint gives it a name with a hard link. If the
-disk is full or fails, a large snapshot is a memfd too, provided that enough memory is free.
+disk fails or has reached ``free-disk``, a large snapshot is a memfd too. Without enough free
+memory, it takes the disk space that is reserved for the job's checkpoints.
 """
 
 import errno
@@ -10,11 +11,13 @@ import os
 import shutil
 import tempfile
 import weakref
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from greedw_daemon.system import system_calls
 from greedw_daemon.worker.shared_memory import available_bytes
+from greedw_p2p.disk_limit import missing_bytes, require_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.limits import MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
@@ -28,9 +31,8 @@ from greedw_p2p.snapshot import (
     write_snapshot,
 )
 
-DISK_RESERVE_BYTES: Final = 64 * MIB
-"""Disk space that a snapshot must leave free, because a node stops if it cannot write its consensus
-state."""
+RESERVED_PREFIX: Final = ".tmp-reserved-"
+"""Start of the names of the files that hold reserved space. A starting daemon deletes them."""
 
 _open_snapshots: Final = weakref.WeakSet[Snapshot]()
 
@@ -42,7 +44,7 @@ class SnapshotFile:
     """
 
     def __init__(self, directory: Path | None, nbytes: int) -> None:
-        """Create a file for about ``nbytes``. Without a directory, it is always in memory."""
+        """Create a file for at least ``nbytes``. Without a directory, it is always in memory."""
         self._directory = directory
         self._nbytes = nbytes
         self._disk_error = ""
@@ -50,6 +52,7 @@ class SnapshotFile:
         if directory is not None and nbytes > SNAPSHOT_IN_MEMORY_BYTES_MAX:
             try:
                 self._own(_create_on_disk(directory, nbytes))
+                self._allocate()
             except OSError as error:
                 self._disk_error = error.strerror or str(error)
             else:
@@ -87,6 +90,11 @@ class SnapshotFile:
     def _own(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._close = weakref.finalize(self, os.close, descriptor)
+
+    def _allocate(self) -> None:
+        """Take the admitted space at once, so that no other writer is admitted to it."""
+        with suppress(OSError):  # the write then reports the error
+            system_calls.allocate(self._descriptor, 0, self._nbytes)
 
     def _create_in_memory(self) -> int:
         # A large snapshot may take only half of the free memory, as the job needs the rest.
@@ -152,8 +160,19 @@ def release_inherited_snapshots() -> None:
     os.close(null)
 
 
+def _take_reserved(directory: Path, nbytes: int) -> bool:
+    for path in directory.glob(f"{RESERVED_PREFIX}*"):
+        if (size := path.stat().st_size) >= nbytes:
+            os.truncate(path, size - nbytes)
+            return True
+    return False
+
+
 def _create_on_disk(directory: Path, nbytes: int) -> int:
-    if shutil.disk_usage(directory).free < nbytes + DISK_RESERVE_BYTES:
+    is_short = missing_bytes(directory, nbytes) and 2 * nbytes > available_bytes()
+    if not (is_short and _take_reserved(directory, nbytes)):
+        require_room(directory, nbytes)
+    if shutil.disk_usage(directory).free < nbytes:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     try:
         return system_calls.open_unnamed(directory)

@@ -299,7 +299,7 @@ class Leading:
     def _disk_shortage(self, selected: SelectedParticipants | None = None) -> tuple[NodeId, ...]:
         """Return the members whose lack of disk space keeps this node from starting an attempt."""
         entry, job = self._voting.open, self._ledger().running_job
-        if entry is None or job is None or job.spec.script is None:
+        if entry is None or job is None or not self._backpressure.applies_to(job):
             return ()
         writers = (selected or self._participant_selection.select(entry)).participants
         return self._backpressure.shortage(job, writers, is_solo=self._trains_solo(job))

@@ -273,8 +273,10 @@ class PeerConnections:
         context, leader = self._context, self._context.leader
         # Peers reject a heartbeat with a number that is out of range.
         rounds_max = event.rounds_max and min(max(event.rounds_max, 0), STEPS_MAX)
-        before, context.storage = context.storage, StorageReport(event.job, rounds_max)
-        if context.storage != before and leader is not None and leader != context.id:
+        missing = min(max(event.missing_bytes, 0), 2**60)
+        before, context.storage = context.storage, StorageReport(event.job, rounds_max, missing)
+        is_new = before is None or (before.job, before.rounds_max) != (event.job, rounds_max)
+        if is_new and leader is not None and leader != context.id:
             self.send_heartbeat(leader)
 
     def _addressed_to(self, heartbeat: Heartbeat, peer: MemberId) -> Heartbeat:

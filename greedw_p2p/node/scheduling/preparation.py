@@ -11,7 +11,8 @@ Rules:
    files, or is still loading an immediate built-in job that permits single-node mode. Such a member
    catches up later.
 4. A refusal fails an immediate job, whose user can exclude the member. A job that has waited starts
-   without that member, and fails only if the others are not a quorum.
+   without that member, and fails only if the others are not a quorum. So does any job if the
+   member lacks only disk space.
 """
 
 from typing import Final
@@ -142,7 +143,7 @@ class Preparation:
         refusals, unanswered = self._refusals, self._unanswered()
         if error := exclusion_error(config, spec.excluded_nodes, context.name_of):
             return error
-        if not self.job.is_immediate:
+        if self._tolerates_refusals():
             has_quorum = config.is_quorum(self._able())
             return "" if has_quorum else refusals.text(context, spec, self.origin, ())
         # If the origin refused, it has already replied to its user. A data transfer may take hours,
@@ -167,10 +168,13 @@ class Preparation:
 
     def _is_ready(self) -> bool:
         """Return whether enough members have loaded the job in the current mode."""
-        if self._awaited() or (self.job.is_immediate and self._refusals.reasons):
+        if self._awaited() or not self._tolerates_refusals():
             return False
         ready = (member for member in self._able() if member in self._ready)
         return self._ledger.config.is_quorum(filter(self._context.peers.is_reachable, ready))
+
+    def _tolerates_refusals(self) -> bool:
+        return not self.job.is_immediate or self._refusals.are_for_disk_space(self.origin)
 
     def _able(self) -> tuple[MemberId, ...]:
         """Return the members that are not excluded and have not refused the job."""

@@ -8,7 +8,7 @@ Rules:
 2. A job is marked as replicated when the members that have stored it are a quorum. They must be all
    reachable members that take part, or after ``ALL_MEMBERS_WAIT_TICKS`` at least two.
 3. A waiting job is dropped if a user stops it, if a member refuses it before it is replicated, or
-   if it cannot start.
+   if it cannot start. Members without disk space do not count while the others are a quorum.
 4. A job that is not replicated, or is next to start, is also dropped if no reachable node has had
    its files for ``FILES_WAIT_TICKS``. It would block the jobs behind it.
 """
@@ -54,6 +54,7 @@ class QueueChanges:
         """The job to append, and the newest entry that its submitter knew."""
 
         self._drops: dict[JobId, JobState] = {}
+        self._refusals: dict[JobId, Refusals] = {}
         self._waiting_ticks: dict[JobId, int] = {}
         self._ticks_without_files: dict[JobId, int] = {}
 
@@ -69,9 +70,11 @@ class QueueChanges:
         job, context = ledger.queued(message.job), self._context
         if job is None or job.may_start or sender not in ledger.config:
             return
-        refusals = Refusals()
+        refusals, origin = self._refusals.setdefault(message.job, Refusals()), self.origin_of(job)
         refusals.add(sender, message.refusal, context.now_us)
-        self.drop(job, JobPhase.FAILED, refusals.text(context, job.spec, self.origin_of(job), ()))
+        has_quorum = ledger.config.is_quorum(self._able(job, ledger))
+        if not (has_quorum and refusals.are_for_disk_space(origin)):
+            self.drop(job, JobPhase.FAILED, refusals.text(context, job.spec, origin, ()))
 
     def origin_of(self, job: QueuedJob) -> MemberId:
         """Return the member that submitted a job, or this node if the submitter has left."""
@@ -100,11 +103,12 @@ class QueueChanges:
         """Advance the timers of rules 2 and 4. A node that is not the leader discards its state."""
         context, ledger = self._context, self._context.ledger
         if ledger is None or not is_leader or not context.reaches_quorum:
-            self._requested, self._drops = None, {}
+            self._requested, self._drops, self._refusals = None, {}, {}
             self._waiting_ticks, self._ticks_without_files = {}, {}
             return
         waiting = {job.spec.id: job for job in ledger.waiting_jobs}
         self._drops = {name: ended for name, ended in self._drops.items() if name in waiting}
+        self._refusals = {name: one for name, one in self._refusals.items() if name in waiting}
         self._waiting_ticks = {name: self._waiting_ticks.get(name, 0) + 1 for name in waiting}
         self._ticks_without_files = {
             name: self._ticks_without_files.get(name, 0) + 1
@@ -155,7 +159,10 @@ class QueueChanges:
             return False
         has_waited = self._waiting_ticks.get(job.spec.id, 0) >= ALL_MEMBERS_WAIT_TICKS
         return (has_waited and len(holders) > 1) or all(
-            member in holders
-            for member in config.ids
-            if member.node not in job.spec.excluded_nodes and peers.is_reachable(member)
+            member in holders for member in self._able(job, ledger) if peers.is_reachable(member)
         )
+
+    def _able(self, job: QueuedJob, ledger: Ledger) -> list[MemberId]:
+        """Return the members that are not excluded and have not refused the job."""
+        excluded, refused = job.spec.excluded_nodes, self._refusals.get(job.spec.id, Refusals())
+        return [m for m in ledger.config.ids if m.node not in excluded and m not in refused.reasons]

@@ -7,6 +7,7 @@ from typing import Final
 
 from greedw_p2p.description.kinds import PROGRAM, training_kinds
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.errors import NO_ROOM
 from greedw_p2p.ids import MemberId
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.node.context import Context
@@ -45,6 +46,10 @@ class Refusals:
         if not self.reasons:
             self._first_refusal_us = now_us
         self.reasons[member] = reason
+
+    def are_for_disk_space(self, origin: MemberId) -> bool:
+        """Return whether all refusals, if any, are for a full disk that is not the submitter's."""
+        return all(m != origin and NO_ROOM in reason for m, reason in self.reasons.items())
 
     def should_decline(self, awaited: Sequence[MemberId], now_us: int, *, is_loading: bool) -> bool:
         """Return whether to decline the job now.

@@ -16,8 +16,9 @@ from dataclasses import dataclass
 
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.errors import NO_ROOM
 from greedw_p2p.ids import JobId, MemberId
-from greedw_p2p.limits import MEMBERS_MAX, TICK_US
+from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX, TICK_US
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.log.history import JOB_HISTORY_MAX
 from greedw_p2p.log.job_queue import JobQueue
@@ -234,6 +235,9 @@ class JobSubmission:
             self._forward_warning(message)
         if (preparation := self._preparation_of(message.job)) is not None:
             preparation.on_prepared(sender, message)
+            if NO_ROOM in message.refusal:
+                note = f"{self._context.name_of(sender.node)} is left out: {message.refusal}"
+                self._forward_warning(JobPrepared(message.job, "", note=note[:TEXT_CHARS_MAX]))
         elif message.refusal and self._context.ledger is not None:
             self.queue_changes.on_refusal(sender, message, self._context.ledger)
 

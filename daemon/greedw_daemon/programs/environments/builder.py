@@ -27,7 +27,8 @@ from greedw_daemon.programs.environments.cache import (
 from greedw_daemon.programs.environments.client import BuildReport, BuildRequest
 from greedw_daemon.programs.environments.installer import Choice, Installer
 from greedw_daemon.programs.environments.torch_build import torch_backend
-from greedw_p2p.errors import DataSetError
+from greedw_p2p.errors import NO_ROOM, NO_ROOM_HINT, DataSetError
+from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
 from greedw_p2p.shipping.packages import (
     Package,
@@ -38,6 +39,8 @@ from greedw_p2p.shipping.packages import (
 )
 from greedw_p2p.sizes import format_size
 
+_MARGIN_BYTES_MIN: Final = 32 * MIB
+_MARGIN_BYTES_MAX: Final = 1024 * MIB
 _POLL_S: Final = 0.1
 
 
@@ -57,6 +60,7 @@ class _Build:
             *(Choice(_candidates(p)) for p in imported),
             *(Choice(_candidates(pin), is_optional=True) for pin in _pins(listed.indirect, fixed)),
         ]
+        self._free_bytes, self._margin_bytes = 0, _MARGIN_BYTES_MIN
         self._best = [choice.candidates[0] for choice in self._choices]
         # Without PyTorch in the base, an environment's build depends on the GPU.
         build = () if "torch" in self._base.versions else {torch_backend(self._base)} - {"", "auto"}
@@ -73,6 +77,7 @@ class _Build:
         with self._cache.locked(lambda: self._wait("waiting for another installation")) as lock:
             if found := self._find():
                 return found
+            self._check_room()
             with self._cache.creating(self._key) as environment:
                 installer = Installer(
                     environment, self._base, self._cache.downloads, lock, self._wait
@@ -103,10 +108,17 @@ class _Build:
             _send(BuildReport(activity))
         if select.select([sys.stdin], [], [], _POLL_S)[0]:
             sys.exit(1)
-        if shutil.disk_usage(self._cache.directory).free < self._request.free_bytes:
+        self._check_room()
+
+    def _check_room(self) -> None:
+        # uv does not announce sizes, so the margin is twice the largest growth between two checks.
+        free = shutil.disk_usage(self._cache.directory).free
+        self._margin_bytes = max(self._margin_bytes, 2 * (self._free_bytes - free))
+        self._free_bytes = free
+        if free < self._request.free_bytes + min(self._margin_bytes, _MARGIN_BYTES_MAX):
             raise DataSetError(
-                f"less than {format_size(self._request.free_bytes)} would stay free on the disk of "
-                f"{self._cache.directory} (setting free-disk)"
+                f"this machine {NO_ROOM}: less than {format_size(self._request.free_bytes)} "
+                f"would stay free on the disk of {self._cache.directory} ({NO_ROOM_HINT})"
             )
 
 
