@@ -11,6 +11,8 @@ Rules:
 4. If it stays unclear whether a node is the bottleneck (``cross_check.py``), another path is probed
    immediately, even during an attempt.
 5. Pairs that cannot connect are published as unreachable (``UnreachablePairs``).
+6. A scheduled probe waits until the node's earlier probes have arrived. On a link that is slower
+   than the schedule, probes would otherwise accumulate and delay all control messages.
 """
 
 from collections.abc import Iterable
@@ -52,6 +54,9 @@ MeasurementMessage = ProbeTiming | ProbeResult | ProbeRequest | FlowLimited | Fl
 PROBE_CHECK_INTERVAL_US = 50_000
 """Minimum interval between checks of the probe schedule while rounds run."""
 
+PROBE_TIMEOUT_US: Final = 15_000_000
+"""An unanswered probe counts as lost after this time. The first size takes 10 s at 0.1 Mbit/s."""
+
 
 class LinkMonitor:
     """Measures this node's links, and requests probes from peers."""
@@ -65,6 +70,7 @@ class LinkMonitor:
         self._schedule = ProbeSchedule(context.me.node)
         self._neighbors: tuple[NodeId, ...] = ()
         self._timed_probes: dict[NodeId, int] = {}
+        self._unanswered_since_us: dict[NodeId, int] = {}
         self._kernel_rates: dict[NodeId, int] = {}
         self._unreachable_pairs = UnreachablePairs(context)
         self.dials_only = False
@@ -90,6 +96,8 @@ class LinkMonitor:
                 return
             self._next_check_us = context.now_us + PROBE_CHECK_INTERVAL_US
         peers = self._reachable_members()
+        if any(self._is_probe_in_flight(member.node) for member in peers):
+            return
         up, now_us = self._estimator.up, context.now_us
         checks = CapacityChecks(up.needs_check(now_us), self._neighbors, is_throttled=not quiet)
         nodes = [member.node for member in peers]
@@ -107,6 +115,10 @@ class LinkMonitor:
             self._schedule.is_provisional(peer.node, links, now_us)
             for peer in self._reachable_members()
         )
+
+    def _is_probe_in_flight(self, peer: NodeId) -> bool:
+        since_us = self._unanswered_since_us.get(peer)
+        return since_us is not None and self._context.now_us - since_us < PROBE_TIMEOUT_US
 
     def _reachable_members(self) -> list[Member]:
         peers = self._context.peers.all()
@@ -179,6 +191,7 @@ class LinkMonitor:
 
     def _on_probe_timing(self, receiver: MemberId, timing: ProbeTiming) -> None:
         """Record a probe's rate as a lower bound on the uplink, and send it to the receiver."""
+        self._unanswered_since_us.pop(receiver.node, None)
         kernel = self._kernel_rates.pop(receiver.node, None)
         sample = Sample(timing.nbytes, timing.elapsed_us)
         confidence = ProbeConfidence.UNCHECKED
@@ -243,6 +256,7 @@ class LinkMonitor:
         """Discard incomplete measurements of a disconnected peer."""
         self._receiver.discard(peer)
         self._timed_probes.pop(peer, None)
+        self._unanswered_since_us.pop(peer, None)
         self._kernel_rates.pop(peer, None)
         self._schedule.discard(peer)
         self._attributor.discard(peer)
@@ -293,7 +307,7 @@ class LinkMonitor:
         """Probe a peer outside the schedule, subject to a rate limit."""
         context = self._context
         peer = context.peers.find(node)
-        if peer is None:
+        if peer is None or self._is_probe_in_flight(node):
             return
         probe = self._schedule.probe_now(node, context.links, context.now_us)
         if probe is not None:
@@ -316,6 +330,7 @@ class LinkMonitor:
 
     def _send(self, probe: Probe, peers: Iterable[Member]) -> None:
         to = next(member.id for member in peers if member.node == probe.peer)
+        self._unanswered_since_us[probe.peer] = self._context.now_us
         for number in range(probe.pieces):
             chunk = ProbeChunk(probe.number, number, probe.pieces, probe.size)
             self._context.out.send(to, chunk)

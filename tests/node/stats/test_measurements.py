@@ -1,5 +1,7 @@
 """Link measurement as nodes join and leave, observed in a simulated cluster's messages."""
 
+from itertools import pairwise
+
 import pytest
 
 from greedw_p2p.ids import NodeId
@@ -117,3 +119,15 @@ def test_measurements_are_spread_over_entries_when_they_exceed_the_entry_limit(
         within_us=60 * SECOND_US,
     )
     assert max(published) == 3
+
+
+def test_link_is_measured_when_a_probe_takes_longer_than_the_probe_interval() -> None:
+    cluster, delay_us = RecordingCluster(2, seed=7), 700_000
+    far = cluster.hosts[1].node_id
+    cluster.network.extra_latency_us[far] = delay_us
+    cluster.found()
+    cluster.join(1)
+    cluster.run_until(lambda: cluster.status(0).topology.links_known == 2, within_us=60 * SECOND_US)
+    cluster.run_for(10 * SECOND_US)
+    sent_us = [at_us for at_us, _, to in cluster.probes if to == far]
+    assert min(b - a for a, b in pairwise(sent_us)) >= 2 * delay_us
