@@ -20,7 +20,8 @@ PROJECTION_S: Final = 10.0
 
 _LOSS_LINE: Final = re.compile(r"step (\d+) (training|held-out) (\S+) at (\d+\.\d{3})")
 _DETAILS: Final = (
-    "command", "total", "first step", "held-out loss", "CPU time", "other load", "waited",
+    "command", "total", "first step", "held-out loss", "estimate for python",
+    "CPU time", "other load", "waited",
 )  # fmt: skip
 
 
@@ -43,8 +44,8 @@ class Cell(msgspec.Struct):
     notes: list[str] = []
     """All other output, which includes greedw's chosen mode and its estimates."""
 
-    job: dict[str, Any] | None = None
-    """greedw's status of the job after the command."""
+    status: dict[str, Any] | None = None
+    """The output of ``greedw jobs --json`` after the command."""
 
     contention: Contention = msgspec.field(default_factory=Contention)
     error: str = ""
@@ -58,6 +59,12 @@ class Cell(msgspec.Struct):
     def step_s(self) -> float:
         """The median time of the later half of the steps, without warm-up and evaluations."""
         return median(b.seconds - a.seconds for a, b in pairwise(self._later_steps()))
+
+    @property
+    def estimated_python_s(self) -> float | None:
+        """The time that greedw has estimated for the best machine alone, if any."""
+        runs = (self.status or {}).get("runs") or [{}]
+        return (runs[-1].get("timing") or {}).get("alone_seconds")
 
     def read_line(self, line: str, started_s: float) -> None:
         """Record a line of output from a command that started at this Unix time."""
@@ -121,6 +128,7 @@ class Results:
                 f"{cell.total_s:,.0f} s",
                 f"{cell.training[0].seconds:.0f} s",
                 "-" if cell.loss is None else f"{cell.loss:.4f}",
+                f"{cell.estimated_python_s:.0f} s" if cell.estimated_python_s else "-",
                 f"{cell.contention.cpu_s:.0f} s",
                 f"{cell.contention.other_cores:.2f} cores",
                 "-" if cell.contention.waited is None else f"{100 * cell.contention.waited:.0f} %",

@@ -84,7 +84,7 @@ class Measurement:
                 options = ["--fastest"] * (self.contender == "fastest")
                 command = cluster.command_line(0, "run", *options, *self.row.script())
                 self._time(bed, [command], cell, on_started)
-                cell.job = cluster.daemons[0].newest_job()
+                cell.status = cluster.answer(0, "jobs")
                 for path in cluster.daemons[0].state_dir.glob("metrics/*.jsonl"):
                     shutil.copy(path, self.directory / f"metrics-{path.name}")
 
