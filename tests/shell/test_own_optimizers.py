@@ -111,21 +111,30 @@ def test_fastest_keeps_normalized_batches_whole_if_splitting_them_gains_nothing(
 
 ROUNDS_UNLIKE_THE_CPU = """
 class Sgd(optim.SGD):
+    after = None
+
     def step(self):
+        parameters = self.param_groups[0]["params"]
+        if self.after not in (None, parameters[0].tolist()):
+            with open({repairs!r}, "a") as file:
+                file.write(".")
         super().step()
-        for parameter in self.param_groups[0]["params"]:
+        for parameter in parameters:
             parameter.data.mul_(1.0 if parameter.is_cpu else 1.0000002)
+        self.after = parameters[0].tolist()
 """
 
 
-def test_unlike_devices_have_identical_parameters_after_every_round(
-    form: Form, greedw: Run, tmp_path: Path
+@pytest.mark.parametrize("fastest", [(), ("--fastest", "--evaluate-every", 100)])
+def test_unlike_devices_are_repaired_after_every_round_or_with_fastest_at_the_end(
+    form: Form, greedw: Run, tmp_path: Path, fastest: tuple[object, ...]
 ) -> None:
-    path = tmp_path / "unlike.py"
+    path, repairs = tmp_path / "unlike.py", tmp_path / "repairs"
+    repairs.touch()
     source = source_of("return Sgd(parameters, 0.1, momentum=0.9)")
-    path.write_text(ON_DEVICE + source + ROUNDS_UNLIKE_THE_CPU)
+    path.write_text(ON_DEVICE + source + ROUNDS_UNLIKE_THE_CPU.format(repairs=str(repairs)))
     cluster = form("a", "b", a=ENVIRONMENT | {"GREEDW_DEVICE": "cpu"}, b=ENVIRONMENT)
-    options = "--batch", 32, "--steps", 12, "--max-share", 0.5, "--json"
+    options = "--batch", 32, "--steps", 12, "--max-share", 0.5, "--json", *fastest
     trained = greedw(
         "train", path, *options, "--state-dir", cluster.first.state_dir, limit_s=WAIT_S
     )
@@ -135,6 +144,7 @@ def test_unlike_devices_have_identical_parameters_after_every_round(
     )
     assert len({status["digests"][name] for name, status in ended.items()}) == 1
     assert ended["a"]["held_out_loss"] < 0.7
+    assert len(repairs.read_text()) in (range(4) if fastest else range(11, 14))
     # Every vote compares the state digests, and a difference would make a member fetch the state.
     for event in ("replica diverged", "replicas differ", "state installed"):
         assert event not in cluster.log_tails(10_000)
