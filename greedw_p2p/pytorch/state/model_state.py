@@ -13,6 +13,7 @@ from typing import Final
 
 import xxhash
 
+from greedw_p2p.disk_limit import require_room
 from greedw_p2p.ids import NO_STATE
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.flat_layout import PARAMETERS, FlatLayout
@@ -160,6 +161,8 @@ def _temporary_snapshot(content: SnapshotContent, directory: Path) -> Snapshot:
     for place in (directory, None, Path("/dev/shm")):  # noqa: S108 - the file has no name
         try:
             with tempfile.TemporaryFile(dir=place) as file:
+                if directory.exists() and os.fstat(file.fileno()).st_dev == directory.stat().st_dev:
+                    require_room(directory, content.nbytes)
                 write_snapshot(file.fileno(), content, NO_STATE)
                 return Snapshot(os.dup(file.fileno()))
         except OSError as error:
