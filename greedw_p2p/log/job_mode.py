@@ -54,6 +54,7 @@ def choose_job_mode(
         state_bytes=spec.state_bytes,
         int8_bytes=spec.sizes.int8_bytes if choice.may_quantize else 0,
         round_steps_max=0 if local_sgd_obstacle(spec, len(times)) else round_steps_max,
+        dense_bytes=spec.gradient_bytes,
         may_overlap=spec.allows_overlap,
         noise=NOISE_UNIT * noise_scale // (noise_scale + spec.batch) if noise_scale else None,
         rounds_min=max(choice.rounds_min, AUTO_ROUNDS_MIN),

@@ -3,6 +3,8 @@
 from functools import lru_cache
 
 from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.repair_schedule import mean_repair_interval
+from greedw_p2p.description.round_traffic import overlap_units, sent_bytes
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.view import Workload
@@ -18,7 +20,7 @@ def workload_after(job: JobState | None) -> Workload:
 @lru_cache(4)  # called for every entry
 def _workload_of(spec: JobSpec, *, is_fallen_back: bool) -> Workload:
     return Workload(
-        spec.gradient_bytes,
+        sent_bytes(spec),
         spec.mode.plan,
         spec.unit_samples,
         spec.mode.max_share_percent,
@@ -26,6 +28,8 @@ def _workload_of(spec: JobSpec, *, is_fallen_back: bool) -> Workload:
         spec.round_size * spec.allows_solo,
         spec.round_size * spec.allows_standby,
         is_fallen_back=is_fallen_back,
+        repair_interval=mean_repair_interval(spec),
+        overlap_units=overlap_units(spec),
     )
 
 

@@ -148,10 +148,15 @@ class _Estimator:
             yield from (parallel, solo) if workload.solo_units else (parallel,)
         if len(view.members) == 1:
             return
+        dense_bytes = options.dense_bytes or workload.nbytes
         # Where the CPU limits the all-reduce, quantization costs more than it saves.
         if is_int8 := options.int8_bytes > 0 and not network_of(view).is_cpu_bound:
-            view = self.first_view(replace(workload, nbytes=options.int8_bytes))
+            sent_bytes = options.int8_bytes * workload.nbytes // dense_bytes
+            view = self.first_view(replace(workload, nbytes=sent_bytes))
             yield replace(self._exact(view)[1], is_int8=True)
+        # The deltas of local SGD have no zero rows.
+        delta_bytes = options.int8_bytes if is_int8 else dense_bytes
+        view = replace(view, workload=replace(workload, nbytes=delta_bytes))
         if options.splits_batches:
             if found := best_split_steps(options, self.times.values(), _exchange_ns(view)):
                 yield replace(found, is_int8=is_int8)

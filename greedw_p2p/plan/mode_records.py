@@ -52,6 +52,8 @@ class ModeOptions(Record, frozen=True):
         noise: the noise fraction (``NoiseSums``) that an earlier job measured, if any.
         rounds_min: the fewest rounds of local SGD, if the job has that many steps per member.
         splits_batches: whether local SGD must split batches, which keeps one machine's steps.
+        dense_bytes: the size of the gradient with its untouched embedding rows, which
+            ``int8_bytes`` includes too; 0 if it is the workload's size.
     """
 
     batch: Annotated[int, msgspec.Meta(ge=1, lt=2**62)]
@@ -63,6 +65,7 @@ class ModeOptions(Record, frozen=True):
     noise: NoiseFraction | None = None
     rounds_min: Annotated[int, msgspec.Meta(ge=1, lt=2**32)] = 1
     splits_batches: bool = False
+    dense_bytes: Counter = 0
 
 
 class ModeCandidate(Record, frozen=True):
