@@ -41,6 +41,7 @@ determinism:
 simulation: mutants
 	$(PYTHON) -m greedw_cli simulate --seeds 0:10000
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile tie-breaker
+	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile deferred-repair
 
 mutants:
 	$(PYTHON) -m greedw_cli simulate --mutants

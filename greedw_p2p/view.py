@@ -249,9 +249,11 @@ class Workload(Record, frozen=True):
 
     def is_same_job(self, other: "Workload") -> bool:
         """Return whether two workloads differ at most in the fields that change during a job."""
-        rounding_signatures, is_fallen_back = other.rounding_signatures, other.is_fallen_back
         same = msgspec.structs.replace(
-            self, rounding_signatures=rounding_signatures, is_fallen_back=is_fallen_back
+            self,
+            rounding_signatures=other.rounding_signatures,
+            is_fallen_back=other.is_fallen_back,
+            overlap_units=other.overlap_units,  # a stored view of an earlier release has none
         )
         return same == other
 

@@ -387,7 +387,6 @@ PROFILES: Final = (
         spare_hosts=1,
         targeted_faults=(0, 2),
         roundings=(1, 1, 2, 3),
-        chooses_modes=True,
     ),
     RunProfile(
         "queue",
@@ -449,7 +448,18 @@ TIE_BREAKER: Final = RunProfile(
 )
 """Not part of the default cycle, because another profile there would change every seed's run."""
 
-NAMED_ONLY: Final = (CHURN, LONG_ROUNDS, TIE_BREAKER)
+DEFERRED_REPAIR: Final = RunProfile(
+    "deferred-repair",
+    "hosts that round differently, with jobs that defer the parameter repair",
+    (2, 5),
+    _UNLIKE | {"power": 2},
+    spare_hosts=1,
+    targeted_faults=(0, 2),
+    roundings=(1, 1, 2, 3),
+    chooses_modes=True,
+)
+
+NAMED_ONLY: Final = (CHURN, LONG_ROUNDS, TIE_BREAKER, DEFERRED_REPAIR)
 """Profiles that run only when they are selected by name."""
 
 
