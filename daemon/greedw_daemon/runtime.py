@@ -24,6 +24,7 @@ from greedw_daemon.data_plane.sampler import TrafficSampler
 from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_daemon.history.job_timer import JobTimer
 from greedw_daemon.history.metrics_log import MetricsLog
 from greedw_daemon.history.totals import RoundTotals
 from greedw_daemon.jobs.job_table import JobTable
@@ -198,7 +199,7 @@ class NodeRuntime:
             history,
             self._metrics_log,
             feed,
-            self.script_results.space,
+            self.script_results,
         )
         self._last_checkpoint = LastCheckpoint(self._node, self.provisional_results)
         self._jobs = self._create_job_table()
@@ -244,6 +245,7 @@ class NodeRuntime:
         jobs = JobTable(self)
         jobs.queue.keep(self.boot.durable.queue)
         jobs.baselines.update(self._checkpoints.baselines())
+        self._history.timer = JobTimer(self._name_of, jobs.start_of)
         return jobs
 
     # -- daemon interface ------------------------------------------------------------------------
@@ -324,6 +326,7 @@ class NodeRuntime:
                 self._last_checkpoint.with_save_status(job),
                 data_description=self._history.data_description(job.id),
                 baseline=self._jobs.baseline_of(job.id),
+                timing=self._history.timing_of(job),
             )
             for job in self.provisional_results.overlay_status(jobs, node.name)
         ]
@@ -524,6 +527,10 @@ class NodeRuntime:
             self._jobs.set_running(entry.job.spec.id)
         if entry.kind is EntryKind.CONFIG:
             self._reserve_disk_space()
+        if (timer := history.timer) is not None and (ledger := self._node.ledger) is not None:
+            run_isolated(
+                "timing a job", lambda: timer.on_commit(entry, ledger.view, monotonic_us())
+            )
         if entry.dropped is not None:
             run_isolated("recording a dropped job", lambda: history.update(records()))
         run_isolated("recording the end of a job", lambda: history.on_commit(effect.job, records))

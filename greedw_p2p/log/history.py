@@ -46,6 +46,37 @@ class DataSummary(Record, frozen=True):
     lines: tuple[Text, ...]
 
 
+class JobTimes(Record, frozen=True):
+    """A job's time as this node has measured it, and the estimates for its best machine alone.
+
+    ``machines`` have computed the newest rounds. ``total_us`` includes ``start_up_us``, but not
+    ``queued_us``. ``best`` is empty if no speed is known. It would need ``load_us`` to load the
+    job, ``step_ns`` for a step, and ``evaluation_us`` for an evaluation.
+    """
+
+    job: JobIdField
+    machines: tuple[Text, ...]
+    is_solo: bool
+    parallel_rounds: Counter
+    total_us: Counter
+    start_up_us: Counter
+    queued_us: Counter
+    best: Text
+    load_us: Counter
+    step_ns: Counter
+    evaluation_us: Counter
+
+
+class RunTimes(Record, frozen=True):
+    """A run's time without ``queued_us``, and the estimate for the machine ``best`` alone."""
+
+    total_us: Counter
+    alone_us: Counter
+    queued_us: Counter
+    best: Text
+    is_training_only: bool = False
+
+
 class RunState(StrEnum):
     """The phases of a run, which lasts from ``greedw run`` until its script has ended."""
 
@@ -82,6 +113,7 @@ class RunSummary(Record, frozen=True):
     lost_after: Counter | None = None
     is_closed: bool = False
     version: Counter = 0
+    times: RunTimes | None = None
 
 
 RunSummaries = Annotated[tuple[RunSummary, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)]
@@ -93,6 +125,7 @@ class JobHistory(Record, frozen=True):
     jobs: Annotated[tuple[JobRecord, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)]
     data: Annotated[tuple[DataSummary, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)] = ()
     runs: RunSummaries = ()
+    times: Annotated[tuple[JobTimes, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)] = ()
 
 
 def unwitnessed_after(

@@ -11,6 +11,7 @@ import msgspec
 from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.log.history import RunTimes
 from greedw_p2p.plan.trees.shape import TreeShape
 
 
@@ -203,6 +204,36 @@ class EfficiencyStatus(msgspec.Struct, frozen=True):
     fallen_back: bool
 
 
+class TimeComparison(msgspec.Struct, frozen=True):
+    """The time of a job or a run, and the estimate for the machine ``best`` alone.
+
+    ``seconds`` excludes ``queued_seconds``. ``best`` is empty if there is no estimate. With
+    ``training_only``, neither time has a script's own loading, evaluations and saving.
+    """
+
+    seconds: float
+    alone_seconds: float
+    queued_seconds: float
+    best: str
+    training_only: bool
+
+    @staticmethod
+    def of_run(times: RunTimes) -> "TimeComparison":
+        """Return the comparison of an ended run."""
+        seconds = times.total_us / 1e6, times.alone_us / 1e6, times.queued_us / 1e6
+        return TimeComparison(*seconds, times.best, times.is_training_only)
+
+
+class JobTiming(TimeComparison, frozen=True):
+    """A job's time so far, and the machines of its newest rounds."""
+
+    start_up_seconds: float
+    alone_step_ms: float
+    machines: tuple[str, ...]
+    single_node: bool
+    parallel_rounds: int
+
+
 class JobStatus(msgspec.Struct, frozen=True):
     """One job. ``digests`` maps a node's name to its state digest after its latest round.
 
@@ -270,7 +301,19 @@ class JobStatus(msgspec.Struct, frozen=True):
     waits_for: str = ""
     """The resource that a running job is waiting for, such as "disk space on desk and shed"."""
 
+    rank: int = 0
+    """The rank to which data-parallel rounds compress the gradient; 0 if they do not."""
+
+    compression: float = 1.0
+    """The size of the float32 gradient, divided by that of the vector that rounds reduce."""
+
+    local_steps: int = 0
+    """The mean steps per member and round of local SGD; 0 in other modes."""
+
     # The daemon fills in the remaining fields.
+    timing: JobTiming | None = None
+    """None unless the job trains a model, and this node has seen its start."""
+
     saving: bool = False
     """Whether the job has ended but is shown as running until its last checkpoint is written."""
 

@@ -52,6 +52,12 @@ def first_followers(
     return _fastest_quorum(network_of(view), config.nodes[0], me, available)[1]
 
 
+def quorum_transfer_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
+    """Return the predicted time until the first followers have fetched a state."""
+    ns_per_mib, _ = _fastest_quorum(network_of(view), config.nodes[0], me, view.members)
+    return ns_per_mib // 1_000 * state_bytes // MIB
+
+
 def replication_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
     """Return the time allowed for the first followers to fetch a state.
 

@@ -8,7 +8,7 @@ from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.plan.mode_records import ModeName
 
-LOCAL, PLAIN, SOLO = "local SGD: 9.0 ms", "all-reduce every step: 510.0 ms", "pi alone"
+LOCAL, PLAIN, SOLO = "9.0 ms with local SGD", "510.0 ms with an all-reduce", "13.0 ms on pi alone"
 STEP_MS = {ModeName.LOCAL_SGD: 9.0, ModeName.DATA_PARALLEL: 510.0, ModeName.SOLO: 13.0}
 
 
@@ -21,19 +21,20 @@ def lines_of(best, **fields):
     return mode_lines({"local_steps": msgspec.to_builtins(choice)})
 
 
-def test_local_sgd_is_reported_with_the_alternatives_its_round_and_its_cost_in_steps():
+def test_local_sgd_is_reported_with_the_alternatives_its_round_and_its_cost_in_loss():
     fields = {"round_ms": 640.0, "samples_factor": 1.72, "reduction": Reduction.INT8}
     comparison, why, round_time, length = lines_of(ModeName.LOCAL_SGD, **fields)
-    assert comparison == f"{LOCAL} per step of progress, {SOLO}: 13.0 ms, {PLAIN}"
+    assert comparison == f"Estimated time per step: {SOLO}, {PLAIN}."
     assert why == "An all-reduce takes 502.0 ms and a step 8.7 ms: using 31 steps per round."
     assert round_time == "A round takes about 640.0 ms, with int8 quantization."
-    assert "about 1.7 times as many steps (an estimate)" in length
+    assert "final loss is usually higher" in length
+    assert lines_of(ModeName.LOCAL_SGD)[0] == f"Estimated time per step: {LOCAL}, {SOLO}, {PLAIN}."
 
 
 def test_single_node_mode_is_listed_first_and_says_that_more_machines_do_not_help():
     assert lines_of(ModeName.SOLO) == [
-        f"{SOLO}: 13.0 ms per step of progress, {LOCAL}, {PLAIN}",
-        "More machines would not reach the same loss sooner on these links.",
+        f"Estimated time per step: {SOLO}, {PLAIN}.",
+        "No method keeps the loss and gains time on these machines and links, so pi trains alone.",
     ]
 
 
@@ -42,11 +43,11 @@ def test_choice_for_a_queued_job_is_called_a_forecast():
 
 
 def test_obstacle_to_local_sgd_is_named():
-    assert lines_of(ModeName.SOLO, obstacle="why")[1:] == ["Local SGD is not used: why."]
+    assert lines_of(ModeName.SOLO, obstacle="why")[2:] == ["Local SGD is not used: why."]
 
 
 def test_job_without_the_option_gets_a_hint_only_with_a_speedup():
     assert mode_lines({"job": "net-1"}) == []
     assert mode_lines({"local_times": 1.44}) == [
-        "With --fastest, this job would reach the same loss about 1.4 times as fast."
+        "With --fastest, this job would take its steps about 1.4 times as fast."
     ]

@@ -83,10 +83,16 @@ def test_change_that_the_members_do_not_repeat_ends_the_script(run, option, mess
     assert not Path("out/final.pt").exists()
 
 
-def test_fastest_reports_its_mode_and_trains_to_the_end(run):
+def test_fastest_reports_its_mode_and_trains_to_the_end(run, pair):
     done = run("--fastest", "own_loop.py", "out")
-    assert (done.code, done.err.count("per step of progress")) == (0, 1), done
+    assert (done.code, done.err.count("Estimated time per step")) == (0, 1), done
     assert "step 12 loss" in done.out
+    assert re.search(r"^Machines: [ab].*\. Mode: ", done.err, re.MULTILINE), done
+    timing = pair.first.call("status")["runs"][-1]["timing"]
+    assert done.err.splitlines()[-1].startswith(
+        f"Time: {timing['seconds']:.1f} s. Estimate for {timing['best']} alone: "
+        f"{timing['alone_seconds']:.1f} s. greedw was "
+    )
 
 
 OWN_LOOP = """

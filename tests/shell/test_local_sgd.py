@@ -104,7 +104,7 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
         conditions.set(name, NodeConditions(200.0, 200.0))
     trained = greedw("train", "mnist-2nn", "--epochs", 1, "--local-steps", "auto", *here)
     job = trained.json()["job"]
-    assert re.search(r"^[ab] alone: .+ of progress, local SGD: ", trained.err, re.MULTILINE)
+    assert re.search(r"^Estimated time per step: [^,]+ on [ab] alone, ", trained.err, re.MULTILINE)
     assert (job["batch"], job["state"]) == (32, "finished")
     assert job["accuracy"] > 0.85
 
@@ -131,6 +131,6 @@ def test_fastest_times_the_first_job_on_every_member_and_is_recommended_afterwar
     assert (job["id"], job["reduction"]) == (reply["job"], "int8")
 
     queued = greedw(*train)
-    assert "With --fastest, this job would reach the same loss about" in queued.err
+    assert "With --fastest, this job would take its steps about" in queued.err
     # The members are busy, so their speeds in the running job replace the trial.
     assert greedw(*train, "--fastest").json()["local_steps"]["fastest"] != "a"

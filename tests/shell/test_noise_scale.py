@@ -1,7 +1,6 @@
 """A local SGD job on real daemons measures, reports and acts on its gradient noise scale."""
 
 import json
-import re
 from collections.abc import Callable
 from typing import Any
 
@@ -24,7 +23,7 @@ def test_job_reports_its_noise_scale_and_falls_back_to_one_member(
     request |= {"momentum": None, "fallback_noise": 1_000}
     job = Training.start(cluster, a, **request, epochs=8, evaluate_every=8)
     followed = greedw("jobs", job.id, "--follow", "--state-dir", a.state_dir)
-    assert re.search(r"steps made about the progress of [\d,]+ steps on one machine", followed.out)
+    assert "Machines: a and b. Mode: local SGD with 12 steps per round." in followed.err
     assert followed.err.count("greedw trains on the fastest one") == 1
     ended = job.wait_for_end((a, b), 60)
     assert ended["a"]["efficiency"] == ended["b"]["efficiency"]

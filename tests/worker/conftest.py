@@ -70,7 +70,7 @@ class Recorder:
     def on_snapshot(self, report: Report, snapshot: Snapshot) -> None:
         self.snapshots.append(snapshot)
 
-    def on_final_state(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
+    def on_solo_state(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
         self.final_states.append((report, snapshot))
         self._changed.set()
 

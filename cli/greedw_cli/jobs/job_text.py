@@ -193,17 +193,6 @@ def skipped_text(job: JobDetails) -> str:
     return f"skipped {' and '.join(counts)}; see greedw jobs audit {job.id}" if counts else ""
 
 
-def efficiency_text(job: JobDetails) -> str:
-    """Compare the progress of local SGD with that of one machine; empty if it is unknown."""
-    if (found := job.efficiency) is None:
-        return ""
-    rounded = round(found.one_machine_steps, 2 - len(str(found.one_machine_steps)))
-    return (
-        f"The job's {found.steps:,} steps made about the progress of {rounded:,} steps on one "
-        "machine."
-    )
-
-
 def waste_text(job: JobDetails) -> str:
     """Return the warning that more machines do not help a job of local SGD; empty if they do."""
     if (found := job.efficiency) is None or not (found.wasteful or found.fallen_back):

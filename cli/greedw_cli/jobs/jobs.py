@@ -1,5 +1,6 @@
 """The ``jobs`` command, and submitting and following a job."""
 
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -17,7 +18,6 @@ from greedw_cli.jobs.job_choice import choose_job
 from greedw_cli.jobs.job_table import job_lines
 from greedw_cli.jobs.job_text import (
     RANKING,
-    efficiency_text,
     loss_text,
     reports_only_loss,
     scores_text,
@@ -26,12 +26,14 @@ from greedw_cli.jobs.job_text import (
 from greedw_cli.jobs.mode_text import choice_lines
 from greedw_cli.jobs.progress import Reporter, follow
 from greedw_cli.jobs.throughput import ThroughputMeter
+from greedw_cli.jobs.time_text import job_comparison_text
 from greedw_cli.lazy_commands import LazyCommand, LazyGroup
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import SubmitPageRank, SubmitResume, SubmitTraining
 from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
+from greedw_daemon.system.clock import process_age_s
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import JobStage
@@ -75,8 +77,8 @@ Fastest = Annotated[
     typer.Option(
         "--fastest",
         help=(
-            "Allow whatever reaches the same loss soonest, such as local SGD and quantization on "
-            "slow links. The result then differs from training on one machine."
+            "Allow methods that save time on slow links, such as compressed gradients. The job "
+            "takes the same steps, and aims at a final loss within about 2 % of one machine's."
         ),
     ),
 ]
@@ -193,6 +195,7 @@ def submit_and_follow(
                 start_s,
                 as_json=as_json,
                 embedded=embedded,
+                is_submitter=True,
                 extra_results=extra_results,
             )
     except KeyboardInterrupt:
@@ -217,7 +220,7 @@ def reply_lines(reply: SubmissionReply) -> list[str]:
         lines += choice_lines(reply.mode_choice)
     elif speedup := reply.fastest_speedup:
         lines.append(
-            f"With --fastest, this job would reach the same loss about {speedup:.1f} times as fast."
+            f"With --fastest, this job would take its steps about {speedup:.1f} times as fast."
         )
     return lines
 
@@ -273,12 +276,18 @@ def _follow_and_report(
     *,
     as_json: bool,
     embedded: bool,
+    is_submitter: bool = False,
     extra_results: ExtraResults | None = None,
 ) -> None:
     console = make_console(stderr=as_json)
     with Reporter(console) as reporter:
         job = follow(client, job_id, reporter, ThroughputMeter())
     elapsed_s = time.monotonic() - max(start_s, reporter.queued_until_s)
+    if (timing := job.timing) is not None:
+        elapsed_s = timing.seconds
+        if is_submitter:  # the daemon has not seen this command's start
+            elapsed_s = max(elapsed_s, process_age_s(os.getpid()) - timing.queued_seconds)
+        job = replace(job, timing=replace(timing, seconds=elapsed_s))
     fields, lines = (
         extra_results(job)
         if extra_results is not None and job.state is JobStage.FINISHED
@@ -288,8 +297,8 @@ def _follow_and_report(
         print_json({"schema": SCHEMA, "job": msgspec.to_builtins(job)} | fields)
     elif job.state is JobStage.FINISHED:
         console.print(result_sentence(job, elapsed_s, embedded=embedded))
-        for text in filter(None, (efficiency_text(job), job.learning_warning)):
-            console.print(text, soft_wrap=True)
+        if job.learning_warning:
+            console.print(job.learning_warning, soft_wrap=True)
         for line in lines:
             print_line(line)
     if job.save_error:
@@ -298,6 +307,8 @@ def _follow_and_report(
         print_stderr(
             "The result is on this machine. The others are still receiving it: see greedw jobs."
         )
+    if comparison := job_comparison_text(job):
+        print_stderr(comparison)
     if job.state is JobStage.FAILED:
         raise DaemonError(
             f"the job {job_id} failed: {job.reason or 'no reason was given'}",

@@ -10,6 +10,7 @@ from typing import Final
 
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.job_text import waste_text
+from greedw_cli.jobs.time_text import machines_text
 from greedw_cli.status_details import JobDetails
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.scheduling.installations import INSTALLING
@@ -22,7 +23,7 @@ class MemberNotices:
 
     def __init__(self) -> None:
         self._known: set[str] | None = None
-        self._progress = ""
+        self._progress = self._mode = ""
         self._warned_fallbacks: set[bool] = set()
         self._next_poll_s = 0.0
 
@@ -33,6 +34,12 @@ class MemberNotices:
         for warning in job.warnings:
             if warning not in known and all(warning != skip.text for skip in job.skips):
                 print_stderr(f"warning: {warning}")
+
+    def print_mode(self, job: JobDetails) -> None:
+        """Print the job's machines and its mode, at first and after each change."""
+        if (text := machines_text(job)) and text != self._mode:
+            self._mode = text
+            print_stderr(text)
 
     def print_waste(self, job: JobDetails) -> None:
         """Warn once that more machines do not help the job, and once that it has fallen back."""
@@ -49,6 +56,7 @@ class MemberNotices:
         with contextlib.suppress(DaemonError):  # the caller reports a missing daemon
             if (job := status()) is not None:
                 self.print_warnings(job)
+                self.print_mode(job)
                 self.print_waste(job)
                 if INSTALLING in job.reason and job.reason != self._progress:
                     print_stderr(f"note: {job.reason}")

@@ -7,26 +7,33 @@ from greedw_p2p.plan.mode_records import ModeName
 
 
 def choice_lines(choice: ModeChoice) -> list[str]:
-    """Describe a chosen mode, with each mode's time for the progress of one step."""
+    """Describe a chosen mode, with each mode's estimated time per step."""
     names = {
-        ModeName.LOCAL_SGD: "local SGD",
-        ModeName.DATA_PARALLEL: "all-reduce every step",
-        ModeName.SOLO: f"{choice.fastest} alone",
+        ModeName.LOCAL_SGD: "with local SGD",
+        ModeName.DATA_PARALLEL: "with an all-reduce",
+        ModeName.SOLO: f"on {choice.fastest} alone",
     }
-    step_times = sorted(choice.takes_ms.items(), key=lambda mode: (mode[0] != choice.best, mode[1]))
-    (best, best_ms), *others = step_times
-    parts = [f"{names[best]}: {formatting.millis(best_ms)} per step of progress"]
-    lines = [", ".join(parts + [f"{names[mode]}: {formatting.millis(ms)}" for mode, ms in others])]
+    # Local SGD on whole batches takes fewer steps on each machine, so its steps are not comparable.
+    keeps_steps = choice.best is ModeName.LOCAL_SGD and choice.samples_factor <= 1
+    modes = sorted(choice.takes_ms, key=lambda mode: (mode != choice.best, choice.takes_ms[mode]))
+    parts = (
+        f"{formatting.millis(choice.takes_ms[mode])} {names[mode]}"
+        for mode in modes
+        if keeps_steps or mode is not ModeName.LOCAL_SGD
+    )
+    lines = [f"Estimated time per step: {', '.join(parts)}."]
     if choice.is_forecast:
         lines.append("This is a forecast. The mode is chosen when the job starts.")
-    if best is ModeName.LOCAL_SGD:
+    if choice.best is ModeName.LOCAL_SGD:
         return lines + _local_sgd_lines(choice)
-    if choice.obstacle:
-        lines.append(f"Local SGD is not used: {choice.obstacle}.")
-    elif best is ModeName.SOLO:
-        lines.append("More machines would not reach the same loss sooner on these links.")
-    if best is ModeName.DATA_PARALLEL and choice.reduction is Reduction.INT8:
-        lines.append("Gradients are quantized to int8.")
+    if choice.best is ModeName.SOLO:
+        lines.append(
+            "No method keeps the loss and gains time on these machines and links, so "
+            f"{choice.fastest} trains alone."
+        )
+        lines += [f"Local SGD is not used: {choice.obstacle}."] if choice.obstacle else []
+    elif choice.speedup <= 1:
+        lines.append("No further compression keeps the loss and gains time on these links.")
     return lines
 
 
@@ -40,10 +47,8 @@ def _local_sgd_lines(choice: ModeChoice) -> list[str]:
         details.append("with int8 quantization")
     if choice.overlap_steps:
         details.append("and training continues during the all-reduce")
-    source = "measured in an earlier job" if choice.is_noise_measured else "an estimate"
     timing = f"An all-reduce takes {all_reduce} and a step {step}: using {steps} per round."
-    length = (
-        f"For the loss that one machine reaches, local SGD needs about {choice.samples_factor:.1f} "
-        f"times as many steps ({source}). The job keeps its length; lengthen it to get that loss."
-    )
-    return [timing, f"{', '.join(details)}.", length]
+    result = "Each machine takes all steps on a part of the batch, and rounds average the weights."
+    if choice.samples_factor > 1:
+        result = "With local SGD, the final loss is usually higher than on one machine."
+    return [timing, f"{', '.join(details)}.", result]

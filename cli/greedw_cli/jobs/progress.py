@@ -257,6 +257,7 @@ def follow(
         else:
             missing_until_s = now_s + _MISSING_S_MAX
             record_progress(meter, job, now_s)
+            notices.print_mode(job)
             if job.mode is not None:
                 mode = job.mode.solo_trainer, job.mode.standby, len(unavailable_members(members))
                 if mode != shown_mode:

@@ -2,6 +2,7 @@
 
 import time
 
+from greedw_cli.jobs.time_text import comparison_text
 from greedw_cli.status_details import NodeDetails, newest_job
 from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.log.history import RunState
@@ -27,7 +28,7 @@ def run_lines(run: RunStatus) -> list[str]:
 
 
 def run_note(run: RunStatus) -> str:
-    """Return what a run waits for, or how to continue it; may be empty."""
+    """Return what a run waits for, how to continue it, or its time; may be empty."""
     if run.waits_for:
         return f"waits for {run.waits_for}"
     if run.state is RunState.FINISHING:
@@ -36,4 +37,4 @@ def run_note(run: RunStatus) -> str:
         return "waits for its script to reach the training"
     if run.has_ended and not run.is_closed:
         return f"to continue it: greedw resume {run.id}"
-    return ""
+    return comparison_text(run.timing)

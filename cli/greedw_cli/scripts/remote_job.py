@@ -14,8 +14,8 @@ from typing import Final, NamedTuple, NoReturn, TypeVar
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import read_status
-from greedw_cli.jobs.job_text import efficiency_text
 from greedw_cli.jobs.member_notices import MemberNotices
+from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_members
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
@@ -29,6 +29,7 @@ from greedw_p2p.adapters.recipe_summary import RecipeSummary
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
+from greedw_p2p.log.history import RunTimes
 from greedw_p2p.node.status import JobStage, NodeState
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.stored_model import read_model_file
@@ -77,11 +78,12 @@ class RemoteJob:
         self._model_file: ModelFile | None = None
         self._notices, self._members = set[str](), MemberNotices()
         self._last_step = max(recipe_summary.settings.first_step, record.resume_step)
-        self._steps_done = 0
+        self._steps_done, self._steps_taken = 0, self._last_step
         self._waits_for, self._missing_since_s = "", math.inf
         self.keeps_job = False
         """Whether the job continues when the script leaves its training early, for a restart."""
 
+        self.clock = ScriptClock()
         self.has_failed = False
         self.is_abandoned = False
         """Whether the script has given up waiting, although it has not failed itself."""
@@ -110,19 +112,22 @@ class RemoteJob:
         Raises:
             DaemonError: the job has ended before the step, or has skipped it.
         """
+        self.clock.pause()
         loss = self._wait_for(StepResult.LOSS, step, lambda: self._read_loss(step))
         if not math.isfinite(loss):  # from version 0.3.0; later ones fail the job before the step
             job = self._status()
             causes = "" if job is None else "; ".join(skip.text for skip in job.skips)
             raise DaemonError(f"step {step:,} has failed: {causes or 'its loss is not finite'}")
-        self._last_step = step
+        self._last_step = self._steps_taken = step
         return loss
 
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return the state after a kept step; raises DaemonError."""
+        self.clock.pause()
         snapshot = self._wait_for(StepResult.STATE, step, lambda: self._open_state(step))
         if self._model_file is None:
             self._model_file = self._wait_for(StepResult.MODEL_FILE, step, self._read_model_file)
+        self.clock.resume()
         return snapshot, self._model_file
 
     def restart_path(self, step: int) -> str:
@@ -146,6 +151,20 @@ class RemoteJob:
 
     def end(self) -> None:
         """Stop the job if the script has ended its training early."""
+        self.clock.pause()
+        self._stop_early()
+        self.clock.resume()
+
+    def times(self, *, is_restart: bool) -> RunTimes | None:
+        """Return the result of ``ScriptClock.times``; None if the daemon cannot tell."""
+        try:
+            jobs = [job for job in read_status(self._client).jobs if job.run == self._run]
+        except DaemonError:
+            return None
+        steps = self._steps_taken - self.settings.first_step
+        return self.clock.times(jobs, steps, is_restart=is_restart)
+
+    def _stop_early(self) -> None:
         if not (self.is_trained or self.keeps_job or self.is_abandoned):
             self._last_step = self.settings.steps
             with (
@@ -166,9 +185,9 @@ class RemoteJob:
         self.keeps_job = False
         self.end()
         with contextlib.suppress(DaemonError):
-            if (job := self._status()) is not None and job.efficiency is not None:
+            if (job := self._status()) is not None:
+                self._members.print_mode(job)
                 self._members.print_waste(job)
-                print_stderr(efficiency_text(job))
 
     def _read_model_file(self) -> ModelFile | None:
         """Return the model file of any job of the run. No other run has the same program."""

@@ -14,6 +14,7 @@ from greedw_cli.console import print_stderr
 from greedw_cli.isolation import daemon_environment
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, submit
 from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files, upload_program
+from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.submitted_files import START_PREFIX
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.control.job_calls import SubmitTraining
@@ -46,10 +47,14 @@ class ScriptSubmission:
     """Sends a script's job, with the files that ``recorder`` has seen it use."""
 
     def __init__(
-        self, directory: RunDirectory, invocation: Invocation, recorder: FileRecorder
+        self,
+        directory: RunDirectory,
+        invocation: Invocation,
+        recorder: FileRecorder,
+        clock: ScriptClock,
     ) -> None:
         self._directory, self._record = directory, directory.read()
-        self._invocation, self._recorder = invocation, recorder
+        self._invocation, self._recorder, self._clock = invocation, recorder, clock
 
     def submit(self, recipe: Recipe, recipe_summary: RecipeSummary) -> str:
         """Send the files, start the job, and return its id.
@@ -114,6 +119,7 @@ class ScriptSubmission:
                 print_stderr(f"Waiting for {_QUEUE_WAIT} ...")
                 self._directory.report_wait(_QUEUE_WAIT)
             time.sleep(_QUEUE_POLL_S)
+            self._clock.queued_s += _QUEUE_POLL_S
 
     def _read_samples(self, recipe: Recipe) -> None:
         data = recipe.loader.dataset

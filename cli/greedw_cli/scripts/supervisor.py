@@ -26,6 +26,7 @@ from greedw_cli.scripts.execution import (
 )
 from greedw_cli.scripts.hook_variables import path_with_wrappers, with_hook
 from greedw_cli.scripts.output_recorder import OutputRecorder
+from greedw_cli.scripts.script_clock import finish_times
 from greedw_cli.scripts.submitted_files import changed_files
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.control import calls
@@ -33,6 +34,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.runs.disk_waits import clear_waits
 from greedw_daemon.store.entries import PACKED
+from greedw_daemon.system.clock import process_age_s
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.adapters.library_imports import MODULES_MAX
 from greedw_p2p.errors import Exit, GreedwError, MalformedMessageError
@@ -42,6 +44,7 @@ from greedw_p2p.shipping.bundle import unpack as unpack_bundle
 _POLL_S: Final = 0.05
 _SCAN_INTERVAL_S: Final = 1.0
 _EXPECT_TIMEOUT_S: Final = 2.0
+_LAUNCH_S_MAX: Final = 60.0
 
 
 class _Supervisor:
@@ -72,6 +75,9 @@ class _Supervisor:
             OutputRecorder(directory.path, target, lambda: self._is_terminated)
             for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))
         ]
+        # The parent is the user's ``greedw`` command, unless that has ended already.
+        launch_s = min(process_age_s(os.getppid()), time.time() - record.started_s + _LAUNCH_S_MAX)
+        self._start = max(launch_s, 0.0), time.monotonic()
         self._process = subprocess.Popen(  # noqa: S603 - the user's own command
             self._command.argv(sys.executable),
             env=with_hook(
@@ -128,6 +134,7 @@ class _Supervisor:
         self._directory.update(exit_code=code, has_failed=has_failed)
         if not has_failed:
             self._directory.remove_restart_files()
+            finish_times(self._directory.path, self._execution.path, *self._start)
 
     def _stop_job(self) -> None:
         """End the job of a restarted script that has left its training early on purpose."""

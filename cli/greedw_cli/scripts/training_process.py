@@ -16,8 +16,10 @@ from greedw_cli.console import print_stderr
 from greedw_cli.scripts.execution import CommandExecution, TrainingOutcome, stdin_identity
 from greedw_cli.scripts.preemption import PLAIN_SUFFIX, PreemptibleJob
 from greedw_cli.scripts.remote_job import RemoteJob
+from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.submission import ScriptSubmission
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
+from greedw_daemon.runs.run_times import write_times
 from greedw_p2p.adapters.invocation import Invocation
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.recipe_summary import RecipeSummary, load_start, with_kept_steps
@@ -43,6 +45,7 @@ class TrainingProcess:
         self._invocation, self._seed, self._recorder = invocation, seed, recorder
         self._record, self._id = self._directory.read(), os.getpid()
         self._job: RemoteJob | None = None
+        self._clock = ScriptClock()
         self.has_begun = self._is_terminated = self._has_exited = False
         atexit.register(self._exit)
         sys.addaudithook(lambda event, _: self._exit() if event == "os.exec" else None)
@@ -56,6 +59,7 @@ class TrainingProcess:
 
     def begin(self, recipe: Recipe) -> RemoteTraining:
         """Submit the job or find it again; raises GreedwError."""
+        self._clock.pause()
         if self._recorder is None:
             job = RemoteJob.of_restart(self._directory)
             self._check_restart(job.recipe_summary, recipe)
@@ -65,7 +69,8 @@ class TrainingProcess:
         # The script may now outlive the command, so only ``sys.stdin`` may read the terminal.
         if self._execution.settings.stdin == stdin_identity():
             os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        self.has_begun = True
+        self.has_begun, self._job.clock = True, self._clock
+        self._clock.resume()
         return RemoteTraining(recipe, self._job)
 
     def _start_job(self, recipe: Recipe, recorder: FileRecorder) -> RemoteJob:
@@ -94,7 +99,7 @@ class TrainingProcess:
             names = ", ".join(sorted(variables))
             print_stderr(f"note: the members also get variables that the command has set: {names}")
         invocation = replace(self._invocation, variables=variables)
-        return ScriptSubmission(self._directory, invocation, recorder)
+        return ScriptSubmission(self._directory, invocation, recorder, self._clock)
 
     def _check_restart(self, recipe_summary: RecipeSummary, recipe: Recipe) -> None:
         try:
@@ -150,6 +155,8 @@ class TrainingProcess:
                 outcome |= TrainingOutcome.TRAINED
             if job.is_trained or job.has_failed or not job.keeps_job:
                 job.close()
+            if not job.has_failed and (times := job.times(is_restart=self._recorder is None)):
+                write_times(self._execution.path, times)
         # Python stores an uncaught exception here. A launcher may ignore the exit code.
         if hasattr(sys, "last_value") and os.getppid() != self._execution.settings.supervisor:
             self._execution.mark("failed")

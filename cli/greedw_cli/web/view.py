@@ -14,6 +14,7 @@ from greedw_cli.daemon import read_status
 from greedw_cli.jobs.job_history import CurveHistory, seconds_left
 from greedw_cli.jobs.job_text import terms_of
 from greedw_cli.jobs.run_text import notable_runs, run_note
+from greedw_cli.jobs.time_text import job_comparison_text, machines_text
 from greedw_cli.observation import event_text
 from greedw_cli.observation.status import unavailable_text
 from greedw_cli.status_details import PARTICIPATING_STATES, JobDetails, NodeDetails, newest_job
@@ -137,6 +138,7 @@ class DashboardView:
         context = {
             "job": job,
             "detail": status_text.progress_details(job),
+            "report": [*filter(None, (machines_text(job), job_comparison_text(job)))],
             "done": job.newest_round / job.rounds if has_fixed_length else None,
             "left_s": remaining_s,
             "ends_s": None if remaining_s is None else time.time() + remaining_s,

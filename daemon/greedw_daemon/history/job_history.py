@@ -13,6 +13,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from greedw_daemon.cluster.state_dir import StateDir, read_history
+from greedw_daemon.history.job_timer import JobTimer, timing_of
+from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.description.program_settings import DIGEST_LAYOUT
@@ -26,11 +28,12 @@ from greedw_p2p.log.history import (
     DataSummary,
     JobHistory,
     JobRecord,
+    JobTimes,
     RunSummary,
     unwitnessed_after,
 )
 from greedw_p2p.node.reporting.report import job_status
-from greedw_p2p.node.status import JobStage, JobStatus
+from greedw_p2p.node.status import JobStage, JobStatus, JobTiming
 from greedw_p2p.plan.goodput import ASSUMED_NOISE_BATCHES
 from greedw_p2p.wire.messages import GetHistory, HistoryUpdate
 
@@ -49,6 +52,10 @@ class JobHistoryStore:
         self._records: dict[JobId, JobRecord] = {}
         self._data_descriptions: dict[JobId, DataSummary] = {}
         self.runs: dict[JobId, RunSummary] = {}
+        self._times: dict[JobId, JobTimes] = {}
+        self.timer: JobTimer | None = None
+        """The timer of the node's current incarnation."""
+
         self._is_dirty = False
         self._is_failing = False
         self._write_task: asyncio.Task[None] | None = None
@@ -62,6 +69,7 @@ class JobHistoryStore:
             self._records = {record.state.spec.id: record for record in history.jobs}
             self._data_descriptions = {found.job: found for found in history.data}
             self.runs = {run.id: run for run in history.runs}
+            self._times = {times.job: times for times in history.times}
 
     def on_commit(self, job: JobState | None, records: Callable[[], Iterable[JobRecord]]) -> None:
         """Record the end of a job once. ``records`` returns the node's current job records."""
@@ -79,7 +87,20 @@ class JobHistoryStore:
             is_outdated = record is not records[-1] and not _has_ended(record)
             if known is None or not (is_outdated and _has_ended(known)):
                 self._records[job] = record if known is None else _prefer_complete(known, record)
+            if _has_ended(record) and (newest := self._newest_times(job)) is not None:
+                # A provisional result has ended the job for its user.
+                self._times.setdefault(job, newest[1])
         self._save()
+
+    def timing_of(self, job: JobStatus) -> JobTiming | None:
+        """Return a job's time beside the estimate for its best machine alone."""
+        if job.id in self._times and (record := self._records.get(job.id)) is not None:
+            return timing_of(record.state.spec, self._times[job.id], job.round)
+        newest = self._newest_times(job.id) if job.state.is_in_progress else None
+        return None if newest is None else timing_of(*newest, job.newest_round)
+
+    def _newest_times(self, job: JobId) -> tuple[JobSpec, JobTimes] | None:
+        return None if self.timer is None else self.timer.newest(job, monotonic_us())
 
     def states(self) -> list[JobState]:
         """Return the last known state of each job, oldest first. Any thread may call this."""
@@ -127,6 +148,7 @@ class JobHistoryStore:
     def _save(self) -> None:
         while len(self._records) > JOB_HISTORY_MAX:
             del self._records[next(iter(self._records))]
+        self._times = {job: times for job, times in self._times.items() if job in self._records}
         self._is_dirty = True
         if self._write_task is None:
             self._write_task = self._tasks.start(self._write(), "write the job history")
@@ -208,6 +230,7 @@ class JobHistoryStore:
                     tuple(self._records.values()),
                     tuple(self._data_descriptions.values()),
                     tuple(self.runs.values()),
+                    tuple(self._times.values()),
                 )
                 await asyncio.to_thread(self._directory.write_history, history)
                 self._is_failing = False

@@ -28,6 +28,7 @@ from greedw_daemon.worker.messages import SoloJobFinished
 from greedw_p2p.description.kinds import is_benchmark, is_pagerank
 from greedw_p2p.description.progress import JobState, named_metrics
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.disk_limit import require_room
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import MIB
 from greedw_p2p.log.entry import Entry, EntryKind, unpack_floats
@@ -185,6 +186,7 @@ class MetricsLog:
             self._flush_requested.clear()
 
     def _append(self, lines: list[tuple[JobId, bytes]]) -> None:
+        require_room(self._directory, sum(len(line) + 1 for _, line in lines))
         for job in dict.fromkeys(job for job, _ in lines):
             path = self._directory / f"{job}{SUFFIX}"
             if not path.exists():

@@ -35,7 +35,7 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
-from greedw_daemon.worker.messages import DeviceLost, Preload, SoloJobFinished
+from greedw_daemon.worker.messages import DeviceLost, KeptStepReached, Preload, SoloJobFinished
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
@@ -304,10 +304,14 @@ class ActiveJob:
         """Store the snapshot that accompanies ``report``. ``on_report`` is called next."""
         self._snapshots.take(report, snapshot)
 
-    def on_final_state(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
-        """Forward the final state of a solo run as the job's provisional result."""
-        if self._memory is not None:
-            self._context.provisional_results.on_solo_job_finished(report, snapshot)
+    def on_solo_state(self, report: SoloJobFinished | KeptStepReached, snapshot: Snapshot) -> None:
+        """Forward a final or kept state of solo training as a provisional result."""
+        results, worker = self._context.provisional_results, self._worker
+        if isinstance(report, KeptStepReached):
+            if worker is not None:
+                results.on_kept_step(self.id, report, snapshot, worker.send)
+        elif self._memory is not None:
+            results.on_solo_job_finished(report, snapshot)
 
     def apply(self, request: ApplyResult) -> None:
         """Keep an accepted entry's result until the entry is committed."""

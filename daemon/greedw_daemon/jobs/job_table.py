@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from greedw_daemon.history.job_timer import JobStart
 from greedw_daemon.jobs.active_job import ActiveJob
 from greedw_daemon.jobs.announcements import AnnouncedJob, Announcer
 from greedw_daemon.jobs.context import JobContext
@@ -17,6 +18,7 @@ from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, completed, obtain_state
 from greedw_daemon.network.content import Content
 from greedw_daemon.programs.output_buffer import OutputBuffer
+from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.job_memory import JobMemory
@@ -29,6 +31,7 @@ from greedw_p2p.errors import DaemonError, DataSetError, Exit, JobError, PeerErr
 from greedw_p2p.executor.events import TimePassed
 from greedw_p2p.ids import ContentDigest, EntryId, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.loading.registry import with_sizes
+from greedw_p2p.log.history import JOB_HISTORY_MAX
 from greedw_p2p.node.effects import (
     ApplyResult,
     BeginAttempt,
@@ -92,6 +95,7 @@ class JobTable:
         self.baselines: Final[dict[JobId, MajorityBaseline]] = {}
         """Majority-class baselines of ended jobs, where known."""
 
+        self._first_seen_us: dict[JobId, int] = {}
         self._past_progress = 0
         self._running_job_id: JobId | None = None
         self.queue: Final = QueueStore(context, self._create_job)
@@ -188,6 +192,11 @@ class JobTable:
         """Return the time that this machine needs for a whole round of a job."""
         memory = self._memory_of(job)
         return StepTime() if memory is None else memory.step_time
+
+    def start_of(self, job: JobId) -> JobStart | None:
+        """Return when this node began to load a job; None if it has not."""
+        at_us = self._first_seen_us.get(job)
+        return None if at_us is None else JobStart(at_us, self.step_time_of(job).load_us)
 
     def announce_script(
         self,
@@ -496,6 +505,9 @@ class JobTable:
         return None if active_job is None else active_job.memory
 
     def _create_job(self, job: JobId) -> ActiveJob:
+        self._first_seen_us.setdefault(job, monotonic_us())
+        if len(self._first_seen_us) > JOB_HISTORY_MAX:
+            del self._first_seen_us[next(iter(self._first_seen_us))]
         return ActiveJob(job, self._context, self._cache, self._output)
 
     async def _load_state(self, digest: StateDigest) -> Snapshot | None:

@@ -11,6 +11,8 @@ Rules:
 2. A job is reported as finished once its checkpoint and metrics are on disk. It remains finished in
    later incarnations, and its status warns if the other members never receive the result. If the
    job fails or is stopped before it is reported as finished, no provisional checkpoint remains.
+3. If a quorum needs long to fetch a state, a script on this machine also gets its kept states
+   before their commit. The trainer may then pass kept steps that no other member has.
 """
 
 import asyncio
@@ -23,11 +25,11 @@ from greedw_daemon.checkpoints.store import NO_LINEAGE, CheckpointStore
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.history.metrics_log import MetricsLog
-from greedw_daemon.runs.checkpoint_space import CheckpointSpace
+from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
-from greedw_daemon.worker.messages import SoloJobFinished
+from greedw_daemon.worker.messages import KeptStepReached, PassKeptStep, SoloJobFinished
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.ids import JobId, StateDigest
@@ -38,9 +40,11 @@ from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.node.reporting.report import job_status
 from greedw_p2p.node.status import JobStage, JobStatus
+from greedw_p2p.plan.followers import quorum_transfer_us
 from greedw_p2p.snapshot import Snapshot
 
 POLL_INTERVAL_S: Final = 0.05
+_SLOW_TRANSFER_US: Final = 1_000_000
 
 _TRANSFER_PENDING_REASON: Final = "the result is here; the other machines do not have it yet"
 _LOCAL_ONLY_REASON: Final = "only this machine has the result"
@@ -62,14 +66,15 @@ class ProvisionalResults:
         history: JobHistoryStore,
         metrics: MetricsLog,
         feed: EventFeed,
-        space: CheckpointSpace,
+        results: ScriptResults,
     ) -> None:
         """Load the provisional results that earlier incarnations left on disk."""
         self._node = node
-        self._store, self._space = store, space
+        self._store = store
         self._history = history
         self._metrics_log = metrics
         self._feed = feed
+        self._results = results
         self._published_results: dict[JobId, tuple[JobState, StateDigest]] = {}
         self._newest_job: JobId | None = None
         """Job of the newest checkpoint, whether provisional or committed."""
@@ -100,6 +105,31 @@ class ProvisionalResults:
         ):
             self._accepted_jobs.add(job)
             self._tasks.start(self._save(report, snapshot), "save a provisional result")
+
+    def on_kept_step(
+        self,
+        job: JobId,
+        report: KeptStepReached,
+        snapshot: Snapshot,
+        reply: Callable[[PassKeptStep], None],
+    ) -> None:
+        """Store a kept state for a local script, if its replication would delay the script."""
+        ledger, me = self._node.ledger, self._node.me
+        running = None if ledger is None else ledger.running_job
+        if ledger is None or running is None or running.spec.id != job or me not in ledger.config:
+            return
+        run = self._history.runs.get(running.spec.run or job)
+        needed_us = quorum_transfer_us(ledger.view, ledger.config, me.node, snapshot.nbytes)
+        if run is None or run.origin != me.node or needed_us < _SLOW_TRANSFER_US:
+            return
+
+        async def store() -> None:
+            if await self._results.keep_uncommitted(
+                running, report.rounds_done, report.losses, snapshot
+            ):
+                reply(PassKeptStep(report.rounds_done))
+
+        self._tasks.start(store(), "store a kept state")
 
     def is_on_disk(self, job: JobId) -> bool:
         """Return whether a provisional checkpoint was written for a job."""
@@ -199,7 +229,7 @@ class ProvisionalResults:
         view, digest = ledger.view, snapshot.state
         try:
             checkpoint = Checkpoint(entry, view, digest, None)
-            await asyncio.to_thread(self._space.write_provisional, checkpoint, snapshot)
+            await asyncio.to_thread(self._results.space.write_provisional, checkpoint, snapshot)
             if self._state_of(spec.id).is_busy:
                 committed_rounds = self._history.completed_rounds(spec.id, self._node.records())
                 await self._metrics_log.write_provisional(report, committed_rounds)

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.runs.directory import DIRECTORY, RunDirectory
 from greedw_daemon.runs.disk_waits import evict_for_waits
+from greedw_daemon.runs.run_times import read_times
 from greedw_daemon.runs.status import RunStatus, run_statuses
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.log_setup import get_logger
@@ -189,6 +190,7 @@ class RunRegistry:
                         directory.is_closed(),
                         # The time keeps versions rising if a crash has lost the newest ones.
                         time.time_ns() // 1_000_000,
+                        times=read_times(directory.path),
                     )
                 unread.discard(directory.path.name)
         return runs, not unread

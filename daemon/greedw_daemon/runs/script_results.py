@@ -97,8 +97,7 @@ class ScriptResults:
     def record_uncommitted(self, job: JobState, rounds_done: int, losses: bytes) -> None:
         """Store a solo trainer's newest losses, which end with round ``rounds_done``.
 
-        A segment can take minutes, and the script should not wait for its commit. The script cannot
-        pass a kept step on these losses, so its weights always come from the log. If the trainer
+        A segment can take minutes, and the script should not wait for its commit. If the trainer
         fails, the losses of the repeated rounds replace them.
         """
         spec, means = job.spec, unpack_floats(losses)
@@ -110,6 +109,32 @@ class ScriptResults:
             )
             stored = stored_means(spec, spec.script, rounds)
             self._submit(partial(self._write_losses, spec.run, list(stored)))
+
+    async def keep_uncommitted(
+        self, job: JobState, rounds_done: int, losses: bytes, snapshot: Snapshot
+    ) -> bool:
+        """Store a solo trainer's kept state and the losses up to it; False if there is no room.
+
+        The state has no reservation, so it must leave room for one that the script has to fetch.
+        """
+        spec, run = job.spec, job.spec.run
+        assert run is not None, "only a run has kept steps"
+        files, step = self._files(run), spec.steps_before(rounds_done)
+
+        def put() -> bool:
+            if self._failed_writes or step < self.released_step(run):
+                return False
+            try:
+                self._store.make_room(2 * snapshot.nbytes)
+                files.write_losses((), syncs=True)
+                source = proc_files.descriptor_path(snapshot.descriptor)
+                self._store.put(files.entry, files.state_path(step).name, source)
+            except (OSError, DataSetError):
+                return False
+            return True
+
+        self.record_uncommitted(job, rounds_done, losses)
+        return await asyncio.wrap_future(self._thread.submit(put))
 
     def write_checkpoint(
         self, checkpoint: Checkpoint, snapshot: Snapshot | None, keep: int

@@ -7,7 +7,7 @@ import msgspec
 from greedw_p2p.errors import NO_ROOM_HINT
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.log.history import RunState, RunSummary
-from greedw_p2p.node.status import JobStage, JobStatus
+from greedw_p2p.node.status import JobStage, JobStatus, TimeComparison
 
 
 class RunStatus(msgspec.Struct, frozen=True):
@@ -27,6 +27,9 @@ class RunStatus(msgspec.Struct, frozen=True):
     is_closed: bool = False
     needs_job: bool = False
     """Whether the script lacks steps that only a new job can compute."""
+
+    timing: TimeComparison | None = None
+    """None until the script has ended without an error."""
 
     @property
     def has_ended(self) -> bool:
@@ -69,7 +72,8 @@ def run_statuses(
             waits_for = "; and for ".join(filter(None, waits))
         identity = run.id, state, run.command, run.machine, is_local, run.started_s
         job_id = None if job is None else job.id
-        statuses.append(RunStatus(*identity, job_id, waits_for, run.is_closed, needs_job))
+        timing = None if run.times is None else TimeComparison.of_run(run.times)
+        statuses.append(RunStatus(*identity, job_id, waits_for, run.is_closed, needs_job, timing))
     return statuses
 
 

@@ -53,6 +53,7 @@ from greedw_daemon.worker.messages import (
     JobOpened,
     LoadProgram,
     OpenJob,
+    PassKeptStep,
     Preload,
     ProbeData,
     ProgramLoaded,
@@ -295,7 +296,7 @@ class JobRunner:
                 self._speculate(request)
             case TrainSegment():
                 self._start_segment(request)
-            case BucketArrived() | CancelComputation() | FinishSegment():
+            case BucketArrived() | CancelComputation() | FinishSegment() | PassKeptStep():
                 pass  # the computation that the request refers to has already ended
 
     def _interrupt_solo(self, request: Request) -> None:
@@ -305,6 +306,8 @@ class JobRunner:
             return
         if isinstance(request, FinishSegment):
             solo.end_segment_early()
+        elif isinstance(request, PassKeptStep):
+            solo.stored_round = request.rounds_done
         elif solo.pending_request is not None:
             solo.cancel()
             self._solo = None

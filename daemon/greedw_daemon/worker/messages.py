@@ -160,7 +160,22 @@ class ChangeMode(Record, frozen=True, tag="change-mode"):
     memory: int = -1
 
 
-Request = Preload | LoadProgram | ProbeData | OpenJob | ReopenJob | ChangeMode | WorkRequest
+class PassKeptStep(Record, frozen=True, tag="pass-kept-step"):
+    """Reply to ``KeptStepReached``: the state is stored, so the segment need not end there."""
+
+    rounds_done: Counter
+
+
+Request = (
+    PassKeptStep
+    | Preload
+    | LoadProgram
+    | ProbeData
+    | OpenJob
+    | ReopenJob
+    | ChangeMode
+    | WorkRequest
+)
 
 # -- reports ----------------------------------------------------------------------------------
 
@@ -246,6 +261,13 @@ class SoloJobFinished(Record, frozen=True, tag="trained-to-end"):
     weights: bytes = b""
 
 
+class KeptStepReached(Record, frozen=True, tag="kept-step-reached"):
+    """Report of a solo trainer's kept state, with its snapshot and all uncommitted losses."""
+
+    rounds_done: Counter
+    losses: bytes
+
+
 class Failed(Record, frozen=True, tag="failed"):
     """Report of an exception that ends the worker. ``detail`` is the end of the traceback.
 
@@ -264,6 +286,7 @@ Report = (
     | JobOpened
     | DataRefused
     | SoloJobFinished
+    | KeptStepReached
     | Failed
     | DeviceLost
     | WorkReport

@@ -13,9 +13,10 @@ requests between rounds. Rules:
    does not have to wait until the last segment is requested and the other members have it.
 4. Each non-empty segment ends with a snapshot. The report of the job's end uses the same snapshot
    as the last segment.
-5. A segment ends at each step whose state a script needs.
+5. A segment ends at each step whose state a script needs. The worker also reports that state at
+   once. If the daemon stores it while the previous segment is uncommitted, the segment continues.
 6. A script's losses are also reported while their segment is requested, just before a round. A job
-   that is stopped therefore ends after a later step than the script has seen.
+   that is stopped therefore ends after a later step than the script has seen, except by rule 5.
 """
 
 import math
@@ -31,6 +32,7 @@ from greedw_daemon.worker.fault import WorkerFault
 from greedw_daemon.worker.job_loading import OpenedJob
 from greedw_daemon.worker.live_state import LiveState
 from greedw_daemon.worker.messages import (
+    KeptStepReached,
     SegmentTrained,
     SendReport,
     SoloJobFinished,
@@ -60,6 +62,9 @@ class SoloTrainer:
         """Start before round ``round_number``, from the committed state that the replica holds."""
         self.pending_request: TrainSegment | None = None
         """The pending request for a segment, if any."""
+
+        self.stored_round = 0
+        """The newest kept round whose state the daemon has stored before its commit."""
 
         self._opened: Final = opened
         self._report: Final = report
@@ -145,7 +150,8 @@ class SoloTrainer:
     def _is_paused(self) -> bool:
         is_full = len(self._evaluations) == EVALUATIONS_MAX or len(self._losses) == ROUNDS_MAX
         spec = self._opened.spec
-        is_kept = self._round > self._first_round and spec.keeps_state_after(self._round)
+        is_new = self._round > max(self._first_round, self.stored_round)
+        is_kept = is_new and spec.keeps_state_after(self._round)
         return self._must_pause or is_full or is_kept or self._round >= spec.rounds
 
     def _keep_alive(self) -> None:
@@ -195,7 +201,17 @@ class SoloTrainer:
             if self.pending_request is not None and self._round == self._first_round:
                 self._deliver()
         elif self._round > number and self._is_paused:
+            self._report_if_kept()
             self._report_if_finished()
+
+    def _report_if_kept(self) -> None:
+        spec, previous = self._opened.spec, self._previous_segment
+        if self._round < spec.rounds and spec.keeps_state_after(self._round):
+            losses = (previous.losses if previous else b"") + np.array(
+                self._losses, "<f4"
+            ).tobytes()
+            with suppress(CheckpointError):  # the segment's end tries again
+                self._report(KeptStepReached(self._round, losses), self._save())
 
     def _report_if_finished(self) -> None:
         """Report the final state if committing the trained rounds will finish the job."""

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from greedw_p2p.errors import NO_ROOM_HINT
 from greedw_p2p.ids import MemberId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import EntryKind
@@ -152,19 +153,15 @@ class HealthMonitor:
         return (HealthWarning("worker", text, advice),)
 
     def _check_disk_space(self) -> tuple[HealthWarning, ...]:
-        """Warn while a script's job waits for disk space."""
+        """Warn while a job waits for disk space."""
         context = self._context
         job = None if context.ledger is None else context.ledger.running_job
         if job is None or not context.job_waits_for:
             return ()
-        text = (
-            f"job {job.spec.id} waits for {context.job_waits_for}, to store the next state that "
-            "its script needs"
-        )
-        advice = (
-            "the job continues when its script has read the stored states, or when you free up "
-            "disk space there; greedw clean lists what is stored"
-        )
+        text = f"job {job.spec.id} waits for {context.job_waits_for}"
+        advice = NO_ROOM_HINT
+        if job.spec.run:
+            advice += "; a script also frees space as it reads its states"
         return (HealthWarning("disk", text, advice),)
 
     def _check_idle_members(self) -> tuple[HealthWarning, ...]:

@@ -36,6 +36,7 @@ from greedw_daemon.worker.messages import (
     DeviceLost,
     Failed,
     JobOpened,
+    KeptStepReached,
     LoadProgram,
     OpenJob,
     ProbeData,
@@ -80,8 +81,8 @@ class WorkerListener(Protocol):
         """Take the snapshot that accompanies a report. ``on_report`` follows."""
         ...
 
-    def on_final_state(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
-        """Handle the job's final state, which the worker reached in single-node mode."""
+    def on_solo_state(self, report: SoloJobFinished | KeptStepReached, snapshot: Snapshot) -> None:
+        """Handle a final or kept state, which the worker reached in single-node mode."""
         ...
 
     def on_output(self, text: str) -> None:
@@ -508,9 +509,9 @@ class Worker:
                 reply_future = self._pending_replies.popleft()
                 if not reply_future.done():
                     reply_future.set_exception(DataSetError(message, hint=hint))
-            case SoloJobFinished():
+            case SoloJobFinished() | KeptStepReached():
                 if snapshot is not None:  # None if the daemon is out of file descriptors
-                    self._listener.on_final_state(report, snapshot)
+                    self._listener.on_solo_state(report, snapshot)
             case Failed(message=message, detail=detail):
                 self.has_raised, self.saved = True, snapshot
                 self._failure = self._error(f"failed: {message}", detail)

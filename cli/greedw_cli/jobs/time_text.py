@@ -1,0 +1,60 @@
+"""Text for a job's machines and mode, and for its time beside that of the best machine alone."""
+
+from typing import Final
+
+from greedw_cli import formatting
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.node.status import JobStage, JobStatus, TimeComparison
+
+_SAME_RATIO: Final = 1.05
+"""Times within this ratio count as equal, because the estimate is no more accurate."""
+
+
+def machines_text(job: JobStatus) -> str:
+    """Name the machines and the mode of a job's newest rounds; empty if they are unknown."""
+    if (timing := job.timing) is None:
+        return ""
+    if timing.single_node:
+        mode = "single-node"
+        if timing.parallel_rounds:
+            mode += f", after {formatting.plural(timing.parallel_rounds, 'data-parallel round')}"
+    else:
+        mode = "all-reduce every step"
+        if job.local_steps:
+            mode = f"local SGD with {formatting.plural(job.local_steps, 'step')} per round"
+        methods = [f"rank {job.rank}"] if job.rank else []
+        methods += ["int8"] if job.reduction is Reduction.INT8 else []
+        if methods:
+            mode += f", compressed to {' and '.join(methods)}"
+        if methods and job.compression > 1:
+            mode += f" ({job.compression:,.1f} times fewer bytes)"
+    return f"Machines: {formatting.listing(timing.machines)}. Mode: {mode}."
+
+
+def job_comparison_text(job: JobStatus) -> str:
+    """Compare a finished job's time; empty for a script's job, whose run has the comparison."""
+    is_due = job.state is JobStage.FINISHED and job.run is None
+    return comparison_text(job.timing) if is_due else ""
+
+
+def comparison_text(timing: TimeComparison | None) -> str:
+    """Compare a time with the estimate for the best machine alone; empty if it is unknown."""
+    if timing is None:
+        return ""
+    subject = "Training time, without the restarted script" if timing.training_only else "Time"
+    text = f"{subject}: {_duration(timing.seconds)}"
+    if timing.queued_seconds >= 1:
+        text += f", after {_duration(timing.queued_seconds)} in the queue"
+    if not timing.best:
+        return f"{text}."
+    ratio, verdict = timing.alone_seconds / max(timing.seconds, 1e-6), "about as fast"
+    if ratio > _SAME_RATIO:
+        verdict = f"{ratio:.1f} times as fast"
+    elif ratio < 1 / _SAME_RATIO:
+        verdict = f"slower, by {_duration(timing.seconds - timing.alone_seconds)}"
+    alone = _duration(timing.alone_seconds)
+    return f"{text}. Estimate for {timing.best} alone: {alone}. greedw was {verdict}."
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:.1f} s" if seconds < 1_000 else formatting.duration(seconds)

@@ -1,0 +1,84 @@
+"""Compares a run's time with the estimate for its command on the best machine alone.
+
+The estimate is the command's time, minus the time that only greedw causes, plus the best machine's
+time for the same steps. The script's loading, evaluations and saving therefore count on both sides.
+Left out are the submission, the script's loop between kept steps, whose batches the step time
+includes, and the script's waits for a CPU core, which it shares with the worker.
+"""
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from greedw_cli.console import print_stderr
+from greedw_cli.jobs.time_text import comparison_text
+from greedw_daemon.runs.run_times import read_times, write_times
+from greedw_daemon.worker.run_queue import RunQueueWait
+from greedw_p2p.log.history import RunTimes
+from greedw_p2p.node.status import JobStatus, TimeComparison
+
+
+class ScriptClock:
+    """Sums the time that the training process spends only because of greedw."""
+
+    def __init__(self) -> None:
+        self._run_queue = RunQueueWait()
+        self._excluded_ns = self._waited_ns = 0
+        self._paused_ns: int | None = None
+        self.queued_s = 0.0
+        """The wait for a place in a full queue."""
+
+    def pause(self) -> None:
+        """Stop counting the time as the script's own."""
+        if self._paused_ns is None:
+            self._paused_ns = self._now_ns()
+
+    def resume(self) -> None:
+        """Count the time as the script's own again."""
+        if self._paused_ns is not None:
+            self._excluded_ns += self._now_ns() - self._paused_ns
+        self._paused_ns = None
+
+    def times(self, jobs: Sequence[JobStatus], steps: int, *, is_restart: bool) -> RunTimes | None:
+        """Return the times without the script's own part, which ``finish_times`` adds.
+
+        A restarted script has not run beside all of its ``jobs``, so only their times are compared.
+        """
+        known = [job.timing for job in jobs if job.timing is not None and job.timing.best]
+        if not known or len(known) < len(jobs):
+            return None
+        fastest = min(known, key=lambda timing: timing.alone_step_ms)
+        queued_s = self.queued_s + sum(timing.queued_seconds for timing in known)
+        self.resume()
+        total_s = (self._excluded_ns + self._run_queue_ns()) / 1e9 - queued_s
+        if is_restart:
+            total_s = sum(timing.seconds for timing in known)
+        alone_s = steps * fastest.alone_step_ms / 1e3
+        total_us, alone_us, queued_us = (max(int(1e6 * s), 0) for s in (total_s, alone_s, queued_s))
+        return RunTimes(total_us, alone_us, queued_us, fastest.best, is_training_only=is_restart)
+
+    def _now_ns(self) -> int:
+        return time.monotonic_ns() - self._run_queue_ns()
+
+    def _run_queue_ns(self) -> int:
+        with suppress(OSError):  # the script has trained in a thread, which has ended
+            self._waited_ns = self._run_queue.total_ns()
+        return self._waited_ns
+
+
+def finish_times(run: Path, execution: Path, launch_s: float, started_s: float) -> None:
+    """Complete the training process's times when the command has ended, and print and store them.
+
+    ``launch_s`` is greedw's time before it started the command, at the monotonic ``started_s``.
+    """
+    if (times := read_times(execution)) is None:
+        return
+    if not times.is_training_only:
+        command_us = max(int(1e6 * (time.monotonic() - started_s)) - times.queued_us, 0)
+        alone_us = times.alone_us + max(command_us - times.total_us, 0)
+        times = replace(times, total_us=command_us + int(1e6 * launch_s), alone_us=alone_us)
+    write_times(run, times)
+    print_stderr(comparison_text(TimeComparison.of_run(times)))

@@ -1,0 +1,166 @@
+"""Measures the running job's time, and estimates the time that each member would need alone.
+
+The estimate is the mean of the member's solo round time (``Speed.idle_solo_ns``) over the committed
+steps. Run-queue wait is left out, because greedw's own processes cause much of it.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from greedw_p2p.description.kinds import is_benchmark, is_pagerank
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.log.history import JobTimes
+from greedw_p2p.node.status import JobTiming
+from greedw_p2p.plan.mode import trains_solo
+from greedw_p2p.plan.shares.speeds import fold_speeds
+from greedw_p2p.view import Speed, View
+
+FORWARD_FRACTION: Final = 1 / 3
+"""Assumed time of an evaluated sample relative to a trained one, until an entry has measured it."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobStart:
+    """The time at which this node began to load a job, and the job's own loading time."""
+
+    at_us: int
+    load_us: int
+
+
+class JobTimer:
+    """Follows the log. A job whose first entry this node has missed has no times."""
+
+    def __init__(
+        self, name_of: Callable[[NodeId], str], start_of: Callable[[JobId], JobStart | None]
+    ) -> None:
+        self._name_of, self._start_of = name_of, start_of
+        self._queued_us: dict[JobId, int] = {}
+        self._blocked: tuple[JobId, ...] = ()
+        self._last_commit_us = 0
+        self._job: _TimedJob | None = None
+
+    def on_commit(self, entry: Entry, view: View, now_us: int) -> None:
+        """Record an entry. ``view`` is the view after it."""
+        for blocked in self._blocked:
+            self._queued_us[blocked] += now_us - self._last_commit_us
+        job = entry.job
+        is_running = job is not None and job.phase is JobPhase.RUNNING
+        if job is not None:
+            spec = job.spec
+            if self._job is None or self._job.spec.id != spec.id:
+                is_training = not is_benchmark(spec.kind) and not is_pagerank(spec.kind)
+                is_first = is_training and is_running and job.next_round == spec.first_round
+                start = self._start_of(spec.id) or JobStart(now_us, 0)
+                queued_us = self._queued_us.get(spec.id, 0)
+                self._job = _TimedJob(job, view, start, queued_us, now_us) if is_first else None
+            if self._job is not None:
+                self._job.add(entry, job, view)
+        waiting = tuple(queued.spec.id for queued in entry.queue)
+        self._queued_us = {one: self._queued_us.get(one, 0) for one in waiting}
+        self._blocked, self._last_commit_us = waiting if is_running else waiting[1:], now_us
+
+    def newest(self, job: JobId, now_us: int) -> tuple[JobSpec, JobTimes] | None:
+        """Return a job's spec and its times so far; None unless it is the newest job."""
+        if (timed := self._job) is None or timed.spec.id != job:
+            return None
+        return timed.spec, timed.times(self._name_of, now_us)
+
+
+def timing_of(spec: JobSpec, times: JobTimes, rounds_done: int) -> JobTiming:
+    """Compare a job's time with that of its best machine for the rounds before ``rounds_done``."""
+    rounds_done = max(rounds_done, spec.first_round)
+    steps = spec.samples_between(spec.first_round, rounds_done) / spec.batch  # some are short
+    evaluations = -(-(rounds_done - spec.first_round) // spec.rounds_between_evaluations)
+    own_us = times.load_us + evaluations * times.evaluation_us if spec.run is None else 0
+    return JobTiming(
+        seconds=times.total_us / 1e6,
+        alone_seconds=round(own_us / 1e6 + steps * times.step_ns / 1e9, 6),
+        queued_seconds=times.queued_us / 1e6,
+        best=times.best,
+        training_only=spec.run is not None,
+        start_up_seconds=times.start_up_us / 1e6,
+        alone_step_ms=times.step_ns / 1e6,
+        machines=times.machines,
+        single_node=times.is_solo,
+        parallel_rounds=times.parallel_rounds,
+    )
+
+
+class _TimedJob:
+    """The sums over one job's entries."""
+
+    def __init__(
+        self, job: JobState, view: View, start: JobStart, queued_us: int, now_us: int
+    ) -> None:
+        self.spec: Final = job.spec
+        self._rounds_done, self._view = job.next_round, view
+        self._began_us = min(start.at_us + queued_us, now_us)
+        self._load_us, self._queued_us, self._started_us = start.load_us, queued_us, now_us
+        self._machines: tuple[NodeId, ...] = ()
+        self._is_solo, self._parallel_rounds = False, 0
+        self._total_ns, self._rounds = Counter[NodeId](), Counter[NodeId]()
+        self._evaluation_us: dict[NodeId, int] = {}
+
+    def add(self, entry: Entry, job: JobState, view: View) -> None:
+        rounds, self._rounds_done = job.next_round - self._rounds_done, job.next_round
+        if job.phase is JobPhase.RUNNING:
+            self._view = view
+            self._update_machines(entry, view)
+        if entry.kind.trains and rounds > 0:
+            self._parallel_rounds += entry.kind is EntryKind.ROUND
+            speeds = self._view.speeds
+            if job.phase is not JobPhase.RUNNING:  # the view has dropped the job's speeds
+                speeds = fold_speeds(speeds, entry.delta.reports, self._view.members)
+            measured = {report.node for report in entry.delta.reports if report.units}
+            for speed in (speed for speed in speeds if speed.node in measured):
+                self._total_ns[speed.node] += rounds * self._step_ns(speed)
+                self._rounds[speed.node] += rounds
+        elif entry.kind is EntryKind.EVALUATION:
+            for report in entry.delta.reports:
+                parts = (part for part in entry.contributions if part.member.node == report.node)
+                if units := sum(part.units for part in parts):
+                    whole_us = report.compute_us * self.spec.held_out // units
+                    before_us = self._evaluation_us.get(report.node, whole_us)
+                    self._evaluation_us[report.node] = min(before_us, whole_us)
+
+    def times(self, name_of: Callable[[NodeId], str], now_us: int) -> JobTimes:
+        spec = self.spec
+        # A member that has not computed was only timed briefly, which is optimistic.
+        percent = max(self._view.sustained_percent, 100)
+        step_ns = {s.node: self._step_ns(s) * percent // 100 for s in self._view.speeds}
+        step_ns |= {node: self._total_ns[node] // rounds for node, rounds in self._rounds.items()}
+        best = min(step_ns, key=step_ns.__getitem__, default=NodeId(""))
+        best_ns = step_ns.get(best, 0)
+        assumed_us = int(FORWARD_FRACTION * best_ns * spec.held_out / spec.batch / 1_000)
+        return JobTimes(
+            job=spec.id,
+            machines=tuple(sorted(map(name_of, self._machines))),
+            is_solo=self._is_solo,
+            parallel_rounds=self._parallel_rounds,
+            total_us=now_us - self._began_us,
+            start_up_us=self._started_us - self._began_us,
+            queued_us=self._queued_us,
+            best=best and name_of(best),
+            load_us=self._load_us,
+            step_ns=best_ns,
+            evaluation_us=self._evaluation_us.get(best, assumed_us),
+        )
+
+    def _step_ns(self, speed: Speed) -> int:
+        samples = self.spec.round_samples
+        return speed.idle_solo_ns(samples) * self.spec.batch // samples
+
+    def _update_machines(self, entry: Entry, view: View) -> None:
+        was_solo, self._is_solo = self._is_solo, trains_solo(view, entry.leader)
+        if self._is_solo:
+            self._machines = (entry.leader,)
+        elif entry.kind is EntryKind.ROUND:
+            self._machines = tuple({part.member.node for part in entry.contributions})
+        elif was_solo or not self._machines:
+            absent = {*view.standby, *self.spec.excluded_nodes}
+            self._machines = tuple(node for node in view.members if node not in absent)

@@ -1,0 +1,81 @@
+"""A run's time beside the estimate for the best machine alone."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from greedw_cli.jobs.time_text import comparison_text, machines_text
+from greedw_cli.scripts import script_clock
+from greedw_daemon.history.job_timer import JobTimer, timing_of
+from greedw_daemon.runs.run_times import write_times
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.node.status import JobTiming
+from tests.node.consensus.test_solo_trainer_selection import SECOND_US, training
+
+TIMING = JobTiming(60, 100, 30, "desk", False, 10, 1_000, ("desk", "shed"), False, 7)
+
+
+@pytest.mark.parametrize(
+    ("is_restart", "subject", "alone"),
+    [(False, "Time: 76.0", 115), (True, "Training time, without the restarted script: 60.0", 100)],
+)
+def test_own_work_counts_on_both_sides_and_the_start_up_only_for_greedw(
+    monkeypatch, tmp_path, capsys, is_restart, subject, alone
+):
+    spent_s = [10]  # the script loads
+    now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
+    monkeypatch.setattr(script_clock, "time", now)
+    monkeypatch.setattr(script_clock.RunQueueWait, "total_ns", lambda _: 0)
+    clock = script_clock.ScriptClock()
+    for waited_s in (30, 10, 50):  # the queue, the start-up and the steps
+        clock.pause()
+        spent_s.append(waited_s)
+    clock.resume()
+    spent_s.append(5)  # the script saves
+    write_times(tmp_path, clock.times([SimpleNamespace(timing=TIMING)], 100, is_restart=is_restart))
+    script_clock.finish_times(tmp_path, tmp_path, launch_s=1, started_s=0)
+    assert capsys.readouterr().err.startswith(
+        f"{subject} s, after 30.0 s in the queue. Estimate for desk alone: {alone}.0 s."
+    )
+
+
+@pytest.mark.parametrize(
+    ("seconds", "verdict"),
+    [(50, "2.0 times as fast"), (102, "about as fast"), (130, "slower, by 30.0 s")],
+)
+def test_comparison_ends_with_a_verdict(seconds, verdict):
+    assert comparison_text(replace(TIMING, seconds=seconds)).endswith(f"greedw was {verdict}.")
+
+
+def test_compression_is_named_only_while_rounds_use_it():
+    mode = {"rank": 8, "reduction": Reduction.FLOAT32, "compression": 51.0, "local_steps": 0}
+    assert machines_text(SimpleNamespace(timing=TIMING, **mode)) == (
+        "Machines: desk and shed. Mode: all-reduce every step, compressed to rank 8 (51.0 times "
+        "fewer bytes)."
+    )
+    solo = replace(TIMING, machines=("desk",), single_node=True)
+    assert machines_text(SimpleNamespace(timing=solo, **mode)) == (
+        "Machines: desk. Mode: single-node, after 7 data-parallel rounds."
+    )
+
+
+def test_queued_job_is_timed_without_its_wait_and_against_the_faster_machine():
+    size = {"samples": 16 * 10, "epochs": 1, "alone": True}
+    cluster = training(90_000, 60_000, **size)
+    cluster.run_for(SECOND_US)
+    second, ledger = cluster.submit(0, **size, may_queue=True), cluster.hosts[0].node.ledger
+    timer, seen = JobTimer(str, lambda _: None), set()
+
+    def has_ended() -> bool:
+        if ledger.index not in seen:
+            seen.add(ledger.index)
+            timer.on_commit(ledger.entry, ledger.view, cluster.agenda.now_us)
+        return ledger.job.spec.id == second and ledger.running_job is None
+
+    cluster.run_until(has_ended, within_us=30 * SECOND_US)
+    timing = timing_of(*timer.newest(second, cluster.agenda.now_us), 10)
+    assert (timing.best, len(timing.machines)) == (cluster.hosts[1].node_id, 2)
+    assert timing.alone_seconds == pytest.approx(0.06 * (160 + 8 / 3), rel=0.02)
+    assert timing.seconds == pytest.approx(6.3, abs=0.5)
+    assert timing.queued_seconds == pytest.approx(5.3, abs=0.7)
