@@ -21,6 +21,7 @@ A PyTorch job's whole step is timed in single-node mode, because that is the alt
 """
 
 import math
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from statistics import median
@@ -139,7 +140,8 @@ def initialize_for_timing(replica: Replica, spec: JobSpec) -> None:
 
 def compute_for_timing(replica: Replica, gradient: Gradient | None, count: int) -> float:
     """Compute a share of the first ``count`` samples, and return their total loss."""
-    replica.begin_share(count, lambda: None, extends=False)
+    # Local SGD would split the batches of a small share.
+    replica.begin_share(sys.maxsize, lambda: None, extends=False)
     return replica.compute(0, 0, count, gradient=gradient, ready=lambda _bucket: None).loss_sum
 
 
@@ -189,6 +191,11 @@ def calibrate_job(
     times_solo = replica.accumulates and spec.mode.local is None and rounds >= APPLY_PASSES
     measure = program_cost if spec.kind == PROGRAM and not times_solo else fit_cost
     cost = measure(time_of, samples, spec.unit_samples) if spec.mode.local is None else JobCost()
+    if (local := spec.mode.local) is not None and local.splits_batches:
+        step = program_cost(time_of, spec.batch, spec.part_samples)
+        cost = JobCost(
+            step.sample_ns, step.fixed_ns * local.round_steps
+        )  # each node takes all steps
     if not cost.sample_ns and (spec.mode.local is not None or spec.kind == PROGRAM):
         cost = JobCost(measure_sample_ns(time_of, min(spec.unit_samples, samples)))
     if not cost.sample_ns:
