@@ -16,7 +16,7 @@ from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JobTimes
 from greedw_p2p.node.status import JobTiming
-from greedw_p2p.plan.mode import trains_solo
+from greedw_p2p.plan.mode import is_faster, trains_solo
 from greedw_p2p.plan.shares.speeds import fold_speeds
 from greedw_p2p.view import Speed, View
 
@@ -135,6 +135,8 @@ class _TimedJob:
         step_ns = {s.node: self._step_ns(s) * percent // 100 for s in self._view.speeds}
         step_ns |= {node: self._total_ns[node] // rounds for node, rounds in self._rounds.items()}
         best = min(step_ns, key=step_ns.__getitem__, default=NodeId(""))
+        if self._is_solo and (own_ns := step_ns.get(self._machines[0])):
+            best = best if is_faster(step_ns[best], own_ns) else self._machines[0]
         best_ns = step_ns.get(best, 0)
         assumed_us = int(FORWARD_FRACTION * best_ns * spec.held_out / spec.batch / 1_000)
         return JobTimes(
