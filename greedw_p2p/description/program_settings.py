@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.ids import NO_CONTENT, ContentDigestField, Counter
+from greedw_p2p.limits import RANKS
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import METRICS_MAX
 
@@ -65,6 +66,7 @@ class Fingerprint(Record, frozen=True):
     sketch: Annotated[bytes, msgspec.Meta(max_length=SKETCH_BYTES_MAX)] = b""
 
 
+Size = Annotated[int, msgspec.Meta(ge=0, lt=2**44)]
 Positive = Annotated[int, msgspec.Meta(ge=1, lt=2**62)]
 
 
@@ -170,6 +172,9 @@ class ProgramFindings(Record, frozen=True):
 
     untouched_bytes: Counter = 0
     """The estimated float32 bytes of the embedding rows that a step does not use."""
+
+    compressed_bytes: Annotated[tuple[Size, ...], msgspec.Meta(max_length=len(RANKS))] = ()
+    """The float32 size of the compressed gradient at the first ``RANKS``, as far as they help."""
 
 
 class ProgramSettings(Record, frozen=True):

@@ -7,7 +7,7 @@ import msgspec
 from greedw_p2p.description.kinds import TEXT_CNN, is_benchmark
 from greedw_p2p.description.mode import ExecutionMode, PlanStyle, Reduction, Shares
 from greedw_p2p.description.optimizer_settings import ScheduleSettings
-from greedw_p2p.description.program_settings import LossKind, ProgramSettings, ScriptSettings
+from greedw_p2p.description.program_settings import LossKind, ProgramSettings, ScriptSettings, Size
 from greedw_p2p.description.script_rounds import ScriptRounds, stops_max
 from greedw_p2p.description.tasks import (
     OwnUpdates,
@@ -20,7 +20,7 @@ from greedw_p2p.description.tasks import (
 )
 from greedw_p2p.description.text_settings import TextSettings
 from greedw_p2p.ids import ContentDigestField, Counter, JobId, JobIdField, NodeIdField
-from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
+from greedw_p2p.limits import MEMBERS_MAX, RANKS, TEXT_CHARS_MAX
 from greedw_p2p.record import Record
 
 EPOCHS_MAX: Final = 1_000_000
@@ -29,7 +29,6 @@ STEPS_MAX: Final = 1_000_000_000
 
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 EvaluateEvery = Annotated[int, msgspec.Meta(ge=1, le=EPOCHS_MAX)]
-Size = Annotated[int, msgspec.Meta(ge=0, lt=2**44)]
 
 
 class JobSizes(Record, frozen=True):
@@ -111,7 +110,16 @@ class JobSpec(Record, frozen=True):
     @property
     def gradient_bytes(self) -> int:
         """The size of the vector that a round reduces."""
-        return self.sizes.gradient_bytes(self.mode.reduction)
+        nbytes = self.sizes.gradient_bytes(self.mode.reduction)
+        if compressed := self.compressed_bytes.get(self.mode.rank):
+            return nbytes * compressed // max(self.sizes.plain_bytes, 1)
+        return nbytes
+
+    @property
+    def compressed_bytes(self) -> dict[int, int]:
+        """The float32 size of the gradient at each rank to which it can be compressed."""
+        findings = None if self.program is None else self.program.findings
+        return dict(zip(RANKS, findings.compressed_bytes, strict=False)) if findings else {}
 
     @property
     def state_bytes(self) -> int:

@@ -141,6 +141,15 @@ class OverlappingReplica(Replica, Protocol):
 
 
 @runtime_checkable
+class CompressibleReplica(Replica, Protocol):
+    """A replica whose job could use low-rank compression. Only PyTorch programs support this."""
+
+    def compression_pass(self) -> Callable[[], None]:
+        """Return a function that does a round's compression work, and leaves the state unchanged."""
+        ...
+
+
+@runtime_checkable
 class SpeculativeReplica(Replica, Protocol):
     """A replica that can start the next round while the previous result is still arriving.
 

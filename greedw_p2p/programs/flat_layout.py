@@ -8,8 +8,8 @@ of the samples, which is 0 unless the program's loss is weighted.
 
 import math
 import zlib
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from typing import Final, Self
 
 import numpy as np
@@ -92,6 +92,7 @@ class FlatLayout:
         self.locations: Final = tuple(locations)
         """The location of each array: buffers, then trained arrays, in the order given."""
 
+        self.trained: Final = tuple(p for p in locations if p.settings is not None)
         self.buckets: Final = buckets
         self.elements: Final = sum(buckets)
         self.buffer_elements: Final = buckets[0] if has_buffers else 0
@@ -139,6 +140,20 @@ class FlatLayout:
             locations.extend(location_by_index[index] for index in range(len(bucket_arrays)))
             buckets.append(start - first + ALIGNED_FLOATS)
         return cls(locations, tuple(buckets), has_buffers=bool(buffers))
+
+    def with_shapes(self, shape_of: Callable[[ArrayLocation], tuple[int, ...]]) -> "FlatLayout":
+        """Return a layout with other shapes of the trained arrays, in the same order and buckets."""
+        moved: dict[ArrayLocation, ArrayLocation] = {}
+        buckets = [self.buffer_elements] if self.buffer_elements else []
+        for arrays in self.bucket_arrays[len(buckets) :]:
+            start = first = sum(buckets)
+            for old in arrays:
+                shape = shape_of(old)
+                moved[old] = replace(old, shape=shape, start=start, stop=start + math.prod(shape))
+                start = moved[old].end
+            buckets.append(start - first + ALIGNED_FLOATS)
+        locations = [moved.get(old, old) for old in self.locations]
+        return FlatLayout(locations, tuple(buckets), has_buffers=bool(self.buffer_elements))
 
     @property
     def checksum(self) -> int:

@@ -30,7 +30,7 @@ _METADATA_KEY: Final = "__metadata__"
 _TEXT_BYTES_MAX: Final = 90_000_000
 """Size limit of a metadata string: the library writes headers over 100 MB but cannot read them."""
 
-_OPTIMIZER_PREFIX: Final = "optimizer."
+_OPTIMIZER_PREFIXES: Final = ("optimizer.", "compression.")
 """Prefix of the arrays of a program's own optimizer, which are not part of the flat state."""
 
 
@@ -110,7 +110,7 @@ def flat_state_digest(
 def check_arrays(file: Snapshot, arrays: Sequence[StateArray], state_bytes: int) -> None:
     """Raise CheckpointError unless a file has exactly ``arrays``, ignoring optimizer arrays."""
     expected = {array.name for array in arrays}
-    names = {n for n in file.arrays if n in expected or not n.startswith(_OPTIMIZER_PREFIX)}
+    names = {n for n in file.arrays if n in expected or not n.startswith(_OPTIMIZER_PREFIXES)}
     if names != expected:
         raise CheckpointError("the arrays in the state file do not match the job's arrays")
     for array in arrays:

@@ -22,8 +22,8 @@ def footprint_bytes(spec: JobSpec) -> int:
     live_bytes = layout.state_bytes + payload_bytes
     if spec.mode.local is not None:  # local SGD adds local parameters and their optimizer state
         live_bytes += payload_bytes + spec.sizes.optimizer_bytes
-    if spec.mode.reduction == Reduction.INT8:
-        live_bytes += payload_bytes  # the dequantized sum or result
+    if spec.mode.reduction == Reduction.INT8 or spec.mode.rank:
+        live_bytes += payload_bytes  # the dequantized sum or result, or the residuals
     if not is_large(layout):
         shared_bytes = Regions.of(layout).total
     elif spec.allows_solo:

@@ -25,7 +25,7 @@ from greedw_p2p.reduction.parts import MetricSums
 def layout_of(spec: JobSpec) -> JobLayout:
     """Return a single-bucket layout. The real buckets are known only once the model is built."""
     elements, state_bytes = (
-        spec.payload_bytes // ELEMENT_BYTES,
+        spec.compressed_bytes.get(spec.mode.rank, spec.payload_bytes) // ELEMENT_BYTES,
         _row_count(spec) * spec.payload_bytes,
     )
     if spec.program is not None and spec.program.findings is not None and spec.mode.local is None:

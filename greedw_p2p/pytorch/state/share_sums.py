@@ -1,17 +1,28 @@
 """The sums of a share on the model's device, and their output bucket by bucket."""
 
-from typing import Final, Protocol
+from collections.abc import Callable
+from typing import Final, Protocol, TypeAlias
 
-from greedw_p2p.programs.flat_layout import WEIGHT_UNIT
+from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, FlatLayout
 from greedw_p2p.pytorch.state.gradient_sums import GradientSums
 from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.tensors import Tensor, torch
+
+WriteSum: TypeAlias = Callable[[int, Tensor, float, Tensor], None]
+"""Writes a numbered parameter's sum, times a factor, to its part of a bucket."""
+
+
+def write_scaled(_number: int, total: Tensor, factor: float, out: Tensor) -> None:
+    """Implement ``WriteSum`` without compression."""
+    torch.mul(total.to(out.device), factor, out=out)
 
 
 class BucketSink(Protocol):
     """The destination of a share's buckets, which are written once each and in order."""
 
     next_bucket: int
+    flat: FlatLayout
+    write: WriteSum
 
     def target(self) -> Tensor:
         """Return a flat float32 tensor on the model's device, for the next bucket."""
@@ -97,26 +108,26 @@ class ShareSums:
         while sink.next_bucket < len(self._pending) and not self._pending[sink.next_bucket]:
             target = sink.target()
             if self._numbers[sink.next_bucket]:
-                self._fill(sink.next_bucket, target)
+                self._fill(sink, target)
             elif self._changes is None:
                 target.zero_()
             else:
                 target.copy_(self._changes)
             sink.put(target)
 
-    def _fill(self, bucket: int, target: Tensor) -> None:
+    def _fill(self, sink: BucketSink, target: Tensor) -> None:
         """Write a bucket of gradients with its usage counts and its loss weight."""
-        first = self._flat.slice_of(bucket).start
+        bucket, flat = sink.next_bucket, sink.flat
+        first = flat.slice_of(bucket).start
         for number in self._numbers[bucket]:
-            location, (total, factor) = self._state.locations[number], self.gradients.pop(number)
+            location, (total, factor) = flat.trained[number], self.gradients.pop(number)
             start, stop, end = location.start - first, location.stop - first, location.end - first
             if total is None:
                 target[start:end].zero_()
                 continue
-            values = target[start:stop].view(location.shape)
-            torch.mul(total.to(target.device), factor, out=values)
+            sink.write(number, total, factor, target[start:stop].view(location.shape))
             target[stop:end].zero_()
             target[stop].fill_(self.samples)
-        weight_index = self._flat.weight_index(bucket) - first
+        weight_index = flat.weight_index(bucket) - first
         target[weight_index:].zero_()
         target[weight_index].fill_(self._weight)

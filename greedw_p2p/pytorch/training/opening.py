@@ -7,6 +7,7 @@ from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.program import Program
 from greedw_p2p.pytorch.torch_backend import TorchBackend
 from greedw_p2p.pytorch.training.local_sgd import LocalSgdTorchReplica
+from greedw_p2p.pytorch.training.low_rank import LowRankTorchReplica
 from greedw_p2p.pytorch.training.replica import ExactTorchReplica, TorchReplica
 from greedw_p2p.pytorch.training.trainer import Trainer
 
@@ -19,6 +20,8 @@ def torch_replica(
     trainer = Trainer(inner, program, backend, spec.optimizer_steps)
     if spec.mode.local is not None:
         return LocalSgdTorchReplica(spec, trainer)
+    if spec.mode.rank:
+        return LowRankTorchReplica(spec, trainer)
     return (ExactTorchReplica if spec.mode.reduction is Reduction.EXACT else TorchReplica)(
         spec, trainer
     )

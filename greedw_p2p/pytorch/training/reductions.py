@@ -4,7 +4,7 @@ Each bucket crosses between host and device in one copy. On the CPU, there is no
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import numpy as np
@@ -14,8 +14,10 @@ from greedw_p2p.jobs.formats.exact import RANGE, fraction_bits, mean_divisor
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.pytorch.devices import start_copy_to_host
 from greedw_p2p.pytorch.state.model_state import ModelState
+from greedw_p2p.pytorch.state.share_sums import WriteSum, write_scaled
 from greedw_p2p.pytorch.tensors import Tensor, torch
 from greedw_p2p.pytorch.training.tensor_updates import divide, widest_float
 
@@ -27,17 +29,24 @@ class VectorSink:
     device has work queued in the meantime.
     """
 
-    def __init__(self, state: ModelState, vector: Floats, ready: Callable[[int], None]) -> None:
-        self.next_bucket = 0
-        self._state, self._vector, self._ready = state, torch.from_numpy(vector), ready
-        self._is_on_host = state.device.type == "cpu"
+    def __init__(
+        self,
+        flat: FlatLayout,
+        device: object,
+        vector: Floats,
+        ready: Callable[[int], None],
+        write: WriteSum = write_scaled,
+    ) -> None:
+        self.next_bucket, self.flat, self.write = 0, flat, write
+        self._device, self._vector, self._ready = device, torch.from_numpy(vector), ready
+        self._is_on_host = torch.device(device).type == "cpu"
         self._copies: deque[Callable[[], Tensor]] = deque()
         """The copies of the newest buckets, which have not been reported."""
 
     def target(self) -> Tensor:
         """Return the tensor for the next bucket."""
-        part = self._vector[self._state.flat.slice_of(self.next_bucket)]
-        return part if self._is_on_host else torch.empty_like(part, device=self._state.device)
+        part = self._vector[self.flat.slice_of(self.next_bucket)]
+        return part if self._is_on_host else torch.empty_like(part, device=self._device)
 
     def put(self, values: Tensor) -> None:
         """Start copying a bucket to the host, and report the buckets that have arrived."""
@@ -47,17 +56,17 @@ class VectorSink:
             return
         self._copies.append(start_copy_to_host(values))
         self.next_bucket += 1
-        is_last = self.next_bucket == len(self._state.flat.buckets)
+        is_last = self.next_bucket == len(self.flat.buckets)
         while len(self._copies) > (0 if is_last else 1):
             bucket = self.next_bucket - len(self._copies)
-            self._vector[self._state.flat.slice_of(bucket)].copy_(self._copies[0]())
+            self._vector[self.flat.slice_of(bucket)].copy_(self._copies[0]())
             self._copies.popleft()
             self._ready(bucket)
 
     def abort(self) -> None:
         """Write zeros for the buckets that have not been reported."""
-        for bucket in range(self.next_bucket - len(self._copies), len(self._state.flat.buckets)):
-            self._vector[self._state.flat.slice_of(bucket)].zero_()
+        for bucket in range(self.next_bucket - len(self._copies), len(self.flat.buckets)):
+            self._vector[self.flat.slice_of(bucket)].zero_()
             self._ready(bucket)
 
 
@@ -66,6 +75,8 @@ class FixedPointSink:
 
     def __init__(self, spec: JobSpec, state: ModelState) -> None:
         self.next_bucket = 0
+        self.flat = state.flat
+        self.write: WriteSum = write_scaled
         self._spec, self._state = spec, state
         self._scale: Final = 2.0 ** fraction_bits(spec)
         self._total: Final = torch.zeros(
@@ -132,16 +143,17 @@ class FixedPointSink:
 
 
 def split_result(
-    state: ModelState, buckets: Iterator[Tensor], *, must_copy: bool
+    state: ModelState, flat: FlatLayout, buckets: Iterable[Tensor], *, must_copy: bool
 ) -> tuple[Tensor, list[Tensor | None]]:
     """Return the mean change of the buffers, and each parameter's gradient on the device.
 
     Args:
         state: the model's state.
+        flat: the layout of the mean.
         buckets: the buckets of the mean, on the host or on the device.
         must_copy: whether the gradients must not share memory with the buckets.
     """
-    flat, change = state.flat, state.buffers.stored
+    change = state.buffers.stored
     gradients: dict[int, Tensor] = {}
     for bucket, values in enumerate(buckets):
         if not bucket and flat.buffer_elements:
@@ -158,4 +170,4 @@ def split_result(
                 gradients[location.start] = divide(part, weight, out=None if is_shared else part)
             elif count:
                 gradients[location.start] = part.clone() if is_shared and must_copy else part
-    return change, [gradients.get(location.start) for location in state.locations]
+    return change, [gradients.get(location.start) for location in flat.trained]

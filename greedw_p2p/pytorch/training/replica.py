@@ -24,7 +24,9 @@ from greedw_p2p.optim.schedule import learning_rate_of
 from greedw_p2p.program_errors import explain_device_assertion
 from greedw_p2p.programs.rounds.numpy_job import layout_of
 from greedw_p2p.pytorch.devices import request_determinism
+from greedw_p2p.pytorch.state.share_sums import BucketSink
 from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.training.compressor import compression_pass
 from greedw_p2p.pytorch.training.optimizers import StepPosition
 from greedw_p2p.pytorch.training.reductions import FixedPointSink, VectorSink
 from greedw_p2p.pytorch.training.trainer import Trainer
@@ -98,7 +100,7 @@ class TorchReplica:
         """Add a piece to the sums on the device, and write them if it is the last one."""
         sink, guarded = None, _GuardedCallback(ready)
         if gradient is not None:
-            sink = VectorSink(self._state, *self._format.output(gradient, guarded))
+            sink = self._sink_for(round_number, *self._format.output(gradient, guarded))
         metrics = self.trainer.accumulate(round_number, range(start, start + count), sink)
         guarded.reraise()
         if gradient is not None:
@@ -125,6 +127,16 @@ class TorchReplica:
     def is_device_lost(self) -> bool:
         """Return whether the device has become unusable for this process."""
         return self.trainer.backend.is_device_lost()
+
+    def compression_pass(self) -> Callable[[], None]:
+        """Implement :class:`greedw_p2p.jobs.replica.CompressibleReplica`."""
+        return compression_pass(self._state.locations, self._state.device)
+
+    def _sink_for(
+        self, round_number: int, vector: Floats, ready: Callable[[int], None]
+    ) -> BucketSink:
+        del round_number
+        return VectorSink(self._state.flat, self._state.device, vector, ready)
 
     def _apply(self, round_number: int, buckets: Iterator[Tensor]) -> None:
         self.trainer.apply(buckets, self._position(round_number))

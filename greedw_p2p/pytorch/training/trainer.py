@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.wrappers.noise_probe import noise_between, probe_stride
+from greedw_p2p.jobs.local_sgd.noise_probe import noise_between, probe_stride
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
 from greedw_p2p.programs.program import Program
@@ -94,14 +94,16 @@ class Trainer:
         if probe is not None:
             noise = noise_between(probe, self._subsample(gradients))
             metrics = msgspec.structs.replace(metrics, noise=noise)
-        self._step(None if sums.micro_batches == 1 else change, gradients, position)
+        self.step(None if sums.micro_batches == 1 else change, gradients, position)
         return metrics
 
     def apply(self, buckets: Iterator[Tensor], position: StepPosition) -> None:
         """Take one step with the buckets of a mean gradient, without modifying them."""
         self.begin()
         must_copy = self.optimizer.modifies_gradients
-        self._step(*split_result(self.state, buckets, must_copy=must_copy), position)
+        self.step(
+            *split_result(self.state, self.state.flat, buckets, must_copy=must_copy), position
+        )
 
     def evaluate(self, rounds_done: int, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples; raises ProgramError."""
@@ -139,7 +141,7 @@ class Trainer:
         ]
         return floats_of(torch.cat(parts))
 
-    def _step(
+    def step(
         self, change: Tensor | None, gradients: list[Tensor | None], position: StepPosition
     ) -> None:
         """Update the buffers (None keeps the last micro-batch's values), then the parameters."""

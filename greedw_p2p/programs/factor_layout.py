@@ -1,0 +1,32 @@
+"""The layout of a gradient whose matrices are replaced by low-rank factors."""
+
+import math
+
+from greedw_p2p.limits import RANKS
+from greedw_p2p.programs.flat_layout import ArrayLocation, FlatLayout
+from greedw_p2p.reduction.layout import ELEMENT_BYTES
+
+
+def matrix_shape(location: ArrayLocation, rank: int) -> tuple[int, int] | None:
+    """Return an array's shape as a matrix, or None unless its factors have at most half its size."""
+    shape = location.shape
+    if location.settings is None or len(shape) < 2 or not math.prod(shape):
+        return None
+    rows, columns = shape[0], math.prod(shape[1:])
+    return (rows, columns) if 2 * rank * (rows + columns) <= rows * columns else None
+
+
+def factor_layout(flat: FlatLayout, rank: int) -> FlatLayout:
+    """Return the layout of the compressed gradient, in the same buckets."""
+
+    def shape_of(location: ArrayLocation) -> tuple[int, ...]:
+        matrix = matrix_shape(location, rank)
+        return location.shape if matrix is None else (sum(matrix), rank)
+
+    return flat.with_shapes(shape_of)
+
+
+def compressed_sizes(flat: FlatLayout) -> tuple[int, ...]:
+    """Return the float32 bytes at each of the first ``RANKS`` that at least halve the gradient."""
+    sizes = (factor_layout(flat, rank).elements for rank in RANKS)
+    return tuple(ELEMENT_BYTES * size for size in sizes if 2 * size <= flat.elements)
