@@ -23,9 +23,11 @@ from greedw_p2p.description.program_settings import (
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.program_errors import LossError, ProgramError, format_names, is_out_of_memory
 from greedw_p2p.programs.batches import BatchSlice, SlicingError
+from greedw_p2p.programs.factor_layout import compressed_sizes
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_backend import ModelBackend, Observer
 from greedw_p2p.programs.model_recipe import DRY_RUN_SAMPLES, ModelRecipe
+from greedw_p2p.programs.numpy_backend import NumpyBackend
 from greedw_p2p.programs.observations import Inspection, LossCall, Observation, SplitAnalysis
 from greedw_p2p.programs.program import Batch, Program
 
@@ -75,6 +77,7 @@ def inspect_program(
         del backend
         program, backend = build_model(recipe)
     _check_options(program, options)
+    layout = FlatLayout.from_arrays(backend.buffers, backend.trained)
     with program.watch_files():
         splitting = _detect_splitting(program, backend, options.seed, batch)
         train, held_out = (fingerprint.fingerprint_of(*one) for one in sample_readers(program))
@@ -88,6 +91,7 @@ def inspect_program(
         )
         normalizes_parts = can_normalize_parts and "fastest" in options.option_names
         is_flexible &= normalizes_parts or not splitting.has_batch_norm
+        is_numpy = isinstance(backend, NumpyBackend)
         findings = ProgramFindings(
             splitting.kind,
             not splitting.obstacle,
@@ -102,10 +106,10 @@ def inspect_program(
             untouched_bytes=backend.untouched_bytes(batch),
             pass_samples_min=_NORMALIZED_SAMPLES_MIN * normalizes_parts,
             slicing=splitting.slicing,
+            compressed_bytes=() if is_numpy or obstacle else compressed_sizes(layout),
         )
     findings = program.complete_findings(findings)
     micro_batch = options.micro_batch or (batch if splitting.obstacle else MICRO_BATCH)
-    layout = FlatLayout.from_arrays(backend.buffers, backend.trained)
     notes += backend.notes
     notes += program.notes(
         Inspection(options, batch, micro_batch, is_flexible, splitting, layout, can_normalize_parts)

@@ -30,7 +30,7 @@ def overlap_units(spec: JobSpec) -> int:
     program, script = spec.program, spec.script
     if program is None or program.precision is Precision.FLOAT16:
         return 0
-    if not spec.streams_buckets or spec.mode.rank:
+    if not spec.streams_buckets:
         return 0
     if spec.has_flexible_micro_batch:
         return spec.batch if script is None else script.batch_size

@@ -145,7 +145,7 @@ class CompressibleReplica(Replica, Protocol):
     """A replica whose job could use low-rank compression. Only PyTorch programs support this."""
 
     def compression_pass(self) -> Callable[[], None]:
-        """Return a function that does a round's compression work, and leaves the state unchanged."""
+        """Return a function that does a round's compression work without changing the state."""
         ...
 
 

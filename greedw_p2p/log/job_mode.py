@@ -55,6 +55,7 @@ def choose_job_mode(
         int8_bytes=spec.sizes.int8_bytes if choice.may_quantize else 0,
         round_steps_max=0 if local_sgd_obstacle(spec, len(times)) else round_steps_max,
         dense_bytes=spec.gradient_bytes,
+        compressed_bytes=tuple(spec.compressed_bytes.values()) if choice.may_quantize else (),
         may_overlap=spec.allows_overlap,
         noise=NOISE_UNIT * noise_scale // (noise_scale + spec.batch) if noise_scale else None,
         rounds_min=max(choice.rounds_min, AUTO_ROUNDS_MIN),
@@ -70,7 +71,7 @@ def with_mode(spec: JobSpec, chosen: ChosenMode) -> JobSpec:
     """Return the spec of a job in the mode that was chosen for it."""
     mode, members = chosen.mode, chosen.members
     return with_chosen_mode(
-        spec,
+        spec.with_mode(rank=mode.rank),
         Reduction.INT8 if mode.is_int8 else spec.mode.reduction,
         LocalSgd(
             chosen.round_steps,

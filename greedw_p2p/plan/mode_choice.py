@@ -21,6 +21,7 @@ from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.goodput import best_local_sgd, break_even_noise, mean_step_ns
 from greedw_p2p.plan.mode import RemainingWork, estimate_modes, is_faster
 from greedw_p2p.plan.mode_records import ChosenMode, ModeCandidate, ModeName, ModeOptions, StepTime
+from greedw_p2p.plan.rank_choice import permitted_ranks, with_compression
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
 from greedw_p2p.plan.split_steps import best_split_steps
 from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
@@ -53,7 +54,7 @@ def choose_mode(
     slowest = max(timed.values(), key=lambda time: time.step_us, default=StepTime(1))
     times = {node: timed.get(node, slowest) for node in sorted(config.nodes)}
     if not timed:
-        options = replace(options, round_steps_max=0)
+        options = replace(options, round_steps_max=0, compressed_bytes=())
     idle = replace(view, workload=Workload())
     estimator = _Estimator(idle, config, options, times, origin)
     started = estimator.first_view(workload)
@@ -88,6 +89,8 @@ def first_reports(
     With these reports, the first round already has shares in proportion to speed, or a solo
     trainer. ``chosen`` is the mode that was applied to the job after it was timed, if any.
     """
+    if chosen is not None:
+        times = {node: with_compression(time, chosen.mode.rank) for node, time in times.items()}
     if chosen is not None and chosen.mode.local_steps:
         batch *= chosen.round_steps
         times = {node: _of_local_round(time, chosen) for node, time in times.items()}
@@ -128,10 +131,11 @@ class _Estimator:
     def step_ns(self) -> list[int]:
         return [min(1_000 * time.step_us, TIME_NS_MAX) for time in self.times.values()]
 
-    def first_view(self, workload: Workload) -> View:
+    def first_view(self, workload: Workload, rank: int = 0) -> View:
         """Return the view after the entry that would start a job with this workload."""
         options = self.options
-        delta = ViewDelta(reports=first_reports(self.times, options.batch, self.origin))
+        times = {node: with_compression(time, rank) for node, time in self.times.items()}
+        delta = ViewDelta(reports=first_reports(times, options.batch, self.origin))
         remaining = RemainingWork(options.steps, options.state_bytes)
         return next_view(self.idle, self.config, delta, workload, remaining)
 
@@ -154,6 +158,7 @@ class _Estimator:
             sent_bytes = options.int8_bytes * workload.nbytes // dense_bytes
             view = self.first_view(replace(workload, nbytes=sent_bytes))
             yield replace(self._exact(view)[1], is_int8=True)
+        yield from self._low_rank(workload, is_int8=is_int8)
         # The deltas of local SGD have no zero rows.
         delta_bytes = options.int8_bytes if is_int8 else dense_bytes
         view = replace(view, workload=replace(workload, nbytes=delta_bytes))
@@ -164,6 +169,17 @@ class _Estimator:
             local = best_local_sgd(options, self.step_ns, _exchange_ns(view))
             noise = break_even_noise(local, self.step_ns) if workload.solo_units else 0
             yield replace(local, is_int8=is_int8, fallback_noise=noise)
+
+    def _low_rank(self, workload: Workload, *, is_int8: bool) -> Iterator[ModeCandidate]:
+        """Yield the highest permitted rank that is not clearly slower than the lowest, if any."""
+        options, affordable = self.options, list[ModeCandidate]()
+        for rank, floats in permitted_ranks(options):
+            nbytes = floats * options.int8_bytes // options.dense_bytes if is_int8 else floats
+            found = self._exact(self.first_view(replace(workload, nbytes=nbytes), rank))[1]
+            if affordable and is_faster(affordable[0].progress_ns, found.progress_ns):
+                break
+            affordable.append(replace(found, is_int8=is_int8, rank=rank))
+        yield from affordable[-1:]
 
     def _exact(self, view: View) -> tuple[ModeCandidate, ModeCandidate]:
         """Return single-node mode, and data-parallel mode on the view's active set."""

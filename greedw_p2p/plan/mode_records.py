@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 
 from greedw_p2p.ids import Counter, NodeIdField
-from greedw_p2p.limits import MEMBERS_MAX, RANK_MAX
+from greedw_p2p.limits import MEMBERS_MAX, RANK_MAX, RANKS
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import NOISE_UNIT
 
@@ -30,12 +30,14 @@ class StepTime(Record, frozen=True):
         solo_us: the time in single-node mode, which copies no gradient and computes no digest; 0 if
             it was not measured.
         load_us: the time to load the program and the data, which one machine needs too.
+        compression_us: the time of low-rank compression at ``TIMED_RANK``; 0 if it is unknown.
     """
 
     step_us: Counter = 0
     fixed_us: Counter = 0
     solo_us: Counter = 0
     load_us: Counter = 0
+    compression_us: Counter = 0
 
 
 class ModeOptions(Record, frozen=True):
@@ -54,6 +56,7 @@ class ModeOptions(Record, frozen=True):
         splits_batches: whether local SGD must split batches, which keeps one machine's steps.
         dense_bytes: the size of the gradient with its untouched embedding rows, which
             ``int8_bytes`` includes too; 0 if it is the workload's size.
+        compressed_bytes: ``ProgramFindings.compressed_bytes``; empty if the format is fixed.
     """
 
     batch: Annotated[int, msgspec.Meta(ge=1, lt=2**62)]
@@ -66,6 +69,7 @@ class ModeOptions(Record, frozen=True):
     rounds_min: Annotated[int, msgspec.Meta(ge=1, lt=2**32)] = 1
     splits_batches: bool = False
     dense_bytes: Counter = 0
+    compressed_bytes: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=len(RANKS))] = ()
 
 
 class ModeCandidate(Record, frozen=True):

@@ -8,7 +8,7 @@ from greedw_p2p.reduction.layout import ELEMENT_BYTES
 
 
 def matrix_shape(location: ArrayLocation, rank: int) -> tuple[int, int] | None:
-    """Return an array's shape as a matrix, or None unless its factors have at most half its size."""
+    """Return an array's shape as a matrix; None unless its factors have at most half its size."""
     shape = location.shape
     if location.settings is None or len(shape) < 2 or not math.prod(shape):
         return None

@@ -142,7 +142,7 @@ class FlatLayout:
         return cls(locations, tuple(buckets), has_buffers=bool(buffers))
 
     def with_shapes(self, shape_of: Callable[[ArrayLocation], tuple[int, ...]]) -> "FlatLayout":
-        """Return a layout with other shapes of the trained arrays, in the same order and buckets."""
+        """Return a layout with reshaped trained arrays, in the same order and buckets."""
         moved: dict[ArrayLocation, ArrayLocation] = {}
         buckets = [self.buffer_elements] if self.buffer_elements else []
         for arrays in self.bucket_arrays[len(buckets) :]:

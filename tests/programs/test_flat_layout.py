@@ -63,7 +63,7 @@ def test_buckets_are_reported_in_order_as_soon_as_they_are_complete(
         buffers=SimpleNamespace(change=lambda: torch.zeros(flat.buffer_elements)),
     )
     vector = np.full(flat.elements, np.nan, np.float32)
-    sums, sink = ShareSums(state), VectorSink(state, vector, ready_buckets.append)
+    sums, sink = ShareSums(state), VectorSink(state.flat, "cpu", vector, ready_buckets.append)
     sums.add_forward(3, 0.0)
     sums.add_changes(3, sink)
     assert ready_buckets == [0] * bool(buffers)

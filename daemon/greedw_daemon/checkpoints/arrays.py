@@ -31,7 +31,8 @@ _TEXT_BYTES_MAX: Final = 90_000_000
 """Size limit of a metadata string: the library writes headers over 100 MB but cannot read them."""
 
 _OPTIMIZER_PREFIXES: Final = ("optimizer.", "compression.")
-"""Prefix of the arrays of a program's own optimizer, which are not part of the flat state."""
+"""Prefixes of the arrays of a program's own optimizer and of the compression's bases, which are not
+part of the flat state."""
 
 
 def save_safetensors(

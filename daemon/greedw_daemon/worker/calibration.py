@@ -23,7 +23,7 @@ A PyTorch job's whole step is timed in single-node mode, because that is the alt
 import math
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final
 
@@ -31,8 +31,10 @@ from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, PROGRAM, is_bench
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.replica import Replica
+from greedw_p2p.jobs.replica import CompressibleReplica, Replica
 from greedw_p2p.plan.mode_records import StepTime
+from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
+from greedw_p2p.program_errors import is_out_of_memory
 
 SAMPLES_MAX: Final = 128
 """Largest number of samples that is timed: a typical share rather than a whole large batch."""
@@ -67,6 +69,7 @@ class Calibration(JobCost):
     """A job's cost in data-parallel rounds, and ``solo_ns`` for a round in single-node mode."""
 
     solo_ns: float = 0.0
+    compression_ns: int = 0
 
 
 class FixedCost:
@@ -202,13 +205,32 @@ def calibrate_job(
         return Calibration()
     if spec.kind == PROGRAM and not (math.isfinite(sum(losses)) and is_finite(gradient)):
         return Calibration()
+    compression_ns = _time_compression(replica, spec, timed)
     affordable_ns = min(max(rounds * SOLO_STEP_NS_PER_ROUND, WHOLE_STEP_NS_MAX), SOLO_STEP_NS_MAX)
     if times_solo and cost.duration_ns(samples) <= affordable_ns:
-        return _time_solo(replica, gradient, min(times), samples, timed)
+        solo = _time_solo(replica, gradient, min(times), samples, timed)
+        return replace(solo, compression_ns=compression_ns)
     if spec.kind != PROGRAM:  # for a program, all zeros would mark every parameter as unused
         gradient[:] = 0
     apply_ns = measure_apply_ns(lambda: timed(apply), min(APPLY_PASSES, spec.rounds))
-    return Calibration(cost.sample_ns, cost.fixed_ns, apply_ns)
+    return Calibration(cost.sample_ns, cost.fixed_ns, apply_ns, compression_ns=compression_ns)
+
+
+def _time_compression(
+    replica: Replica, spec: JobSpec, timed: Callable[[Callable[[], object]], int]
+) -> int:
+    """Time low-rank compression if the job may choose it. A lack of memory rules it out."""
+    is_open = spec.mode.choice is not None and spec.mode.choice.may_quantize
+    if not (is_open and spec.compressed_bytes and isinstance(replica, CompressibleReplica)):
+        return 0
+    try:
+        work = replica.compression_pass()
+        work()  # the first pass allocates memory and loads kernels
+        return measure_apply_ns(lambda: timed(work))
+    except (RuntimeError, MemoryError) as error:
+        if not is_out_of_memory(error):
+            raise
+        return TIME_NS_MAX
 
 
 def _time_solo(

@@ -340,7 +340,12 @@ def _step_time(spec: JobSpec, cost: Calibration, load_ns: int) -> StepTime:
         )
     solo_us = 0 if lab_node else int(cost.solo_ns / 1_000)  # a lab has equal delays in all modes
     timing = step_time(cost, samples, step_ns // 1_000)
-    return msgspec.structs.replace(timing, solo_us=solo_us, load_us=load_ns // 1_000)
+    return msgspec.structs.replace(
+        timing,
+        solo_us=solo_us,
+        load_us=load_ns // 1_000,
+        compression_us=cost.compression_ns // 1_000,
+    )
 
 
 def _opened_report(

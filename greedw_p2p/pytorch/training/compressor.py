@@ -99,8 +99,8 @@ class Compressor:
 def compression_pass(locations: Sequence[ArrayLocation], device: object) -> Callable[[], None]:
     """Return a function that does a round's compression work at ``TIMED_RANK``, for timing."""
     compressor = Compressor(locations, TIMED_RANK, device)
-    totals = {
-        number: torch.ones(shape, dtype=torch.float32, device=device)
+    shapes = {
+        number: shape
         for number, location in enumerate(locations)
         if (shape := matrix_shape(location, TIMED_RANK))
     }
@@ -108,8 +108,9 @@ def compression_pass(locations: Sequence[ArrayLocation], device: object) -> Call
     def run() -> None:
         gradients: list[Tensor | None] = [None] * len(locations)
         compressor.begin(1)
-        for number, total in totals.items():
-            out = gradients[number] = total.new_empty(sum(total.shape), TIMED_RANK)
+        for number, shape in shapes.items():
+            total = torch.ones(shape, dtype=torch.float32, device=device)
+            out = gradients[number] = total.new_empty(sum(shape), TIMED_RANK)
             compressor.write(number, total, 1.0, out)
         compressor.expand(gradients)
         torch.zeros(1, device=device).item()  # wait for the device
