@@ -12,7 +12,9 @@ from greedw_p2p.plan.mode_records import ModeCandidate, ModeName, ModeOptions, S
 from greedw_p2p.plan.shares.allocation import makespan_ns, split
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
 
-ROUND_STEPS_MAX: Final = 48
+ROUND_STEPS_MAX: Final = 20
+"""With LoRA, the loss was up to 1.4 % higher at 16 steps, 2.0 % at 25, and 3.3 % at 48."""
+
 ROUNDS_MIN: Final = 4
 SPLIT_MEMBERS_MAX: Final = 6
 
