@@ -16,7 +16,8 @@ ROUND_STEPS_MAX: Final = 20
 """With LoRA, the loss was up to 1.4 % higher at 16 steps, 2.0 % at 25, and 3.3 % at 48."""
 
 ROUNDS_MIN: Final = 4
-SPLIT_MEMBERS_MAX: Final = 6
+SPLIT_MEMBERS_MAX: Final = 4
+"""At 48 steps per round, six machines had a 4 % higher loss than three."""
 
 _MARGIN_PERCENT: Final = 5
 """The time that shorter rounds may cost. They stay closer to the training on one machine."""

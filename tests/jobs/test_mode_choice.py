@@ -140,7 +140,7 @@ def test_fastest_keeps_a_scripts_steps_and_averages_often_enough(steps, keep, mb
         ({"averaging_obstacle": "no adapters"}, 4, "no adapters"),
         ({"pass_samples_min": 2}, 4, "batch normalization"),
         ({"batch": 3}, 4, "cannot be split"),
-        ({}, 7, "over 6 machines"),
+        ({}, 5, "over 4 machines"),
     ],
 )
 def test_fastest_avoids_local_sgd_where_it_may_raise_the_loss(options, members, obstacle):
