@@ -9,7 +9,7 @@ from tests.scripts.conftest import ENVIRONMENT, WAIT_S, closing, newest_job
 from tests.support.forked_process import ForkedPopen
 from tests.support.relay_network import RelayNetwork
 
-pytest.importorskip("torch")
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = pytest.mark.slow
 
 STEPS, MBIT = 60, 4.0
@@ -44,7 +44,7 @@ def test_script_reads_all_kept_states_before_the_followers_have_them(greedw):
             return topology["links_known"] >= topology["links_wanted"]
 
         cluster.wait_for(are_measured, WAIT_S, "the links to be measured")
-        done = greedw("run", "--state-dir", a.state_dir, "wide.py", timeout_s=WAIT_S)
+        done = greedw("run", "--state-dir", a.state_dir, "wide.py", limit_s=WAIT_S)
         assert done.code == 0, done
         assert done.out.splitlines() == [f"{n} {1 - n} {n}" for n in range(2, STEPS + 1, 2)]
         assert "Machines: a. Mode: single-node." in done.err
