@@ -250,4 +250,4 @@ def test_solo_time_has_the_fixed_cost_but_none_of_the_costs_of_rounds() -> None:
     )
     cost = calibrate_job(replica, aligned_floats(1), spec, lambda: 1_000_000 * sum(spent_ms))
     assert cost == Calibration(sample_ns=25e6, fixed_ns=250e6, apply_ns=150e6, solo_ns=1e9)
-    assert sum(spent_ms) < 2_500
+    assert sum(spent_ms) < 3_500

@@ -22,6 +22,7 @@ A PyTorch job's whole step is timed in single-node mode, because that is the alt
 
 import math
 import sys
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
@@ -58,6 +59,9 @@ WHOLE_STEP_NS_MAX: Final = 1_000_000_000
 SOLO_STEP_NS_PER_ROUND: Final = 40_000_000
 SOLO_STEP_NS_MAX: Final = 5_000_000_000
 """A longer job can afford to time a longer step in single-node mode, up to this limit."""
+
+REPEATED_STEP_ROUNDS_MIN: Final = 100
+"""Length of a job that times its step twice. Page faults make the first pass about 10 % slower."""
 
 APPLY_PASSES: Final = 5
 APPLY_BUDGET_NS: Final = 100_000_000
@@ -196,9 +200,7 @@ def calibrate_job(
     cost = measure(time_of, samples, spec.unit_samples) if spec.mode.local is None else JobCost()
     if (local := spec.mode.local) is not None and local.splits_batches:
         step = program_cost(time_of, spec.batch, spec.part_samples)
-        cost = JobCost(
-            step.sample_ns, step.fixed_ns * local.round_steps
-        )  # each node takes all steps
+        cost = JobCost(step.sample_ns, step.fixed_ns * local.round_steps)  # a node takes all steps
     if not cost.sample_ns and (spec.mode.local is not None or spec.kind == PROGRAM):
         cost = JobCost(measure_sample_ns(time_of, min(spec.unit_samples, samples)))
     if not cost.sample_ns:
@@ -208,7 +210,7 @@ def calibrate_job(
     compression_ns = _time_compression(replica, spec, timed)
     affordable_ns = min(max(rounds * SOLO_STEP_NS_PER_ROUND, WHOLE_STEP_NS_MAX), SOLO_STEP_NS_MAX)
     if times_solo and cost.duration_ns(samples) <= affordable_ns:
-        solo = _time_solo(replica, gradient, min(times), samples, timed)
+        solo = _time_solo(replica, gradient, min(times), spec, timed)
         return replace(solo, compression_ns=compression_ns)
     if spec.kind != PROGRAM:  # for a program, all zeros would mark every parameter as unused
         gradient[:] = 0
@@ -237,7 +239,7 @@ def _time_solo(
     replica: Replica,
     gradient: Gradient,
     smallest: tuple[int, int],
-    samples: int,
+    spec: JobSpec,
     timed: Callable[[Callable[[], object]], int],
 ) -> Calibration:
     """Time a round in single-node mode, and fit the cost of shares to it and to a small share.
@@ -246,15 +248,27 @@ def _time_solo(
     at most ``APPLY_PASSES`` steps.
     """
     (count, share_ns), are_usable = smallest, list[bool]()
+    samples, number = spec.round_samples, 0
+    if spec.script is not None:
+        from greedw_p2p.pytorch.training.typical_round import typical_round  # noqa: PLC0415
 
-    def fastest_ns(work: Callable[[], object]) -> int:
-        return _min_time(lambda: timed(work), WHOLE_STEP_PASSES, BUDGET_NS)
+        deadline_ns = time.monotonic_ns() + BUDGET_NS
+        number = typical_round(spec, replica, lambda: time.monotonic_ns() < deadline_ns)
+
+    def train_ns() -> int:
+        return timed(lambda: are_usable.append(replica.train(number).is_usable))
 
     copy_ns = 0
     if count < samples:
         copy_ns = max(share_ns - timed(lambda: compute_for_timing(replica, None, count)), 0)
     first_ns = timed(lambda: replica.apply(0, gradient))  # this allocates the optimizer's state
-    solo_ns = fastest_ns(lambda: are_usable.append(replica.train(0).is_usable))
+    solo_ns = _min_time(train_ns, WHOLE_STEP_PASSES, BUDGET_NS)
+    if (
+        len(are_usable) == 1
+        and spec.rounds >= REPEATED_STEP_ROUNDS_MIN
+        and 3 * solo_ns <= SOLO_STEP_NS_MAX
+    ):
+        solo_ns = min(solo_ns, train_ns())
     if not all(are_usable):
         return Calibration()
     update_ns = min(first_ns, timed(lambda: replica.apply(0, gradient)))

@@ -370,7 +370,7 @@ def job_status(
         compression=round(max(spec.sizes.plain_bytes, 1) / max(spec.gradient_bytes, 1), 2),
         local_steps=0
         if (local := spec.mode.local) is None
-        else -(-local.round_steps // local.members),
+        else -(-local.round_steps // (1 if local.splits_batches else local.members)),
         held_out_loss=None if state is None else state.held_out_loss,
         warnings=tuple(skip.text for skip in skips),
         skipped_rounds=0 if state is None else state.skipped_rounds,
