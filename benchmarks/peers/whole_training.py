@@ -189,7 +189,8 @@ def _diloco(training: SimpleNamespace, local_steps: int) -> Generator[None]:
         stack.callback(manager.shutdown, wait=False)
         # The fragment omits frozen parameters, which DiLoCo would otherwise send.
         trained = nn.ParameterList(_trained(training.model))
-        outer = torch.optim.SGD(trained, lr=0.7, momentum=0.9, nesterov=True)
+        # In so few rounds, plain averaging ends at a lower loss than the paper's Nesterov momentum.
+        outer = torch.optim.SGD(trained, lr=1.0)
         with DiLoCo(
             manager, [trained], training.optimizer, outer, local_steps, use_bucketization=True
         ):
