@@ -213,7 +213,7 @@ def test_exact_sums_are_bit_identical_despite_work_stealing(
             lambda: share.add(UnitRun(176, 32)),
             share.release,
         ]
-        monkeypatch.setattr(replica, "job", InterceptingJob(job, list(calls)))
+        monkeypatch.setattr(replica, "job", InterceptingJob(replica.job, list(calls)))
         blocks = ShareBlocks(share.ticket, 16, 16)
         ballot = Ballot(0, NodeId("0" * 32))
         runner.handle(Compute(EntryIndex(1), ballot, 0, (UnitRun(0, 128),), False, blocks))
