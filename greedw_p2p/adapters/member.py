@@ -188,9 +188,14 @@ class ScriptProgram(Program):
         )
         # The inspection sees the optimizer only as ``_optimizer`` wraps it.
         recipe = self._recipe
-        obstacle = adapter_obstacle(recipe.module, recipe.trained, recipe.optimizer)
-        obstacle = (obstacle or recipe.local_sgd_obstacle())[:200]
-        return msgspec.structs.replace(findings, script=script, averaging_obstacle=obstacle)
+        unknown = recipe.local_sgd_obstacle()
+        obstacle = adapter_obstacle(recipe.module, recipe.trained, recipe.optimizer) or unknown
+        return msgspec.structs.replace(
+            findings,
+            script=script,
+            averaging_obstacle=obstacle[:200],
+            compressed_bytes=() if unknown else findings.compressed_bytes,
+        )
 
     def notes(self, inspection: Inspection) -> Iterator[str]:
         """Yield a note on a script whose result depends on the size of its forward passes."""

@@ -106,7 +106,7 @@ def inspect_program(
             untouched_bytes=backend.untouched_bytes(batch),
             pass_samples_min=_NORMALIZED_SAMPLES_MIN * normalizes_parts,
             slicing=splitting.slicing,
-            compressed_bytes=() if is_numpy or obstacle else compressed_sizes(layout),
+            compressed_bytes=() if is_numpy else compressed_sizes(layout),
         )
     findings = program.complete_findings(findings)
     micro_batch = options.micro_batch or (batch if splitting.obstacle else MICRO_BATCH)

@@ -16,6 +16,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
+import msgspec
+
 from greedw_p2p.description.program_settings import BatchSlicing, LossKind, ProgramFindings
 from greedw_p2p.program_errors import ProgramError, wrap_user_errors
 from greedw_p2p.programs.generators import ProgramGenerators
@@ -197,6 +199,8 @@ class Program(ABC):
 
     def complete_findings(self, findings: ProgramFindings) -> ProgramFindings:
         """Return the findings of the analysis, with the settings that the program itself makes."""
+        if findings.averaging_obstacle:  # such an optimizer is untested with delayed gradients too
+            return msgspec.structs.replace(findings, compressed_bytes=())
         return findings
 
     def seed(self, seed: int) -> None:
