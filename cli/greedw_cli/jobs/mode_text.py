@@ -32,6 +32,11 @@ def choice_lines(choice: ModeChoice) -> list[str]:
             f"{choice.fastest} trains alone."
         )
         lines += [f"Local SGD is not used: {choice.obstacle}."] if choice.obstacle else []
+    elif choice.rank:
+        lines.append(
+            "Low-rank compression usually raises the final loss by under 2 %, and by about 5 % if "
+            "the loss still falls steeply at the end. --reduction int8 rules it out."
+        )
     elif choice.speedup <= 1:
         lines.append("No further compression keeps the loss and gains time on these links.")
     return lines

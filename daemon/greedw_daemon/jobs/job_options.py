@@ -94,9 +94,8 @@ class JobOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     fastest: Annotated[
         bool,
         JobOption(
-            "Allow whatever reaches the same loss soonest, such as local SGD and "
-            "quantization on slow links. The result then differs from training on one"
-            " machine.",
+            "Allow compressed gradients and other approximations if the job then ends sooner. It "
+            "takes the same steps, and aims at a final loss within 2 % of one machine's.",
             for_scripts=True,
         ),
     ] = False

@@ -34,6 +34,7 @@ class ModeChoice(msgspec.Struct, frozen=True):
         obstacle: the reason why local SGD is not possible, or empty.
         fallback_noise: the job's ``LocalSgd.fallback_noise``.
         is_forecast: whether the job is queued, so that its mode is chosen again when it starts.
+        rank: the rank of the compressed gradients; 0 without that compression.
     """
 
     best: ModeName
@@ -51,6 +52,7 @@ class ModeChoice(msgspec.Struct, frozen=True):
     obstacle: str = ""
     fallback_noise: int = 0
     is_forecast: bool = False
+    rank: int = 0
 
 
 def describe_choice(chosen: ChosenMode, spec: JobSpec, names: Mapping[NodeId, str]) -> ModeChoice:
@@ -72,6 +74,7 @@ def describe_choice(chosen: ChosenMode, spec: JobSpec, names: Mapping[NodeId, st
         speedup=_speedup(chosen),
         obstacle=_cluster_obstacle(spec, chosen) or local_sgd_obstacle(spec, chosen.members),
         fallback_noise=mode.fallback_noise,
+        rank=mode.rank,
     )
 
 

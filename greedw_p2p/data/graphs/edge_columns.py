@@ -11,7 +11,7 @@ from greedw_p2p.data.graphs.edge_rows import (
     SEPARATORS,
     WHITESPACE,
     EdgeTable,
-    NumberFormat,
+    NumberSyntax,
     Row,
     is_id,
     is_numeric,
@@ -80,7 +80,7 @@ class EdgeColumns:
     source: int = 0
     target: int = 1
     weight: int = 2
-    number_format: NumberFormat = NUMBER_FORMATS[0]
+    number_format: NumberSyntax = NUMBER_FORMATS[0]
     header_rows: int = 0
     has_names: bool = False
     has_weights: bool = False
@@ -102,7 +102,7 @@ class _TableBody:
     declared_edges: int = 0
     notes: tuple[str, ...] = ()
 
-    def numeric_id_fraction(self, number_format: NumberFormat) -> float:
+    def numeric_id_fraction(self, number_format: NumberSyntax) -> float:
         """Return the fraction of rows in which both source and target are numeric ids."""
         endpoints = [self.table.column(self.source), self.table.column(self.target)]
         if number_format.thousands_separator:
@@ -397,7 +397,7 @@ def _is_consecutive(fields: Sequence[str], start_max: int = 1) -> bool:
 # -- weights and direction -----------------------------------------------------------------------
 
 
-def _weight_column(body: _TableBody, number_format: NumberFormat) -> tuple[int, bool]:
+def _weight_column(body: _TableBody, number_format: NumberSyntax) -> tuple[int, bool]:
     """Return the index of the candidate weight column, and whether it holds weights."""
     names = [_normalized(name) for name in body.names]
     named = [index for index, name in enumerate(names) if name in _WEIGHT_HEADERS]

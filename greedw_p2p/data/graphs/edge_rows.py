@@ -22,7 +22,7 @@ SEPARATORS: Final = (WHITESPACE, "\t", ";", ",", "|", ":")
 Row = list[str]
 
 
-class NumberFormat(NamedTuple):
+class NumberSyntax(NamedTuple):
     """The separator characters of a locale's numbers. An empty string means no separator."""
 
     decimal_separator: str = "."
@@ -30,13 +30,13 @@ class NumberFormat(NamedTuple):
 
 
 NUMBER_FORMATS: Final = (
-    NumberFormat(),
-    NumberFormat(thousands_separator=","),
-    NumberFormat(thousands_separator=" "),
-    NumberFormat(thousands_separator="'"),
-    NumberFormat(",", "."),
-    NumberFormat(",", " "),
-    NumberFormat(","),
+    NumberSyntax(),
+    NumberSyntax(thousands_separator=","),
+    NumberSyntax(thousands_separator=" "),
+    NumberSyntax(thousands_separator="'"),
+    NumberSyntax(",", "."),
+    NumberSyntax(",", " "),
+    NumberSyntax(","),
 )
 
 
@@ -105,7 +105,7 @@ def _detect_quote(lines: Sequence[str], separator: str) -> str:
 
 
 @cache
-def _pattern(number_format: NumberFormat) -> re.Pattern[str]:
+def _pattern(number_format: NumberSyntax) -> re.Pattern[str]:
     decimal_separator, thousands_separator = map(re.escape, number_format)
     thousands = (
         rf"|[1-9][0-9]{{0,2}}(?:{thousands_separator}[0-9]{{3}})+" if thousands_separator else ""
@@ -117,7 +117,7 @@ def _pattern(number_format: NumberFormat) -> re.Pattern[str]:
     return re.compile(rf"(?:[0-9]+{thousands}){decimals}(?:[eE][+-]?[0-9]{{1,2}})?")
 
 
-def parse_number(field: str, number_format: NumberFormat = NUMBER_FORMATS[0]) -> Decimal | None:
+def parse_number(field: str, number_format: NumberSyntax = NUMBER_FORMATS[0]) -> Decimal | None:
     """Parse a field as a non-negative number; return None if it is not one."""
     if not _pattern(number_format).fullmatch(field):
         return None
@@ -126,7 +126,7 @@ def parse_number(field: str, number_format: NumberFormat = NUMBER_FORMATS[0]) ->
     return Decimal(field.replace(number_format.decimal_separator, "."))
 
 
-def is_id(field: str, number_format: NumberFormat = NUMBER_FORMATS[0]) -> bool:
+def is_id(field: str, number_format: NumberSyntax = NUMBER_FORMATS[0]) -> bool:
     """Return whether a field is a valid numeric node id."""
     if field.isascii() and field.isdigit() and len(field) < 19:
         return True

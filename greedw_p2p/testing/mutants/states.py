@@ -73,9 +73,15 @@ def _saves_after_next_apply(self: CommittedState, round_number: int) -> PendingS
 
 
 def _applies_before_saving(
-    self: CommittedState, effect: ApplyResult, region: int, ticket: int, units: int
+    self: CommittedState,
+    effect: ApplyResult,
+    region: int,
+    ticket: int,
+    units: int,
+    *,
+    includes_share: bool,
 ) -> None:
-    _original_apply(self, effect, region, ticket, units)
+    _original_apply(self, effect, region, ticket, units, includes_share=includes_share)
     for save in self._saves:
         if save.version < 0 and self._queue.has_worker:
             save.version = 0
