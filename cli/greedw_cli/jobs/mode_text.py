@@ -34,8 +34,8 @@ def choice_lines(choice: ModeChoice) -> list[str]:
         lines += [f"Local SGD is not used: {choice.obstacle}."] if choice.obstacle else []
     elif choice.rank:
         lines.append(
-            "Low-rank compression usually raises the final loss by under 2 %, and by about 5 % if "
-            "the loss still falls steeply at the end. --reduction int8 rules it out."
+            "Low-rank compression usually raises the final loss by under 2 %, and by 3 to 5 % if "
+            "the loss still falls steeply at the end."
         )
     elif choice.speedup <= 1:
         lines.append("No further compression keeps the loss and gains time on these links.")

@@ -45,7 +45,7 @@ from greedw_daemon.worker.micro_batches.program_memory import (
 )
 from greedw_daemon.worker.number_formats import AddSums, IsFinite, load_worker_kernels
 from greedw_daemon.worker.resources import WorkerResources
-from greedw_daemon.worker.run_queue import RunQueueWait
+from greedw_daemon.worker.run_queue import ProgramRunQueueWait, RunQueueWait
 from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes, read_model_labels
 from greedw_p2p.description import kinds
 from greedw_p2p.description.optimizer_settings import OptimizerSettings
@@ -302,7 +302,7 @@ def _calibrate(
     """
     lab_node = current_lab_node()
     if lab_node is None:
-        clocks, quota = (time.perf_counter_ns, _run_queue_wait().total_ns), cpu_quota()
+        clocks, quota = (time.perf_counter_ns, _run_queue_wait(spec).total_ns), cpu_quota()
 
         def quota_ns() -> int:
             return int(time.process_time_ns() / quota)
@@ -318,13 +318,14 @@ def _emulate_machine(
     """Return the job and its run-queue wait counter, adapted to a lab's emulated machine."""
     lab_node = current_lab_node()
     if lab_node is None:
-        return replica, _run_queue_wait()
+        return replica, _run_queue_wait(spec)
     return with_slowdown(replica, spec, lab_node, cost), RunQueueWait(is_counted=False)
 
 
-def _run_queue_wait() -> RunQueueWait:
+def _run_queue_wait(spec: JobSpec) -> RunQueueWait:
     """Start measuring the run-queue wait of this thread and its thread pool."""
-    return RunQueueWait(PROCESS_DEFAULTS.thread_pool.run_queue_ns)
+    counter = ProgramRunQueueWait if spec.kind == kinds.PROGRAM else RunQueueWait
+    return counter(PROCESS_DEFAULTS.thread_pool.run_queue_ns)
 
 
 def _step_time(spec: JobSpec, cost: Calibration, load_ns: int) -> StepTime:

@@ -67,6 +67,28 @@ class RunQueueWait:
         return (int(run_queue_ns) + sum(self._pool_waits_ns)) // len(self._pool_waits_ns)
 
 
+class ProgramRunQueueWait(RunQueueWait):
+    """Omits the wait in each interval in which the thread has slept longer than it has computed.
+
+    Such a program waits for a device or its loaders, which keep working while it lacks a core.
+    """
+
+    def __init__(self, pool_waits_ns: Sequence[int] = (0,)) -> None:
+        super().__init__(pool_waits_ns)
+        self._counted_ns, self._last = 0, self._clocks()
+
+    def total_ns(self) -> int:
+        """Return the total wait that has delayed the program. Each call ends an interval."""
+        before, self._last = self._last, self._clocks()
+        elapsed_ns, cpu_ns, wait_ns = (a - b for a, b in zip(self._last, before, strict=True))
+        if elapsed_ns - cpu_ns - wait_ns <= cpu_ns:
+            self._counted_ns += wait_ns
+        return self._counted_ns
+
+    def _clocks(self) -> tuple[int, int, int]:
+        return time.perf_counter_ns(), time.thread_time_ns(), super().total_ns()
+
+
 class CpuContention:
     """Detects CPU contention of a process's main thread between two checks.
 
