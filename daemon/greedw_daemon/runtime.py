@@ -193,13 +193,9 @@ class NodeRuntime:
         files = ProgramFiles(directory.path, identity.name, allows_programs)
         self.programs = ProgramDistributor(self.store, files, self.data_sets)
         self._open_results()
+        results = self.script_results
         self.provisional_results = ProvisionalResults(
-            self._node,
-            self._checkpoints,
-            history,
-            self._metrics_log,
-            feed,
-            self.script_results,
+            self._node, self._checkpoints, history, self._metrics_log, feed, results, self.post
         )
         self._last_checkpoint = LastCheckpoint(self._node, self.provisional_results)
         self._jobs = self._create_job_table()
@@ -216,7 +212,7 @@ class NodeRuntime:
             self.provisional_results,
             last_checkpoint=self._last_checkpoint,
             runs=self.runs,
-            results=self.script_results,
+            results=results,
             status=self.status,
         )
         self._closing: asyncio.Task[None] | None = None

@@ -175,6 +175,12 @@ class Node:
         return self._context.ledger
 
     @property
+    def is_stopping_job(self) -> bool:
+        """Whether this node has received a request to stop the running job."""
+        is_running = self.ledger is not None and self.ledger.running_job is not None
+        return is_running and self._submission.requested_job_state() is not None
+
+    @property
     def state_bytes(self) -> int:
         """The size of the newest job's state; 0 without a job."""
         return self._context.state_bytes
@@ -282,6 +288,8 @@ class Node:
             case events.AttemptFinished():
                 self._voting.on_finished(event)
                 self._leading.on_result(event)
+            case events.KeptStepPassed():
+                self._leading.on_kept_step_passed(event)
             case events.ResultFetched():
                 self._voting.on_fetched(event)
             case events.AttemptAborted():

@@ -328,6 +328,13 @@ class StorageReported(msgspec.Struct, frozen=True):
     missing_bytes: int = 0
 
 
+class KeptStepPassed(msgspec.Struct, frozen=True):
+    """A local script may read the uncommitted state of this solo trainer after ``rounds_done``."""
+
+    job: JobId
+    rounds_done: int
+
+
 class Recover(msgspec.Struct, frozen=True):
     """An operator abandons a permanently lost quorum, or previews the effects of doing so."""
 
@@ -417,6 +424,7 @@ Event = (
     | StateLost
     | CheckpointEnded
     | StorageReported
+    | KeptStepPassed
     | Recover
     | Restart
     | SubmitJob

@@ -27,7 +27,7 @@ def test_user_is_warned_once_if_the_committed_result_differs(
     store, feed = CheckpointStore(tmp_path, **LAYOUT_HOOKS), EventFeed()
     store.write_provisional(finished_at(9, lineage=NO_LINEAGE), snapshot_at(9))
     results = ProvisionalResults(
-        None, store, None, MetricsLog(tmp_path), feed, None
+        None, store, None, MetricsLog(tmp_path), feed, None, None
     )  # no None argument is used
     for checkpoint in (checkpoint_at(7), finished_at(agreed), finished_at(agreed)):
         results.on_checkpoint_requested(checkpoint)

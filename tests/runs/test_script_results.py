@@ -9,13 +9,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from greedw_cli.models.checkpoint_choice import uncommitted_warnings
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.history.job_history import JobHistoryStore
-from greedw_daemon.runs.reservations import Reservations
+from greedw_daemon.runs.continuation import find_continuation
+from greedw_daemon.runs.reservations import Reservations, checkpoint_bytes
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.runs.script_results import ScriptResults
+from greedw_daemon.store.entries import ALL_STEPS
 from greedw_daemon.store.local import NoRoomError
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.description.progress import JobPhase
@@ -39,7 +42,7 @@ def checkpoint_after(step, phase=JobPhase.RUNNING):
 class Member(Machine):
     def __init__(self, path, *peers):
         with StateDir.open(path) as directory:
-            history = JobHistoryStore(directory)
+            history = self.history = JobHistoryStore(directory)
         super().__init__(path, *peers)
         self.files, self.reports = ScriptFiles(path, SPEC.id), []
         self.checkpoints = CheckpointStore(path, **LAYOUT_HOOKS)
@@ -194,3 +197,50 @@ def test_job_never_overfills_a_disk_for_three_states_and_ends_if_its_script_read
                 stored += 1
         assert stored < capacity  # the final checkpoint always fits
     assert done == SPEC.rounds
+
+
+@pytest.mark.parametrize("is_updated", [False, True])
+def test_segment_that_passed_kept_steps_uses_their_reservation(tmp_path, is_updated):
+    async def check():
+        member = Member(tmp_path / "a")
+        assert await member.limit_after(0) < 180
+        member.limits = DataLimits(0, 2**60, 100)
+        if is_updated:
+            await member.limit_after(180)
+        member.write(180)
+        assert member.files.steps() == [180]
+        assert min(member.results.space.jobs[SPEC.id].rounds, default=181) > 180
+
+    asyncio.run(check())
+
+
+def test_run_that_stopped_before_its_released_step_resumes_and_warns(tmp_path):
+    async def check():
+        member, job = Member(tmp_path / "a"), checkpoint_after(3, JobPhase.STOPPED).entry.job
+        other = Member(tmp_path / "b", member)
+        member.history.states = lambda: [job]
+        assert not list(uncommitted_warnings(tmp_path / "a", job))
+        for one in (member, other):
+            one.files.write_losses(())
+            one.results.release(SPEC.id, 8)
+            await one.results.flush()
+        member.write(3, JobPhase.STOPPED)
+        member.results.release(SPEC.id, 8)  # a peer repeats it
+        await member.results.flush()
+        run = SimpleNamespace(id=SPEC.id, lost_after=None, machine="a")
+        found = await find_continuation(run, [job], other.checkpoints, other.results)
+        assert found.rounds_done == 3
+        assert "has reached step 8" in next(uncommitted_warnings(tmp_path / "a", job))
+        member.results.release(SPEC.id, ALL_STEPS)
+        await member.results.flush()
+        assert not member.files.steps()
+
+    asyncio.run(check())
+
+
+def test_reservation_includes_the_low_rank_bases():
+    plain, compressed = (
+        SimpleNamespace(state_bytes=GB, compressed_bytes={4: 1000}, mode=SimpleNamespace(rank=rank))
+        for rank in (0, 4)
+    )
+    assert checkpoint_bytes(compressed) == checkpoint_bytes(plain) + 1500

@@ -13,6 +13,9 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.history.job_history import stored_status_entries
 from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.script_files import ScriptFiles
+from greedw_daemon.store.entries import ALL_STEPS
 from greedw_p2p.description.kinds import is_benchmark, training_kinds
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import CheckpointError, DaemonError
@@ -60,9 +63,21 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
                 f"warning: using the older job {state.spec.id}: {running} is still running and "
                 f"has no checkpoint here yet; to wait for it: greedw jobs {running}"
             )
-    for warning in outdated_warnings(state, known, is_named=bool(job)):
+    warnings = list(outdated_warnings(state, known, is_named=bool(job)))
+    for warning in warnings or uncommitted_warnings(directory, state):
         print_stderr(f"warning: {warning}")
     return loaded
+
+
+def uncommitted_warnings(directory: Path, saved: JobState) -> Iterator[str]:
+    """Yield a warning if a script has read a later state than that of its job's checkpoint."""
+    if (run := saved.spec.run) is None:
+        return
+    steps = [record.resume_step for _, record in RunDirectory.all(directory) if record.id == run]
+    released = ScriptFiles(directory, run).released_step()
+    seen = max([*steps, released if released < ALL_STEPS else 0])
+    if seen > (step := saved.spec.steps_before(saved.next_round)):
+        yield f"these weights are from step {step:,}, but the script has reached step {seen:,}"
 
 
 def _resolve(given: str, known: Sequence[JobStatus], stored: Collection[str]) -> str:

@@ -47,6 +47,11 @@ class Attachment:
             )
         return cls(directory, process, offsets)
 
+    @property
+    def skips_output(self) -> bool:
+        """Whether the start of the script's output is not shown."""
+        return any(self._offsets)
+
     def follow(self, *, uses_stdout: bool = True) -> int:
         """Copy the script's output until it ends, and return its exit code.
 

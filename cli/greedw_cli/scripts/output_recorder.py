@@ -1,6 +1,7 @@
 """Copies a command's output from a pipe to its run's file, within the ``free-disk`` limit.
 
-While the disk has no room, the pipe fills up and blocks the command, so no output is lost.
+While the disk has no room, the pipe fills up and blocks the command, so no output is lost. The
+pipe's content at the command's end counts as a record, so that the run can close.
 """
 
 import contextlib
@@ -70,7 +71,10 @@ class OutputRecorder:
     def _record(self, data: bytes) -> None:
         size = os.fstat(self._target).st_size
         growth = growth_bytes(size, size + len(data))
-        if growth and not wait_for_room(self._run, "output", growth, _notify, self._is_canceled):
+        has_room = not growth or wait_for_room(
+            self._run, "output", growth, _notify, lambda: self._is_finishing or self._is_canceled()
+        )
+        if not has_room and self._is_canceled():
             self._drop("the disk has reached its free-disk limit")
             return
         while data:

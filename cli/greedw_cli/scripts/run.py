@@ -13,6 +13,7 @@ import typer
 from greedw_cli import formatting
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
 from greedw_cli.jobs.job_choice import current_runs
+from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.jobs.option_flags import FLAGS, Value, with_job_options
 from greedw_cli.jobs.program_start import Extra, Variables
 from greedw_cli.observation.status import health_of
@@ -160,9 +161,10 @@ def _require_quorum(client: ControlClient, record: RunRecord) -> None:
 
 
 def _attach(client: ControlClient, state_dir: Path, given: str) -> int:
-    run = None
+    run = job = None
     with contextlib.suppress(DaemonError):  # a restarted script waits for the daemon
-        run = current_runs(client).run_named(given)
+        run = (known := current_runs(client)).run_named(given)
+        job = None if run is None else known.job_of(run)
     if run is not None and not run.is_local:
         raise DaemonError(
             f"the script of {run.id} is on {run.machine}",
@@ -183,4 +185,7 @@ def _attach(client: ControlClient, state_dir: Path, given: str) -> int:
     has_steps = state is RunState.STOPPED and run is not None and not run.needs_job
     if (state is RunState.INTERRUPTED or has_steps) and not directory.is_closed():
         return Attachment.restart(directory, None if run is None else run.job).follow()
-    return Attachment.to_earlier(directory).follow()
+    attachment = Attachment.to_earlier(directory)
+    if job is not None and attachment.skips_output:
+        MemberNotices().print_mode(job)
+    return attachment.follow()

@@ -38,6 +38,7 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.history import JobRecord
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Severity
+from greedw_p2p.node.events import KeptStepPassed
 from greedw_p2p.node.reporting.report import job_status
 from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.plan.followers import quorum_transfer_us
@@ -67,6 +68,7 @@ class ProvisionalResults:
         metrics: MetricsLog,
         feed: EventFeed,
         results: ScriptResults,
+        post: Callable[[KeptStepPassed], None],
     ) -> None:
         """Load the provisional results that earlier incarnations left on disk."""
         self._node = node
@@ -75,6 +77,7 @@ class ProvisionalResults:
         self._metrics_log = metrics
         self._feed = feed
         self._results = results
+        self._post = post
         self._published_results: dict[JobId, tuple[JobState, StateDigest]] = {}
         self._newest_job: JobId | None = None
         """Job of the newest checkpoint, whether provisional or committed."""
@@ -122,6 +125,9 @@ class ProvisionalResults:
         needed_us = quorum_transfer_us(ledger.view, ledger.config, me.node, snapshot.nbytes)
         if run is None or run.origin != me.node or needed_us < _SLOW_TRANSFER_US:
             return
+        if self._node.is_stopping_job:  # each further state would delay the stop by a segment
+            return
+        self._post(KeptStepPassed(job, report.rounds_done))
 
         async def store() -> None:
             if await self._results.keep_uncommitted(

@@ -41,8 +41,8 @@ class CheckpointSpace:
             if (reservations := self.jobs.get(spec.id)) is None:
                 space = ReservedSpace(self._store, is_shared=has_snapshot_files)
                 reservations = self.jobs[spec.id] = Reservations(spec, space)
-            if not is_writing:  # this node has skipped the states of these rounds
-                reservations.rounds -= {n for n in reservations.rounds if n < job.next_round}
+            if not is_writing:
+                reservations.skip_to(job.next_round)
             if missing := reservations.extend(job.next_round, stored):
                 self._remove_older(spec.id)
             elif has_snapshot_files:  # the worker cannot evict
@@ -59,7 +59,7 @@ class CheckpointSpace:
         """Return whether the job's current state has a reservation."""
         reservations = self.jobs.get(job.spec.id)
         has_ended = job.phase is not JobPhase.RUNNING
-        return reservations is not None and (has_ended or job.next_round in reservations.rounds)
+        return reservations is not None and (has_ended or reservations.covers(job.next_round))
 
     @contextlib.contextmanager
     def admitting(self, job: JobState, snapshot: Snapshot) -> Generator[bool]:

@@ -42,6 +42,7 @@ async def find_continuation(
             last = min(last, spec.rounds_for(run.lost_after))
         local = await asyncio.to_thread(_newest_checkpoint, checkpoints, jobs, last)
         oldest = spec.rounds_for(min(results.released_step(run.id), spec.script.steps))
+        oldest = min(oldest, last)  # the script may have passed steps that were never committed
         for rounds in range(last, max(oldest - 1, 0 if local is None else local.rounds_done), -1):
             if rounds == last or spec.script.keeps(spec.steps_before(rounds)):
                 try:

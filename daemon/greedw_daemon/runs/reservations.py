@@ -26,7 +26,8 @@ MANIFEST_BYTES: Final = 16 * KIB
 
 def checkpoint_bytes(spec: JobSpec) -> int:
     """Return the estimated size of a job's checkpoints."""
-    return spec.state_bytes + _HEADER_BYTES + MANIFEST_BYTES
+    low_rank_bases = spec.compressed_bytes.get(spec.mode.rank, 0) * 3 // 2
+    return spec.state_bytes + low_rank_bases + _HEADER_BYTES + MANIFEST_BYTES
 
 
 class Reservations:
@@ -74,15 +75,29 @@ class Reservations:
             self._searched_round = number
         return 0
 
+    def covers(self, rounds_done: int) -> bool:
+        """Return whether the state after a round is kept and has a reservation.
+
+        A solo segment can pass kept steps, so its last state may use their reservations.
+        """
+        has_reservation = min(self.rounds, default=rounds_done + 1) <= rounds_done
+        return has_reservation and self.spec.keeps_state_after(rounds_done)
+
+    def skip_to(self, rounds_done: int) -> None:
+        """End the reservations of earlier rounds, whose states this node has skipped."""
+        if self.covers(rounds_done):
+            self.rounds.add(rounds_done)
+        self.rounds = {number for number in self.rounds if number >= rounds_done}
+
     def begin_write(self) -> None:
         """Free the space of one state for a checkpoint that is about to be written."""
         self._is_writing = True
         self.space.allocate(max(self.space.nbytes - self.file_bytes, 0))
 
     def end_write(self, rounds_done: int, freed_bytes: int) -> None:
-        """End a round's reservation, and take the space of a checkpoint that the write replaced."""
+        """End the reservations up to a round, and take the space of a replaced checkpoint."""
         self._is_writing = False
-        self.rounds.discard(rounds_done)
+        self.rounds = {number for number in self.rounds if number > rounds_done}
         self.space.allocate(min(self.space.nbytes + freed_bytes, self._nbytes))
 
     def _headroom(self, states: int) -> int:

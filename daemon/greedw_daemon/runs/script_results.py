@@ -303,16 +303,24 @@ class ScriptResults:
 
     def _keep(self, job: JobState, path: Path | None, snapshot: Snapshot | None) -> None:
         spec, step = job.spec, job.spec.steps_before(job.next_round)
-        is_needed = spec.keeps_state_after(job.next_round) or job.phase is JobPhase.STOPPED
+        released = ALL_STEPS if spec.run is None else self.released_step(spec.run)
+        if job.phase is JobPhase.STOPPED:
+            is_needed = released < ALL_STEPS
+        else:
+            is_needed = spec.keeps_state_after(job.next_round) and step >= released
         if path is None or not path.exists():
             path = None if snapshot is None else proc_files.descriptor_path(snapshot.descriptor)
-        if path and spec.run and is_needed and step >= self.released_step(spec.run):
+        if path and spec.run and is_needed:
             files = self._files(spec.run)
             self._store.put(files.entry, files.state_path(step).name, path)
 
     def _release(self, run: JobId, step: int) -> None:
-        files = self._files(run)
-        self._delete_states(run, range(step))
+        files, first_needed = self._files(run), step
+        jobs = [job for job in self._history.states() if job.spec.run == run]
+        if jobs and jobs[-1].phase is JobPhase.STOPPED and step < ALL_STEPS:
+            # The run resumes from this state, even if its script has passed uncommitted steps.
+            first_needed = min(step, jobs[-1].spec.steps_before(jobs[-1].next_round))
+        self._delete_states(run, range(first_needed))
         if step >= ALL_STEPS:
             self._store.release(_owner(run))
         if step > files.released_step() and files.directory.is_dir():

@@ -16,7 +16,8 @@ requests between rounds. Rules:
 5. A segment ends at each step whose state a script needs. The worker also reports that state at
    once. If the daemon stores it while the previous segment is uncommitted, the segment continues.
 6. A script's losses are also reported while their segment is requested, just before a round. A job
-   that is stopped therefore ends after a later step than the script has seen, except by rule 5.
+   that is stopped therefore ends after a later step than the script has seen. For the states of
+   rule 5, the leader requests one more segment before the stop.
 """
 
 import math

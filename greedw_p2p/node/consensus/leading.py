@@ -22,11 +22,13 @@ Rules:
 7. No attempt starts during a hold for a node that is catching up (``Holds``), or while the members
    lack disk space for a script's next kept state (``Backpressure``). A coordinated restart then
    reaches its entry through empty entries.
+8. If a script may have read an uncommitted state, its solo trainer commits one more segment before
+   it stops the job, unless that segment would have to wait.
 """
 
 import msgspec
 
-from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry, EntryKind
@@ -47,7 +49,7 @@ from greedw_p2p.node.consensus.proposals import Change, Proposals
 from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import EndSegment, Severity
-from greedw_p2p.node.events import AttemptFinished
+from greedw_p2p.node.events import AttemptFinished, KeptStepPassed
 from greedw_p2p.node.open_entry import LeaderState, OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reachability import LeaderReachability
@@ -97,6 +99,7 @@ class Leading:
         self._segment_allowed_percent: int | None = None
         """The CPU limit at the start of the newest segment; None once it has been asked to end."""
 
+        self._passed_step: KeptStepPassed | None = None
         self._reachability = LeaderReachability(context)
         self._proposals = Proposals(
             context,
@@ -210,6 +213,10 @@ class Leading:
         self._participant_selection.on_heartbeat(sender, heartbeat)
         self._holds.on_heartbeat(sender, heartbeat)
 
+    def on_kept_step_passed(self, event: KeptStepPassed) -> None:
+        """Record the newest uncommitted state that a script may read."""
+        self._passed_step = event
+
     def resend_to(self, member: MemberId) -> None:
         """Schedule a retransmission for the next tick, because a member has reconnected."""
         entry = self._voting.open
@@ -311,7 +318,7 @@ class Leading:
     def _run_plan(self, entry: OpenEntry) -> None:
         """Propose a config entry, or start a solo segment, a round or an evaluation."""
         change = self._proposals.pending_change()
-        if change is not None:
+        if change is not None and not self._defers_stop(change):
             self._propose(entry, self._proposals.config_entry(entry, change))
             return
         job = self._ledger().running_job
@@ -321,13 +328,14 @@ class Leading:
             else self._participant_selection.select(entry)
         )
         if job is None or selected.fault or self._holds.awaited() or self._disk_shortage(selected):
-            self._propose(entry, self._proposals.config_entry(entry, Change()))
+            self._propose(entry, self._proposals.config_entry(entry, change or Change()))
             return
         if self._trains_solo(job) and self._is_leader_unreachable():
-            self._propose(entry, self._proposals.config_entry(entry, Change()))
+            self._propose(entry, self._proposals.config_entry(entry, change or Change()))
             return
         if self._trains_solo(job):
             selected = SelectedParticipants((self._context.id,))
+            self._passed_step = None  # this segment has all rounds that the worker has trained
             self._segment_allowed_percent = self._context.allowed_percent
             self._start_attempt(entry, job, selected, star=False, kind=EntryKind.SEGMENT)
             return
@@ -343,6 +351,14 @@ class Leading:
                 return
         kind = EntryKind.EVALUATION if job.evaluation_due else EntryKind.ROUND
         self._start_attempt(entry, job, selected, star=star, kind=kind)
+
+    def _defers_stop(self, change: Change) -> bool:
+        """Return whether a change stops the job before a state that its script may have read."""
+        job, passed = self._ledger().running_job, self._passed_step
+        if job is None or passed is None or change.job is None:
+            return False
+        is_ahead = passed.job == job.spec.id and passed.rounds_done > job.next_round
+        return is_ahead and change.job.phase is JobPhase.STOPPED and self._trains_solo(job)
 
     def _trains_solo(self, job: JobState) -> bool:
         """Return whether this node should train a solo segment next."""

@@ -6,6 +6,7 @@ import pytest
 
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.consensus import attempts
+from greedw_p2p.node.events import KeptStepPassed
 from greedw_p2p.testing.cluster import SimCluster
 
 SECOND_US = 1_000_000
@@ -111,3 +112,21 @@ def test_rounds_that_prove_slower_than_one_machine_end_and_do_not_return(monkeyp
 
     cluster.run_until(has_ended, within_us=66 * SECOND_US)  # one machine needs 58 s
     assert [kind for kind, _ in groupby(kinds.values())] == [EntryKind.ROUND, EntryKind.SEGMENT]
+
+
+@pytest.mark.parametrize(("passed", "segments"), [(1, 1), (10**9, 2)])
+def test_stop_first_commits_the_steps_that_a_script_has_read(passed: int, segments: int) -> None:
+    cluster = training(100, 300, 900)
+    wait_for_trainer(cluster, 0)
+    trainer = cluster.hosts[0]
+    ledger = trainer.node.ledger
+    index = ledger.index
+    cluster.run_until(lambda: ledger.index > index, within_us=3 * SECOND_US)
+    cluster.run_for(SECOND_US // 10)
+    index = ledger.index
+    trainer.deliver(KeptStepPassed(ledger.job.spec.id, passed))
+    assert not trainer.node.is_stopping_job
+    cluster.stop_job(1, ledger.job.spec.id)
+    cluster.run_until(lambda: trainer.node.is_stopping_job, within_us=SECOND_US)
+    cluster.run_until(lambda: ledger.running_job is None, within_us=3 * SECOND_US)
+    assert ledger.index == index + segments + 1
