@@ -73,6 +73,20 @@ def test_the_whole_gradient_arrives_later_for_any_batch_sizes(scale):
     assert (total - gradient).norm() < 0.02 * gradient.norm()
 
 
+def test_matrices_that_take_turns_get_their_gradients_and_leave_the_originals():
+    flat = FlatLayout.from_arrays((), [TrainedArray(name, (48, 40)) for name in "ab"])
+    compressor, factors = Compressor(flat.trained, 4, "cpu"), torch.empty(88, 4)
+    gradient, totals = torch.ones(48, 40), torch.zeros(2, 48 * 40)
+    for number in [0, 1] * 5:
+        means = [factors if one == number else None for one in (0, 1)]
+        compressor.begin(1)
+        compressor.write(number, gradient, 1.0, factors)
+        compressor.expand(means)
+        totals[number] += means[number]
+    assert gradient.eq(1).all()
+    assert (totals - 5).abs().max() < 0.2
+
+
 def test_decompression_does_not_depend_on_the_order_or_the_precision_of_products(monkeypatch):
     generator = torch.Generator().manual_seed(2)
     rounds = [

@@ -35,7 +35,7 @@ from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.replica import CompressibleReplica, Replica
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
-from greedw_p2p.program_errors import is_out_of_memory
+from greedw_p2p.program_errors import ProgramError, is_out_of_memory
 
 SAMPLES_MAX: Final = 128
 """Largest number of samples that is timed: a typical share rather than a whole large batch."""
@@ -207,29 +207,37 @@ def calibrate_job(
         return Calibration()
     if spec.kind == PROGRAM and not (math.isfinite(sum(losses)) and is_finite(gradient)):
         return Calibration()
-    compression_ns = _time_compression(replica, spec, timed)
     affordable_ns = min(max(rounds * SOLO_STEP_NS_PER_ROUND, WHOLE_STEP_NS_MAX), SOLO_STEP_NS_MAX)
     if times_solo and cost.duration_ns(samples) <= affordable_ns:
         solo = _time_solo(replica, gradient, min(times), spec, timed)
-        return replace(solo, compression_ns=compression_ns)
+        return replace(solo, compression_ns=_time_compression(replica, spec, timed))
     if spec.kind != PROGRAM:  # for a program, all zeros would mark every parameter as unused
         gradient[:] = 0
     apply_ns = measure_apply_ns(lambda: timed(apply), min(APPLY_PASSES, spec.rounds))
+    compression_ns = _time_compression(replica, spec, timed)
     return Calibration(cost.sample_ns, cost.fixed_ns, apply_ns, compression_ns=compression_ns)
 
 
 def _time_compression(
     replica: Replica, spec: JobSpec, timed: Callable[[Callable[[], object]], int]
 ) -> int:
-    """Time low-rank compression if the job may choose it. A lack of memory rules it out."""
+    """Time low-rank compression if the job may choose it.
+
+    A lack of memory rules it out, so the optimizer must have allocated its state.
+    """
     is_open = spec.mode.choice is not None and spec.mode.choice.may_quantize
     if not (is_open and spec.compressed_bytes and isinstance(replica, CompressibleReplica)):
         return 0
     try:
         work = replica.compression_pass()
         work()  # the first pass allocates memory and loads kernels
+        if not spec.has_flexible_micro_batch:  # such a pass cannot shrink to fit the residuals
+            loss = compute_for_timing(replica, None, min(spec.unit_samples, spec.round_samples))
+            replica.begin_share(0, lambda: None, extends=False)
+            if math.isnan(loss):
+                return TIME_NS_MAX
         return measure_apply_ns(lambda: timed(work))
-    except (RuntimeError, MemoryError) as error:
+    except (RuntimeError, MemoryError, ProgramError) as error:
         if not is_out_of_memory(error):
             raise
         return TIME_NS_MAX

@@ -27,7 +27,8 @@ Rules:
    would turn the schedule into a coarse staircase.
 7. With ``LocalSgd.splits_batches``, a node that has 1/k of a round divides each of its batches into
    about k steps, so that it takes as many steps as one machine would. Its own k replaces the number
-   of nodes in rule 4. A node with the whole round therefore trains exactly as one machine does.
+   of nodes in rule 4. A node with the whole round therefore trains as one machine does, until it
+   loads a snapshot, which has no optimizer state.
 """
 
 import math

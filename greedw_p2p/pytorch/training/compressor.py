@@ -1,5 +1,6 @@
 """The low-rank compression of all gradients of a model, with their residuals."""
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
@@ -46,7 +47,7 @@ class Compressor:
         self._residuals.clear()
 
     def write(self, number: int, total: Tensor, factor: float, out: Tensor) -> None:
-        """Implement ``WriteSum``. A matrix's ``total`` becomes its residual."""
+        """Implement ``WriteSum``, and keep a matrix's residual."""
         if number not in self._places:
             write_scaled(number, total, factor, out)
             return
@@ -57,7 +58,9 @@ class Compressor:
         earlier = self._residuals.pop(number, None)
         # After running out of memory, the same samples are computed and written again.
         if earlier is not None and number not in self._written:
-            matrix.add_(earlier[0], alpha=earlier[1] / scale)
+            matrix = torch.add(matrix, earlier[0], alpha=earlier[1] / scale, out=earlier[0])
+        else:
+            matrix = matrix.clone()  # autograd may give several parameters views of one gradient
         self._written.add(number)
         group, index = self._places[number]
         group.compress(index, matrix, out)
@@ -113,6 +116,8 @@ def compression_pass(locations: Sequence[ArrayLocation], device: object) -> Call
             out = gradients[number] = total.new_empty(sum(shape), TIMED_RANK)
             compressor.write(number, total, 1.0, out)
         compressor.expand(gradients)
+        # An optimizer may need as much memory again for temporaries.
+        torch.empty(sum(map(math.prod, shapes.values())), dtype=torch.float32, device=device)
         torch.zeros(1, device=device).item()  # wait for the device
 
     return run

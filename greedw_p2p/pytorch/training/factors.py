@@ -58,10 +58,11 @@ class Bases:
             torch.zeros(count, length, 1, dtype=torch.float64, device=self._wide_device),
         )
 
-    def update(self, factors: Tensor) -> None:
-        """Make a round's mean factors the next bases."""
+    def update(self, factors: Tensor, is_used: Tensor) -> None:
+        """Make a round's mean factors the next bases, for the matrices that had a gradient."""
         largest = factors.abs().amax(2, keepdim=True).to(self._wide_device).double()
-        self.restore(factors, self.energies * _ENERGY_DECAY + largest * largest)
+        energies = self.energies * _ENERGY_DECAY + largest * largest
+        self.restore(torch.where(is_used, factors, self.factors), energies)
 
     def restore(self, factors: Tensor, energies: Tensor) -> None:
         """Set the state, and derive the bases for projection and for reconstruction."""
@@ -112,15 +113,17 @@ class MatrixGroup:
         if example is None:
             return list(means)
         filled = [torch.zeros_like(example) if mean is None else mean for mean in means]
-        b, a = torch.stack(filled).split(self._lengths, 1)
+        stacked = torch.stack(filled)
+        b, a = stacked.split(self._lengths, 1)
         left = torch.cat([self.left.reconstruction, b], 2)
         right = torch.cat([a, self.right.reconstruction], 2)
         balance = _power_of_two((_exponent(right, 1) - _exponent(left, 1) >> 1) + _EXPONENT_BIAS)
         for side in (left.mul_(balance), right.div_(balance)):
             step = _step(side, 2, _PRODUCT_BITS)
             side.div_(step).round_().mul_(step)
-        self.left.update(b)
-        self.right.update(a)
+        is_used = stacked.abs().amax((1, 2), keepdim=True) > 0
+        self.left.update(b, is_used)
+        self.right.update(a, is_used)
         return [
             None if mean is None else torch.mm(left[n], right[n].T, out=a.new_empty(self._lengths))
             for n, mean in enumerate(means)
