@@ -44,6 +44,15 @@ def loss(model, batch):
 HALVES = [(0, 1), (1, 1)]
 
 
+@pytest.fixture(autouse=True)
+def _one_thread():
+    """Avoid thread barriers, which make small operations very slow on a busy host."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)
+
+
 def open_rounds(path, rank=4, nodes=2, programs=None, **options):
     options = {"optimizer": "adam", "learning_rate": 0.003, "schedule": "cosine"} | options
     spec, _ = examine_program(path, programs, batch=32, micro_batch=16, **options)

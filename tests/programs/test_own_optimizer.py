@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from greedw_daemon.jobs.mode_choice import describe_choice
+from greedw_p2p.description.mode import OpenChoice
 from greedw_p2p.description.progress import named_metrics
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.loading.main_file import load
@@ -401,6 +402,7 @@ def test_local_sgd_is_not_chosen_for_parts_that_may_keep_their_own_weights(
     make_program: MakeProgram, body: str, name: str
 ) -> None:
     spec, _ = examine_program(make_program(source_of(body)), batch=12)
+    spec = spec.with_mode(choice=OpenChoice())  # as with --local-steps auto
     choice = describe_choice(choose(spec, 100, (100, 100)), spec, {})
     assert (ModeName.LOCAL_SGD in choice.takes_ms) == (not name)
     assert name in choice.obstacle

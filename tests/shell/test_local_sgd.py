@@ -84,7 +84,7 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     here = "--json", "--state-dir", cluster.first.state_dir
     trained = greedw("train", "mnist-2nn", "--epochs", 2, "--local-steps", "auto", *here)
     job = trained.json()["job"]
-    assert "local SGD: " in trained.err
+    assert "With local SGD, the final loss is usually higher" in trained.err
     why = re.search(
         r"An all-reduce takes (.+) ms and a step .+: using \d+ steps? per round\.", trained.err
     )
@@ -115,12 +115,12 @@ def test_fastest_times_the_first_job_on_every_member_and_is_recommended_afterwar
     cluster = prepare(*"abc")
     slowdowns = {"a": 120.0, "b": 60.0, "c": 60.0}
     set_conditions(
-        cluster, {n: NodeConditions(200.0, 200.0, slowdown=s) for n, s in slowdowns.items()}
+        cluster, {n: NodeConditions(100.0, 100.0, slowdown=s) for n, s in slowdowns.items()}
     )
     cluster.start()
     cluster.form()
     here = "--json", "--state-dir", cluster.first.state_dir
-    train = "train", "mnist-2nn", "--batch", 64, "--detach", *here
+    train = "train", "mnist-2nn", "--batch", 512, "--detach", *here
     reply = greedw(*train, "--fastest").json()
     choice = reply["local_steps"]
     # Only a trial can show that the submitting machine is not the fastest: 3 / (1 + 1 + 1/2).

@@ -118,7 +118,7 @@ def test_page_follows_a_job_while_a_machine_dies_and_rejoins(
         page, "#state", r"Healthy.*mnist-2nn is training on 3 machines.*epoch \d+ of 1,000"
     )
     # The job's progress depends on how long the browser took to start.
-    legend = page.locator("#state .legend").inner_text().replace(",", "")
+    legend = page.locator("#state .legend").first.inner_text().replace(",", "")
     epoch, epochs, round_number, rounds = map(int, re.findall(r"\d+", legend))
     assert (epoch, epochs, rounds) == (1 + round_number // 40, 1000, 40_000)
     wait_for_text(page, "#charts figcaption", "Loss")
@@ -146,7 +146,7 @@ def test_chart_values_are_readable_by_keyboard_while_the_page_updates(
     page.evaluate(
         "document.querySelector('figure').remove()"
     )  # The next update adds the figure back, as it would add a new one.
-    round_before = page.locator("#state .legend").inner_text()
+    round_before = page.locator("#state .legend").first.inner_text()
     page.wait_for_function(
         "before => document.querySelector('#state .legend').innerText !== before",
         arg=round_before,
