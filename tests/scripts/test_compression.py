@@ -62,11 +62,12 @@ def test_compressed_run_keeps_the_loss_when_a_machine_dies(start_greedw, greedw)
         expected = [float(line) for line in reference.output().split()]
         assert [float(line) for line in out.split()] == pytest.approx(expected, rel=0.02)
         cluster.wait_for(lambda: newest_job(b)["state"] == "finished", WAIT_S, "the commit")
-        assert "replica diverged" not in b.log_tail(10_000).partition("job finished")[0]
 
-        def are_equal():  # a member that misses the last repair fetches the final state
+        def are_equal():  # a member has no digest while it applies the last round
             own = newest_job(a)["digests"].get("a")
             return own is not None and own == newest_job(b)["digests"].get("b")
 
-        cluster.wait_for(are_equal, 40, "equal final states")
+        cluster.wait_for(are_equal, WAIT_S, "equal final states")
+        for event in ("replica diverged", "parameters not fetched"):
+            assert event not in cluster.log_tails(10_000)
         assert greedw("export", *options, "-o", "wide.safetensors").code == 0

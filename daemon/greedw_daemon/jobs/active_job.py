@@ -255,6 +255,7 @@ class ActiveJob:
             self._stealing.end()
         await self.finish_snapshots()
         await self._tasks.close()
+        self._snapshots.cache_published(self._cache)
         self._snapshots.clear()
         self._stealing = None
         worker, self._worker = self._worker, None

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Collection
 from typing import Final
 
-from greedw_daemon.jobs.snapshots import SnapshotFuture, completed
+from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, completed
 from greedw_daemon.network.content import Pending
 from greedw_p2p.executor.reports import Applied, Report
 from greedw_p2p.executor.requests import Adopt, Apply, Request
@@ -80,6 +80,13 @@ class JobSnapshots:
             if self._reports == reports:
                 break
         self._fail_requests("the worker did not save the state in time")
+
+    def cache_published(self, cache: SnapshotCache) -> None:
+        """Keep the newest published parameters for peers that apply a job's last round later."""
+        if self._published is not None:
+            future: SnapshotFuture = asyncio.get_running_loop().create_future()
+            future.set_result(self._published[1])
+            cache.add(StateDigest(self._published[0]), future)
 
     def clear(self) -> None:
         """Drop all snapshots, because the job has stopped."""
