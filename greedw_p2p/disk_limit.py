@@ -31,9 +31,6 @@ WAIT_PREFIX: Final = "disk-wait-"
 """Start of the name of a symbolic link in a run's directory. Its target is the size that a process
 waits for, so it needs no free block."""
 
-STATES_LINK: Final = "states"
-"""Symbolic link in a run's directory to the directory of its kept states."""
-
 _POLL_S: Final = 0.1
 _REPORT_AFTER_S: Final = 3.0
 """Time for the daemon to evict files."""
@@ -84,7 +81,7 @@ def wait_for_room(
     link, is_reported = run / f"{WAIT_PREFIX}{subject}", False
     report_s = time.monotonic() + _REPORT_AFTER_S
     try:
-        while (missing := _missing_in_run(run, nbytes)) and not is_canceled():
+        while (missing := missing_bytes(run, nbytes)) and not is_canceled():
             with suppress(OSError):
                 link.symlink_to(str(nbytes))
             if not is_reported and time.monotonic() >= report_s:
@@ -95,20 +92,6 @@ def wait_for_room(
         with suppress(OSError):
             link.unlink()
     return not missing
-
-
-def _missing_in_run(run: Path, nbytes: int) -> int:
-    """Return the space that a script's write lacks; 0 if the script's progress will free it.
-
-    Only the script releases its kept states, so it must not wait for their space.
-    """
-    if missing := missing_bytes(run, nbytes):
-        with suppress(OSError):
-            sizes = sorted(one.stat().st_size for one in (run / STATES_LINK).glob("*.safetensors"))
-            releasable = sum(sizes[:-1])  # one state stays for a restart
-            if missing <= releasable and nbytes + RECORDS_BYTES <= shutil.disk_usage(run).free:
-                return 0
-    return missing
 
 
 def describe_wait(machine: str, subject: str, missing: int) -> str:

@@ -9,6 +9,8 @@ from typing import BinaryIO, Final
 
 import platformdirs
 
+from greedw_p2p.disk_limit import require_room
+
 SUFFIX: Final = ".nbc"
 
 _FALLBACK_DIR_VARIABLE: Final = "GREEDW_KERNEL_DIR"
@@ -78,6 +80,7 @@ def write(path: Path, content: bytes) -> None:
     Raises:
         OSError: the file cannot be written; no temporary file is left behind.
     """
+    require_room(path, len(content))
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
     try:

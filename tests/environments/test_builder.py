@@ -2,9 +2,11 @@
 
 import asyncio
 import os
+import shutil
 import subprocess
 import sys
 import venv
+import zipfile
 from pathlib import Path
 
 import msgspec
@@ -16,9 +18,11 @@ import greedw_p2p
 from greedw_daemon.programs.environments import cache
 from greedw_daemon.programs.environments.client import BuildRequest, build_environment
 from greedw_p2p.errors import DataSetError
+from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.distributions import GREEDW, Inventory
 from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
 from tests.environments.conftest import WAIT_S, install
+from tests.runs.conftest import small_disk
 
 pytestmark = pytest.mark.slow
 
@@ -144,6 +148,27 @@ def test_failed_build_names_the_cause_and_leaves_nothing(member, index):
     with pytest.raises(DataSetError, match=r"1\.\.2"):
         member.build("private==1..2")
     assert member.environments() == []
+
+
+def test_large_package_never_takes_the_space_that_must_stay_free(member, index):
+    index.add("large", "1")
+    with (
+        zipfile.ZipFile(*index.directory.glob("large/*"), "a", zipfile.ZIP_DEFLATED) as wheel,
+        wheel.open("large.bin", "w") as file,
+    ):
+        file.write(bytes(200 * MIB))
+
+    async def lowest_free_space():
+        building, free = asyncio.create_task(member.start("large==1", free_bytes=300 * MIB)), []
+        while not building.done():
+            free.append(shutil.disk_usage(member.cache).free)
+            await asyncio.sleep(0.001)
+        assert "would stay free on the disk" in str(building.exception())
+        return min(free)
+
+    with small_disk(member.cache, 400 * MIB):
+        assert 300 * MIB <= asyncio.run(lowest_free_space()) < 390 * MIB
+        assert shutil.disk_usage(member.cache).used < MIB
 
 
 def test_name_of_a_wheel_is_not_opened_as_a_file(member, index):

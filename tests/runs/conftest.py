@@ -33,9 +33,9 @@ def _fork():
 
 
 @contextlib.contextmanager
-def small_disk(path):
+def small_disk(path, nbytes=DISK_BYTES):
     path.mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES},mode=700", "none", path]
+    command = ["mount", "-t", "tmpfs", "-o", f"size={nbytes},mode=700", "none", path]
     if subprocess.run(command, capture_output=True, check=False).returncode:
         report = pytest.fail if os.environ.get("TESTS_NEED_SYSTEM") else pytest.skip
         report("mounting a small disk needs root")

@@ -13,10 +13,12 @@ from greedw_cli.scripts.output_recorder import OutputRecorder
 from greedw_daemon.checkpoints import files
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.runs import checkpoint_space
-from greedw_daemon.runs.disk_waits import evict_for_waits, prepare_waits
+from greedw_daemon.runs.disk_waits import evict_for_waits
 from greedw_daemon.runs.script_files import ScriptFiles
+from greedw_daemon.system import log_file, log_setup
 from greedw_daemon.worker import snapshot_files
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, publish_limit, wait_for_room
+from greedw_p2p.kernels import cache_dirs
 from tests.daemon.checkpoint_victim import snapshot_at
 from tests.runs.test_script_results import Member, checkpoint_after
 from tests.store.test_file_store import Machine
@@ -62,20 +64,36 @@ def test_restart_files_wait_visibly_until_the_limit_is_lowered(tmp_path):
     assert checkpoint.has("part")
 
 
-@pytest.mark.parametrize(
-    ("states", "free", "fits"), [(3, 10**9, True), (2, 10**9, False), (3, 1000, False)]
-)
-def test_script_does_not_wait_for_the_space_that_it_will_release(
-    tmp_path, monkeypatch, states, free, fits
-):
+@pytest.mark.parametrize(("room", "fits"), [(100, True), (99, False), (-1500, False)])
+def test_script_waits_at_the_limit_even_with_unread_states(tmp_path, monkeypatch, room, fits):
     (run := tmp_path / "runs" / "one").mkdir(parents=True)
-    prepare_waits(run, "job")
     (kept := ScriptFiles(tmp_path, "job")).write_losses(())
-    for step in range(states):
+    for step in range(3):
         kept.state_path(step).write_bytes(bytes(1000))
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
-    publish_limit(tmp_path, free + 1500)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**9))
+    publish_limit(tmp_path, 10**9 - room)
     assert wait_for_room(run, "output", 100, print, lambda: True) == fits
+
+
+@pytest.mark.parametrize(("limit", "size_max"), [(0, 200_000), (2**60, RECORD_BYTES_MAX)])
+def test_daemon_log_keeps_its_newest_lines_in_bounded_space(tmp_path, monkeypatch, limit, size_max):
+    monkeypatch.setattr(log_file, "LOG_BYTES_MAX", 200_000)
+    publish_limit(tmp_path, limit)
+    path, lines, sizes = tmp_path / "daemon.log", [f"{n:999}\n" for n in range(500)], []
+    with path.open("a", buffering=1) as file:
+        stream = log_setup._BestEffortStream(file)
+        for line in lines:
+            stream.write(line)
+            sizes.append(path.stat().st_size)
+    assert size_max - 1000 < max(sizes) <= size_max
+    assert path.read_text() == "".join(lines[-sizes[-1] // 1000 :])
+
+
+def test_kernels_are_not_cached_in_a_full_state_directory(tmp_path):
+    publish_limit(tmp_path, 2**60)
+    with pytest.raises(OSError, match="free-disk"):
+        cache_dirs.write(tmp_path / "kernels" / "sum.nbc", b"code")
+    assert not (tmp_path / "kernels").exists()
 
 
 def test_last_output_of_a_finished_command_does_not_wait(tmp_path):

@@ -13,7 +13,8 @@ from greedw_cli.console import print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
 from greedw_cli.machine.service import UNIT, enable_command_for, unit_path
 from greedw_cli.waiting import WaitingClient
-from greedw_daemon.cluster.state_dir import DAEMON_LOG, LOCK
+from greedw_daemon.cluster.state_dir import LOCK
+from greedw_daemon.system.log_file import DAEMON_LOG
 from greedw_daemon.system.proc_files import is_user_service, stderr_of
 from greedw_p2p.errors import DaemonError, Exit
 

@@ -32,7 +32,7 @@ from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
-from greedw_daemon.runs.disk_waits import prepare_waits
+from greedw_daemon.runs.disk_waits import clear_waits
 from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.clock import process_age_s
 from greedw_daemon.system.parent_death import die_with_parent
@@ -70,7 +70,7 @@ class _Supervisor:
             submitted=list(changed),
         )
         self._execution = CommandExecution.create(directory.path, settings, list(changed.values()))
-        prepare_waits(directory.path, record.id)
+        clear_waits(directory.path)
         self._recorders = [
             OutputRecorder(directory.path, target, lambda: self._is_terminated)
             for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))

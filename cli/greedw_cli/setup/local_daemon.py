@@ -14,16 +14,16 @@ from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.machine.shutdown import shut_down
 from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import START_TIMEOUT_S, WaitingClient
-from greedw_daemon.cluster.state_dir import DAEMON_LOG, StateDir
+from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, JOIN_VARIABLE, variable_of
 from greedw_daemon.control import calls
+from greedw_daemon.system.log_file import DAEMON_LOG
 from greedw_daemon.system.proc_files import stderr_of
 from greedw_p2p.errors import DaemonError, Exit, StateDirInUseError
 from greedw_p2p.node.status import NodeStatus
 
 TOKEN_TTL_S: Final = 3600
 
-_LOG_BYTES_MAX: Final = 16 * 1024 * 1024
 """Size above which a start renames the log and begins a new one."""
 
 _QUOTED_LINES: Final = 10
@@ -165,8 +165,6 @@ def _prepare(directory: Path, options: Mapping[str, str]) -> list[str]:
 def _open_log(directory: Path) -> BinaryIO:
     path = directory / DAEMON_LOG
     try:
-        if path.exists() and path.stat().st_size > _LOG_BYTES_MAX:
-            path.replace(path.with_name(f"{DAEMON_LOG}.1"))
         path.touch(0o600)
         return path.open("ab")
     except OSError as error:

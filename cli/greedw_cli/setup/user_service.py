@@ -12,9 +12,9 @@ from typing import Final
 
 from greedw_cli.machine import service
 from greedw_cli.setup.user_session import enable_lingering, user_name
-from greedw_daemon.cluster.state_dir import DAEMON_LOG
 from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.system import proc_files
+from greedw_daemon.system.log_file import DAEMON_LOG
 from greedw_p2p.errors import DaemonError, StateDirError
 
 SCRIPT: Final = "service.sh"

@@ -17,13 +17,13 @@ from greedw_cli.daemon import CALL_TIMEOUT_S, member_status
 from greedw_cli.setup.local_address import choose_host
 from greedw_cli.setup.local_daemon import start_daemon
 from greedw_cli.slurm.allocation import Task
-from greedw_daemon.cluster.state_dir import DAEMON_LOG
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.configuration.sources import DEFAULT, variable_of
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.network.addresses import is_loopback
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.system.cgroup_limits import processors
+from greedw_daemon.system.log_file import DAEMON_LOG
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.status import NodeStatus

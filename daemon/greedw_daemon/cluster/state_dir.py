@@ -18,7 +18,7 @@ The directory has mode 0700 and its files have mode 0600::
     invites.json    issued invitations: hashes of their secrets, remaining uses, expiry
     evicted.json    nodes that were evicted from the cluster
     consent.json    permission to run other members' programs (``program_permission.py``)
-    daemon.log      the log of a daemon that ``greedw up`` started; daemon.log.1 is its older part
+    daemon.log      the log of a daemon that ``greedw up`` started
     service.sh      the environment and the command of that daemon's systemd user service
     events.jsonl    the event feed's history (``events.event_file``)
     web.secret      the secret in the URL of ``greedw web``; web.pem is its certificate
@@ -82,7 +82,6 @@ HISTORY: Final = "history"
 INVITES: Final = "invites.json"
 EVICTED: Final = "evicted.json"
 PROGRAM_PERMISSION: Final = "consent.json"
-DAEMON_LOG: Final = "daemon.log"
 CONTROL_SOCKET: Final = "control.sock"
 AUTHORITY_KEY: Final = "ca.key"
 

@@ -3,9 +3,8 @@
 import contextlib
 from pathlib import Path
 
-from greedw_daemon.store.entries import script_entry
 from greedw_daemon.store.local import LocalStore
-from greedw_p2p.disk_limit import STATES_LINK, WAIT_PREFIX, describe_wait
+from greedw_p2p.disk_limit import WAIT_PREFIX, describe_wait
 from greedw_p2p.errors import DataSetError
 
 
@@ -18,9 +17,7 @@ def evict_for_waits(run: Path, store: LocalStore) -> str:
     return ""
 
 
-def prepare_waits(run: Path, run_id: str) -> None:
-    """Link a run's directory to its kept states, and remove the waits of killed processes."""
-    with contextlib.suppress(OSError):  # a restart finds the link
-        (run / STATES_LINK).symlink_to(Path("../..", script_entry(run_id)))
+def clear_waits(run: Path) -> None:
+    """Remove the waits of killed processes."""
     for link in run.glob(f"{WAIT_PREFIX}*"):
         link.unlink(missing_ok=True)

@@ -15,6 +15,7 @@ from typing import Final, TextIO, cast
 import structlog
 from structlog.typing import EventDict, FilteringBoundLogger, Processor, WrappedLogger
 
+from greedw_daemon.system.log_file import LogFile
 from greedw_daemon.system.terminal_text import escape_controls
 
 FORMATS: Final = ("auto", "text", "json")
@@ -124,10 +125,13 @@ class _BestEffortStream:
     """A stream wrapper that suppresses errors such as a full disk or a closed terminal."""
 
     def __init__(self, stream: TextIO) -> None:
-        self._stream = stream
+        self._stream, self._file = stream, LogFile.behind(stream)
 
     def write(self, text: str) -> None:
         """Write, suppressing I/O errors."""
+        if self._file is not None:
+            with contextlib.suppress(OSError):
+                self._file.make_room(len(text))
         try:
             self._stream.write(text)
         except OSError as error:

@@ -39,9 +39,12 @@ from greedw_p2p.shipping.packages import (
 )
 from greedw_p2p.sizes import format_size
 
-_MARGIN_BYTES_MIN: Final = 32 * MIB
-_MARGIN_BYTES_MAX: Final = 1024 * MIB
 _POLL_S: Final = 0.1
+_WRITE_BYTES_PER_S_MAX: Final = 8192 * MIB
+"""uv does not announce sizes, so the free space is checked before this rate could exhaust it."""
+
+_MARGIN_BYTES: Final = 64 * MIB
+"""Space above the limit at which a build ends. It covers a late check."""
 
 
 class _Build:
@@ -60,7 +63,6 @@ class _Build:
             *(Choice(_candidates(p)) for p in imported),
             *(Choice(_candidates(pin), is_optional=True) for pin in _pins(listed.indirect, fixed)),
         ]
-        self._free_bytes, self._margin_bytes = 0, _MARGIN_BYTES_MIN
         self._best = [choice.candidates[0] for choice in self._choices]
         # Without PyTorch in the base, an environment's build depends on the GPU.
         build = () if "torch" in self._base.versions else {torch_backend(self._base)} - {"", "auto"}
@@ -106,20 +108,19 @@ class _Build:
         if activity != self._activity:
             self._activity = activity
             _send(BuildReport(activity))
-        if select.select([sys.stdin], [], [], _POLL_S)[0]:
+        pause_s = min(self._check_room() / _WRITE_BYTES_PER_S_MAX, _POLL_S)
+        if select.select([sys.stdin], [], [], pause_s)[0]:
             sys.exit(1)
-        self._check_room()
 
-    def _check_room(self) -> None:
-        # uv does not announce sizes, so the margin is twice the largest growth between two checks.
-        free = shutil.disk_usage(self._cache.directory).free
-        self._margin_bytes = max(self._margin_bytes, 2 * (self._free_bytes - free))
-        self._free_bytes = free
-        if free < self._request.free_bytes + min(self._margin_bytes, _MARGIN_BYTES_MAX):
+    def _check_room(self) -> int:
+        """Return the free space above the limit; raise DataSetError if it is below the margin."""
+        room = shutil.disk_usage(self._cache.directory).free - self._request.free_bytes
+        if room < _MARGIN_BYTES:
             raise DataSetError(
                 f"this machine {NO_ROOM}: less than {format_size(self._request.free_bytes)} "
                 f"would stay free on the disk of {self._cache.directory} ({NO_ROOM_HINT})"
             )
+        return room
 
 
 def _pins(packages: Iterable[Package | Pin], excluded: set[str]) -> list[Requirement]:

@@ -95,7 +95,9 @@ class EnvironmentCache:
             os.sync()  # after a power failure, a marked environment must have all its files
             (environment / BASE_FILE).write_bytes(os.fsencode(sys.executable))
         except BaseException:
-            shutil.rmtree(environment, ignore_errors=True)
+            # A killed uv leaves its incomplete downloads, which may have filled the disk.
+            for directory in (environment, *self.downloads.glob(".tmp*")):
+                shutil.rmtree(directory, ignore_errors=True)
             raise
         finally:
             self._remove_downloads()

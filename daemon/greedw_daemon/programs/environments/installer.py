@@ -8,13 +8,16 @@ placeholders that satisfy the requirements, and replaces the others.
 import os
 import re
 import shutil
+import signal
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import psutil
 from packaging.requirements import Requirement
 from uv import find_uv_bin
 
@@ -181,9 +184,20 @@ class Installer:
                 while process.poll() is None:
                     self._wait(_activity(log.read_text("utf-8", "replace")))
             finally:
-                process.kill()
+                _kill_with_children(process)
         if process.returncode:
             raise _UvError(log.read_text("utf-8", "replace"), process.returncode)
+
+
+def _kill_with_children(process: subprocess.Popen[bytes]) -> None:
+    """End uv and the builds of source packages, which would keep writing."""
+    process.send_signal(signal.SIGSTOP)  # listing the processes takes a while
+    with suppress(psutil.Error):
+        is_running = process.poll() is None
+        for child in psutil.Process(process.pid).children(recursive=True) if is_running else ():
+            with suppress(psutil.Error):
+                child.kill()
+    process.kill()
 
 
 def _line(requirement: Requirement) -> str:
