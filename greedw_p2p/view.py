@@ -35,8 +35,8 @@ class Speed(Record, frozen=True, order=True):
     Attributes:
         unit_ns: the time per sample; at least 1.
         fixed_ns: the overhead per round, including the time to apply the previous result.
-        outlier_ns: the time per sample of the newest slow outlier; 0 if ``outliers`` is 0.
-        outliers: the number of consecutive recent reports that were far slower than the estimate.
+        outlier_ns: the time per sample of the newest outlier; 0 if ``outliers`` is 0.
+        outliers: the number of consecutive recent reports that were far from the estimate.
         allowed_percent: the CPU limit, in percent of the node's speed; 0 means paused.
         is_new: whether the estimate is based on a single report.
         cpu_unit_ns: the time per sample without run-queue wait.
@@ -49,6 +49,8 @@ class Speed(Record, frozen=True, order=True):
             newest segment; 0 if the job was not timed in that mode. Unlike the other times, it has
             none of the costs of data-parallel rounds.
         is_origin: whether the job was submitted on this node.
+        last_ns: the time per sample of the newest report.
+        jitter_per_mille: the mean relative difference between consecutive reports.
     """
 
     node: NodeIdField
@@ -65,6 +67,8 @@ class Speed(Record, frozen=True, order=True):
     best_cpu_unit_ns: Counter = 0
     solo_ns: Counter = 0
     is_origin: bool = False
+    last_ns: Counter = 0
+    jitter_per_mille: Counter = 0
 
     @property
     def is_from_segment(self) -> bool:

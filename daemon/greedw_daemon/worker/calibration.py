@@ -35,6 +35,7 @@ from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.replica import CompressibleReplica, Replica
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
+from greedw_p2p.plan.shares.speeds import NOISY_PER_MILLE, next_jitter
 from greedw_p2p.program_errors import ProgramError, is_out_of_memory
 
 SAMPLES_MAX: Final = 128
@@ -88,6 +89,7 @@ class FixedCost:
         """
         self.units = units
         self._shares: list[tuple[int, int]] = []
+        self._last, self._jitter_per_mille = (0, 0), 0
         self._apply_units = [apply_units] if apply_units else []
 
     def fixed_us_of(self, compute_us: int, count: int, computations: int = 1) -> int:
@@ -102,6 +104,12 @@ class FixedCost:
     def record_share(self, count: int, compute_us: int) -> None:
         """Update the fixed cost from a share that was computed in one piece."""
         if not count or not compute_us:
+            return
+        (last_count, last_us), self._last = self._last, (count, compute_us)
+        if count == last_count:
+            self._jitter_per_mille = next_jitter(self._jitter_per_mille, last_us, compute_us)
+        if self._jitter_per_mille > NOISY_PER_MILLE:  # a line through a few shares would be random
+            self._shares.clear()
             return
         if not all(_are_consistent(share, (count, compute_us)) for share in self._shares):
             # The host's speed changed in the middle of this share.

@@ -77,7 +77,9 @@ def _tolerance_per_mille(speed: Speed) -> int:
         * isqrt(1_000_000 * WELL_MEASURED_US // max(speed.cpu_time_us, 1))
         // 1000
     )
-    return min(max(noise, TOLERANCE_PER_MILLE), INITIAL_TOLERANCE_PER_MILLE)
+    return min(
+        max(noise, speed.jitter_per_mille // 2, TOLERANCE_PER_MILLE), INITIAL_TOLERANCE_PER_MILLE
+    )
 
 
 def _timing(speed: Speed, median_wait: int) -> tuple[int, int]:

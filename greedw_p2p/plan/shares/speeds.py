@@ -4,6 +4,9 @@ CPU time per sample is steady, but run-queue wait is not: on a shared machine, a
 waits either not at all or for 8 ms. The two are therefore estimated separately. Both are averaged
 over a window of compute time rather than of rounds, because one long round is as informative as a
 hundred short ones. ``speed_groups.py`` combines them.
+
+Samples may differ in cost, as padded texts do. Even long rounds are then noisy, so a node with high
+*jitter* between its reports is averaged over more rounds.
 """
 
 from collections.abc import Iterable
@@ -32,6 +35,16 @@ node may have become slow in the middle of that round. Measured without run-queu
 four workers on two busy cores: one round in 8 is that slow, and one pair of rounds in 40. A report
 over 1.5 times faster resets the estimate immediately, because delays never speed up a computation.
 """
+
+NOISY_PER_MILLE: Final = 100
+"""Jitter above which a fast outlier must repeat like a slow one. Batches of 16 texts have 250."""
+
+NOISY_ROUNDS: Final = 16
+"""Number of rounds over which a noisy speed is averaged."""
+
+_JITTER_ROUNDS: Final = 8
+_JITTER_STEP_MAX: Final = 400
+"""Largest difference that counts, so that a change of speed and its return stay below the limit."""
 
 MUCH_SLOWER_TENTHS: Final = 25
 """Slowdown, in tenths, above which two similar consecutive reports reset the estimate."""
@@ -123,6 +136,13 @@ def _fold_report(before: Speed | None, node: NodeId, reported: ReportedSpeed) ->
     if before is None:
         return _with_timings(fresh, reported, reported.unit_ns, reported.fixed_ns)
     observed_ns = _observed_unit_ns(before, reported)
+    jitter = next_jitter(before.jitter_per_mille, before.last_ns or observed_ns, observed_ns)
+    before, fresh = (
+        msgspec.structs.replace(one, last_ns=observed_ns, jitter_per_mille=jitter)
+        for one in (before, fresh)
+    )
+    if (before.outlier_ns < before.cpu_unit_ns) != (observed_ns < before.cpu_unit_ns):
+        before = msgspec.structs.replace(before, outlier_ns=0, outliers=0)
     if not _is_outlier(observed_ns, before.cpu_unit_ns):
         return _smoothed(before, reported, observed_ns)
     reset_ns = _reset_ns(before, observed_ns)
@@ -134,6 +154,18 @@ def _fold_report(before: Speed | None, node: NodeId, reported: ReportedSpeed) ->
         outliers=before.outliers + 1,
         run_queue_us_per_s=_run_queue_wait(before, reported),
     )
+
+
+def next_jitter(per_mille: int, last: int, new: int) -> int:
+    """Return the moving mean of the relative differences between consecutive times."""
+    difference = min(2_000 * abs(new - last) // max(new + last, 1), _JITTER_STEP_MAX)
+    return per_mille + (difference - per_mille) // _JITTER_ROUNDS
+
+
+def _window_us(before: Speed, reported: ReportedSpeed) -> int:
+    """Return the largest weight of the earlier reports."""
+    rounds = NOISY_ROUNDS if before.jitter_per_mille > NOISY_PER_MILLE else 2
+    return max(SPEED_WINDOW_US, rounds * reported.cpu_time_us)
 
 
 def _observed_unit_ns(before: Speed, reported: ReportedSpeed) -> int:
@@ -164,7 +196,7 @@ def _smoothed(before: Speed, reported: ReportedSpeed, observed_ns: int) -> Speed
         clamped_ns = min(max(observed_ns, estimate_ns - limit), estimate_ns + limit)
     scaled = _scaled(reported, clamped_ns, observed_ns)
     unit_ns, fixed_ns = (
-        _weighted_mean(known, new, before, reported, SPEED_WINDOW_US)
+        _weighted_mean(known, new, before, reported, _window_us(before, reported))
         for known, new in zip((estimate_ns, before.cpu_fixed_ns), scaled, strict=True)
     )
     speed = msgspec.structs.replace(before, outlier_ns=0, outliers=0, is_new=False)
@@ -179,10 +211,7 @@ def _with_timings(before: Speed, reported: ReportedSpeed, unit_ns: int, fixed_ns
         fixed_ns=fixed_ns,
         cpu_unit_ns=unit_ns,
         cpu_fixed_ns=fixed_ns,
-        cpu_time_us=min(
-            before.cpu_time_us + reported.cpu_time_us,
-            max(SPEED_WINDOW_US, 2 * reported.cpu_time_us),
-        ),
+        cpu_time_us=min(before.cpu_time_us + reported.cpu_time_us, _window_us(before, reported)),
         run_queue_us_per_s=_run_queue_wait(before, reported),
     )
 
@@ -211,7 +240,10 @@ def _weighted_mean(
 def _reset_ns(before: Speed, observed_ns: int) -> int | None:
     """Return the estimate to jump to after an outlier, or None to keep the current one."""
     if observed_ns < before.cpu_unit_ns:
-        return observed_ns
+        if before.jitter_per_mille <= NOISY_PER_MILLE:
+            return observed_ns
+        has_repeated = before.outliers + 1 >= SLOW_OUTLIERS_TO_RESET
+        return max(observed_ns, before.outlier_ns) if has_repeated else None
     if not before.outliers:
         return None
     last_ns = before.outlier_ns
