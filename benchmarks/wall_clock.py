@@ -1,6 +1,7 @@
 """Time whole training commands, and compare their final held-out losses.
 
-    python benchmarks/wall_clock.py --peer-python PYTHON
+    python benchmarks/wall_clock.py
+    python benchmarks/wall_clock.py --contenders ddp,powersgd,diloco --peer-python PYTHON
     python benchmarks/wall_clock.py --rows lora --contenders python,fastest --length 0.1
     python benchmarks/wall_clock.py --report --details
 
@@ -23,7 +24,7 @@ from typing import Final
 
 from contest.cells import Results, cell_text
 from contest.measurement import Measurement
-from contest.rows import CONTENDERS, MODELS, ROWS
+from contest.rows import CONTENDERS, MODELS, PEERS, ROWS
 from network.bed import prepare_process
 from network.commands import BedError, check_requirements
 from network.parallel import run_tasks
@@ -122,10 +123,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     for flag, known in (("--rows", ROWS), ("--contenders", CONTENDERS)):
-        parser.add_argument(flag, type=names(known), default=list(known), help=",".join(known))
+        default = [name for name in known if name not in PEERS]
+        text = f"of {','.join(known)}; default: {','.join(default)}"
+        parser.add_argument(flag, type=names(known), default=default, help=text)
     parser.add_argument("--length", type=float, default=1.0, help="a factor on the number of steps")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--jobs", type=int, default=5, help="scale models that run at a time")
+    parser.add_argument("--jobs", type=int, default=3, help="scale models that run at a time")
     parser.add_argument("--peer-python", default=sys.executable, metavar="PYTHON")
     parser.add_argument("--output", type=Path, default=OUTPUT, help="default: build/wall-clock")
     parser.add_argument("--resume", action="store_true", help="only missing and failed cells")

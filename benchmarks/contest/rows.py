@@ -112,7 +112,7 @@ class Row:
         return [f"--steps={self.workload.steps}", f"--seed={self.seed}"]
 
 
-_MINILM: Final = Workload(UNEMULATED, "MiniLM on two CPUs", 240, 1.1, 22_717_066, 1.1, 22_717_066)
+_MINILM: Final = Workload(UNEMULATED, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066)
 _FINETUNE: Final = Workload("finetune", "full fine-tune", 400, 0.75, 2_705_290, 0.16, 67_000_000)
 _LORA: Final = Workload("lora", "LoRA", 100, 3.0, 667_402, 3.0, 10_000_000)
 _LM: Final = Workload("lm", "language model", 300, 1.0, 944_000, 4.0, 124_000_000)

@@ -1,6 +1,6 @@
 """The unemulated workload of benchmarks/wall_clock.py: MiniLM, fully fine-tuned with Trainer.
 
-python minilm_trainer.py --steps 240
+python minilm_trainer.py --steps 150
 """
 
 import argparse

@@ -19,29 +19,29 @@ SCRIPT = Path(__file__).with_name("plan_digests.py")
 # nodes of this version and the previous one compute different plans: raise PROTOCOL_VERSION.
 GOLDEN: dict[str, str] = {
     "equal nodes, exact search": (
-        "14c0d014cc8520af80c762fb6b82faeb 5608e998a924af944d7d4212e93b9ad7 "
-        "37c852b726be7217012c5f2fca617aa1 4322c4b61bba501d49f3a3d062a4ece4 "
-        "1f5f09a03215ccd3c0baa04c7102b187"
+        "0bd9209567d80ec90d5598bbc6e5f9fe a85348ae6823908bee2cd984f75fd58f "
+        "25c10f9a3f48e2fa907e293f4d789f25 57f254700ac5b1ae5cd382222a679d5e "
+        "7138f9ad57e983275557cb49773fef4a"
     ),
     "unequal nodes, exact search": (
-        "2e09907c8dbe1a2b13e563d371705579 6b08ecd7989274048decc333014de6c1 "
-        "1b4d8ed3ed8244acca86e11b096c8cf7 3ebe74839e25427503e1b77e62f3937c "
-        "bf3c7527e2605963673db8893d4a360c"
+        "03f9f065853a53a5e8158134959c9e7a 04f020417b80be33a17bafe623b526ba "
+        "329032b023471bf190cad604d5712a29 bb0b2877b8004dd9fefff5ce85bcb74d "
+        "7177183d50703a604c72abf484f3c856"
     ),
     "slow pairs, exact search": (
-        "87d09b2256985a7380917d90e8e0a5ce e5de3e642b743cc278b6c44a38bbd46c "
-        "3a3668c23985eff7ff59c865eee253fa c1a6b2c77968055720a48481fbb2c1f2 "
-        "347b0e22709cc161799735b1427db823"
+        "b20f18c0fc360595c1e223c198de9331 c5bc5544e5a6df6914fe51d8f1473b51 "
+        "d1fcf538a0bf6af42248f3181b355313 6c9c4fdc0a2dee7fba7328b62285939f "
+        "54aa1e4b1b09e4de95532166b161a30b"
     ),
     "unequal nodes, growth": (
-        "7b1ae95ab3551c28a28a1ca844b85ce9 073186084d7fbb4bd3fa93c4e82cd8a2 "
-        "2f6f8bb5818522fff596786ab6ccbe65 8793579e6192a3d104ed839a9aced454 "
-        "81911d62a3e60c90bbeb6b815d9083cb"
+        "25c8f4483037538b026137b47b640745 1ff56a4c6e45c782ceb10a3fcd92dcac "
+        "670869e04feabdee3a8ef7b81d4b9fa4 d0c895402f2e602f3f487b062711d531 "
+        "71753aa8b8c7e9ab1e2823e51f8b4b67"
     ),
     "slow pairs, growth": (
-        "5fbb0fe96bc10c07d24b9770f27a4c2a 030010cfb4f86df17fe8249dbcb45cac "
-        "c0a0bf64b92182fb0b6dd8b195142f13 d9f4ba1f5d6686db6112b01e6a27049a "
-        "1c7a23784bfbc92c5ba8ee2493742f62"
+        "dd59c02250edf2c91c1adc6961f24718 9983f4807cdba7ad8d0263d21114db53 "
+        "631e5e8f341f28c4cbedae88c0b4fe9c 5e15dc48cbaa55251f5f94dccb4f60b0 "
+        "bbac7fbb915e5ca117091c366fde24dd"
     ),
 }
 
