@@ -31,6 +31,15 @@ WAIT_PREFIX: Final = "disk-wait-"
 """Start of the name of a symbolic link in a run's directory. Its target is the size that a process
 waits for, so it needs no free block."""
 
+SUBJECTS: Final = ("output", "restart files")
+_SPARE_PREFIX: Final = "spare-"
+"""Start of the name of a file that holds space for a subject. A script's own checkpoints may take
+the disk past the limit, and only the script's progress releases its kept states."""
+
+_SPARE_BYTES: Final = MIB
+_SPARE_ROOM_FACTOR: Final = 32
+"""Space is set aside only while this many times as much is available."""
+
 _POLL_S: Final = 0.1
 _REPORT_AFTER_S: Final = 3.0
 """Time for the daemon to evict files."""
@@ -78,6 +87,9 @@ def wait_for_room(
     is_canceled: Callable[[], bool] = lambda: False,
 ) -> bool:
     """Wait until ``nbytes`` fit in a run's directory; return False if the wait is canceled."""
+    if _take_spare(run, subject, nbytes):
+        return True
+    set_aside(run, subject, nbytes)
     link, is_reported = run / f"{WAIT_PREFIX}{subject}", False
     report_s = time.monotonic() + _REPORT_AFTER_S
     try:
@@ -92,6 +104,31 @@ def wait_for_room(
         with suppress(OSError):
             link.unlink()
     return not missing
+
+
+def set_aside(run: Path, subject: str, nbytes: int = 0) -> None:
+    """Allocate space for a subject's next writes of ``nbytes``, if the disk has ample room."""
+    size = max(4 * nbytes, _SPARE_BYTES)
+    if not missing_bytes(run, _SPARE_ROOM_FACTOR * size):
+        with suppress(OSError), (run / f"{_SPARE_PREFIX}{subject}").open("ab") as file:
+            os.posix_fallocate(file.fileno(), 0, size)
+
+
+def release_spares(run: Path) -> None:
+    """Free the space of ``set_aside``."""
+    with suppress(OSError):
+        for path in run.glob(f"{_SPARE_PREFIX}*"):
+            path.unlink()
+
+
+def _take_spare(run: Path, subject: str, nbytes: int) -> bool:
+    """At the limit, free as much as a write needs, so that the disk use does not grow."""
+    path = run / f"{_SPARE_PREFIX}{subject}"
+    with suppress(OSError):
+        if missing_bytes(run, nbytes) and (rest := path.stat().st_size - nbytes) >= 0:
+            os.truncate(path, rest)
+            return True
+    return False
 
 
 def describe_wait(machine: str, subject: str, missing: int) -> str:

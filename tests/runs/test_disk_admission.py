@@ -2,10 +2,8 @@
 
 import asyncio
 import os
-import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 
 import pytest
 
@@ -14,10 +12,9 @@ from greedw_daemon.checkpoints import files
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.runs import checkpoint_space
 from greedw_daemon.runs.disk_waits import evict_for_waits
-from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.system import log_file, log_setup
 from greedw_daemon.worker import snapshot_files
-from greedw_p2p.disk_limit import RECORD_BYTES_MAX, publish_limit, wait_for_room
+from greedw_p2p.disk_limit import RECORD_BYTES_MAX, publish_limit, set_aside, wait_for_room
 from greedw_p2p.kernels import cache_dirs
 from tests.daemon.checkpoint_victim import snapshot_at
 from tests.runs.test_script_results import Member, checkpoint_after
@@ -64,15 +61,18 @@ def test_restart_files_wait_visibly_until_the_limit_is_lowered(tmp_path):
     assert checkpoint.has("part")
 
 
-@pytest.mark.parametrize(("room", "fits"), [(100, True), (99, False), (-1500, False)])
-def test_script_waits_at_the_limit_even_with_unread_states(tmp_path, monkeypatch, room, fits):
-    (run := tmp_path / "runs" / "one").mkdir(parents=True)
-    (kept := ScriptFiles(tmp_path, "job")).write_losses(())
-    for step in range(3):
-        kept.state_path(step).write_bytes(bytes(1000))
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**9))
-    publish_limit(tmp_path, 10**9 - room)
-    assert wait_for_room(run, "output", 100, print, lambda: True) == fits
+def test_script_advances_past_the_limit_in_the_space_that_was_set_aside(tmp_path):
+    publish_limit(tmp_path, 0)
+    set_aside(tmp_path, "output")
+    publish_limit(tmp_path, 2**60)
+    spare, written = tmp_path / "spare-output", 0
+    while wait_for_room(tmp_path, "output", RECORD_BYTES_MAX, print, lambda: True):
+        written += RECORD_BYTES_MAX
+        assert written + 512 * spare.stat().st_blocks == 2**20
+    assert written == 2**20
+    publish_limit(tmp_path, 0)
+    assert wait_for_room(tmp_path, "output", RECORD_BYTES_MAX, print)
+    assert spare.stat().st_size == 2**20
 
 
 @pytest.mark.parametrize(("limit", "size_max"), [(0, 200_000), (2**60, RECORD_BYTES_MAX)])

@@ -37,6 +37,7 @@ from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.clock import process_age_s
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.adapters.library_imports import MODULES_MAX
+from greedw_p2p.disk_limit import SUBJECTS, release_spares, set_aside
 from greedw_p2p.errors import Exit, GreedwError, MalformedMessageError
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.shipping.bundle import unpack as unpack_bundle
@@ -71,6 +72,8 @@ class _Supervisor:
         )
         self._execution = CommandExecution.create(directory.path, settings, list(changed.values()))
         clear_waits(directory.path)
+        for subject in SUBJECTS:
+            set_aside(directory.path, subject)
         self._recorders = [
             OutputRecorder(directory.path, target, lambda: self._is_terminated)
             for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))
@@ -105,6 +108,7 @@ class _Supervisor:
             time.sleep(_POLL_S)
         for recorder in self._recorders:
             recorder.finish()
+        release_spares(self._directory.path)
         code = 128 - status if status < 0 else status
         if code == 0 and self._execution.is_marked("failed"):
             code = int(Exit.FAILED)

@@ -24,7 +24,6 @@ from greedw_p2p.node.status import NodeStatus
 
 TOKEN_TTL_S: Final = 3600
 
-"""Size above which a start renames the log and begins a new one."""
 
 _QUOTED_LINES: Final = 10
 _POLL_S: Final = 0.05
