@@ -111,7 +111,7 @@ def set_aside(run: Path, subject: str, nbytes: int = 0) -> None:
     size = max(4 * nbytes, _SPARE_BYTES)
     if not missing_bytes(run, _SPARE_ROOM_FACTOR * size):
         with suppress(OSError), (run / f"{_SPARE_PREFIX}{subject}").open("ab") as file:
-            os.posix_fallocate(file.fileno(), 0, size)
+            file.write(os.urandom(max(size - file.tell(), 0)))  # zeros could be compressed
 
 
 def release_spares(run: Path) -> None:
