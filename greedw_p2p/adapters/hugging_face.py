@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.debugging import without_breakpoints
 from greedw_p2p.adapters.hugging_face_restart import HuggingFaceTrainer, TrainerRestarts
+from greedw_p2p.adapters.loaders import Loader, check_loader
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
     Loss,
@@ -23,13 +24,13 @@ from greedw_p2p.adapters.recipe import (
     reinforcement_error,
 )
 from greedw_p2p.adapters.remote_training import RemoteTraining
-from greedw_p2p.adapters.sample_orders import Loader, SamplerOrders, check_loader
+from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.side_effects import assigned, preserved, seeded
+from greedw_p2p.adapters.trainer_values import TrainerValues
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
-from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_mapping
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
@@ -53,27 +54,6 @@ _ONLINE_TRAINERS: Final = frozenset(
 _UNSUPPORTED_ARGUMENTS: Final = ("auto_find_batch_size", "deepspeed", "fsdp", "ignore_data_skip")
 _STEP_ATTRIBUTES: Final = frozenset({"global_step", "epoch", "__dict__", "__reduce_ex__"})
 """The attributes of a trainer's state through which a loss can read or copy its step."""
-
-_MEMBER_ARGUMENTS: Final = {
-    "eval_on_start": False,
-    "output_dir": ".trainer-output",
-    "push_to_hub": False,
-    "report_to": "none",
-}
-"""Training arguments with which a member writes and reports nothing outside the job's directory."""
-
-
-def install_arguments(session: ScriptSession, module: Package) -> None:
-    """On a member, override the training arguments that have outside effects."""
-    finish = module.TrainingArguments.__post_init__
-
-    @wraps(finish)
-    def finish_on_member(arguments: object) -> None:
-        vars(arguments).update(_MEMBER_ARGUMENTS)
-        finish(arguments)
-
-    if session.is_member:
-        module.TrainingArguments.__post_init__ = finish_on_member
 
 
 def install(session: ScriptSession, module: Package) -> None:
@@ -127,7 +107,7 @@ class _TrainerAdapter:
 
     def __init__(self, session: ScriptSession, trainer: HuggingFaceTrainer, base: type) -> None:
         self._session, self._trainer = session, trainer
-        self._own_step, self._own_log = trainer.training_step, trainer.log
+        self._own_step, self._values = trainer.training_step, TrainerValues(trainer)
         hooks = {
             "on_train_begin": self._on_train_begin,
             "on_epoch_begin": self._on_epoch_begin,
@@ -144,7 +124,7 @@ class _TrainerAdapter:
 
     def replace_methods(self) -> None:
         """Replace the trainer's methods until ``replacements`` is closed."""
-        methods = assigned(self._trainer, training_step=self.training_step, log=self.log)
+        methods = assigned(self._trainer, training_step=self.training_step, log=self._values.log)
         self.replacements.enter_context(methods)
         self._restarts.prepare(self.replacements)
 
@@ -165,6 +145,8 @@ class _TrainerAdapter:
             model.train()
             with without_breakpoints():
                 self._measure_scaling(self._recipe, inputs)
+                if not self._session.is_member:
+                    self._values.discover(self._recipe, inputs)
             if self.remote_training is None:
                 self._follow(self._recipe)
             else:
@@ -175,12 +157,8 @@ class _TrainerAdapter:
         model.train()
         batches = self._recipe.settings.batches_in(self.remote_training.step)
         loss = self.remote_training.loss() / batches + self._restarts.pop_unlogged_loss()
+        self._values.replay(self.remote_training.values())
         return torch.tensor(loss, device=self._trainer.args.device)
-
-    def log(self, logs: dict[str, float], *args: object, **kwargs: object) -> None:
-        """Log without the gradient norm, which would be 0 in this process."""
-        logs.pop("grad_norm", None)
-        self._own_log(logs, *args, **kwargs)
 
     def _on_train_begin(self, *_: object, train_dataloader: Loader, **__: object) -> None:
         trainer = self._trainer
@@ -204,6 +182,7 @@ class _TrainerAdapter:
             settings,
             self._loss,
             self._batch_factor,
+            values=self._values,
             owners=[trainer],
             clips_model_only=True,
             has_read_step=lambda: self._has_read_step,
@@ -214,9 +193,6 @@ class _TrainerAdapter:
             ),
         )
         self._session.watch_optimizer(optimizer)
-        is_trl = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)  # pyright: ignore[reportUnknownArgumentType]
-        if is_trl and not self._session.is_member:
-            print_warning("TRL's training metrics are not logged, and it counts no tokens")
         self._restarts.start(self._recipe)
         if self._session.restart_checkpoint is not None:  # no step may be left
             self._follow(self._recipe)
@@ -352,6 +328,7 @@ class _TrainerAdapter:
             losses.append(loss)
 
         with (
+            self._values.recording(),
             assigned(trainer.accelerator, backward=capture),
             assigned(trainer, current_gradient_accumulation_steps=batches),
         ):

@@ -8,12 +8,12 @@ loss. Other values of ``training_step`` are not available there.
 import inspect
 import math
 import signal
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from importlib import import_module
-from itertools import chain, zip_longest
-from typing import Any, Final
+from itertools import zip_longest
+from typing import Final
 
 from greedw_p2p.adapters.lightning_restart import (
     FitRestarts,
@@ -21,6 +21,9 @@ from greedw_p2p.adapters.lightning_restart import (
     Package,
     reuse_log_versions,
 )
+from greedw_p2p.adapters.lightning_values import LightningValues, loss_in
+from greedw_p2p.adapters.loaders import check_loader
+from greedw_p2p.adapters.member_outputs import dummy_loggers, silence_lightning
 from greedw_p2p.adapters.none_returns import may_return_none
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
@@ -31,15 +34,14 @@ from greedw_p2p.adapters.recipe import (
     class_names,
 )
 from greedw_p2p.adapters.remote_training import RemoteTraining
-from greedw_p2p.adapters.sample_orders import SamplerOrders, check_loader
+from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.side_effects import assigned, followed_by
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
-from greedw_p2p.program_errors import ProgramError, format_names
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
-from greedw_p2p.programs.type_guards import attributes_of, is_mapping
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
 
@@ -68,7 +70,7 @@ def install(session: ScriptSession, package: Package) -> None:
         _check_supported(trainer, module)
         if session.is_member:  # it gets the checkpoint's state with the job
             call.arguments["ckpt_path"] = None
-            _silence(trainer, package)
+            silence_lightning(trainer, package)
         elif session.resume_point is not None and checkpoint is None:
             call.arguments["ckpt_path"] = session.resume_point.path
         adapter = _FitAdapter(session, trainer, module, package)
@@ -109,18 +111,6 @@ def _check_supported(trainer: LightningTrainer, module: Module) -> None:
         raise ProgramError("clipping by value is not supported", hint="clip by norm")
 
 
-def _silence(trainer: LightningTrainer, package: Package) -> None:
-    """Keep a member's trainer from validating, logging and writing files."""
-    trainer.num_sanity_val_steps = 0
-    trainer.loggers = _dummy_loggers(package)
-    own = (one for one in trainer.callbacks if "SaveConfigCallback" not in class_names(one))
-    trainer.callbacks = [c for c in own if not type(c).__module__.startswith(package.__name__)]  # pyright: ignore[reportUnknownArgumentType]
-
-
-def _dummy_loggers(package: Package) -> list[object]:
-    return [import_module(f"{package.__name__}.loggers.logger").DummyLogger()]
-
-
 class _FitAdapter:
     """The replaced methods of one module and its trainer, and their recipe."""
 
@@ -146,12 +136,11 @@ class _FitAdapter:
         self.restarts: Final = FitRestarts(trainer, package, session.restart_checkpoint)
         self.remote_training: RemoteTraining | None = None
         self._recipe: Recipe | None = None
-        self._no_loggers, self._has_begun = _dummy_loggers(package), False
+        self._no_loggers, self._has_begun = dummy_loggers(package), False
         self._first_batch: Batch = None
         self._position, self._has_read_step = BatchPosition(0, 0), False
         self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
-        self._repeats: list[Callable[[Tensor], object]] = []
-        self._returns_mapping = False
+        self._values: Final = LightningValues(module, self._step_at)
         self._sigterm_handler: Final = signal.getsignal(signal.SIGTERM)
         self._exception: BaseException | None = None
 
@@ -184,6 +173,7 @@ class _FitAdapter:
             self._loss,
             lambda _: 1 / settings.accumulate,
             self._prepare,
+            values=self._values,
             find_obstacle=self._find_obstacle,
             has_read_step=lambda: self._has_read_step,
         )
@@ -233,7 +223,7 @@ class _FitAdapter:
                     hint="move that code to on_after_batch_transfer or training_step",
                 )
             if not self._session.is_member:
-                self._find_repeats(self._recipe, batch)
+                self._values.discover(self._recipe, batch)
             if self.remote_training is None:
                 self._follow(self._recipe)
             else:
@@ -253,9 +243,7 @@ class _FitAdapter:
         if self.remote_training.is_skipped:
             return None
         loss = torch.tensor(mean, device=self._module.device, requires_grad=True)
-        for repeat in self._repeats:
-            repeat(loss.detach())
-        return {"loss": loss} if self._returns_mapping else loss
+        return self._values.replay(loss, self.remote_training.values())
 
     def _save_checkpoint(
         self, filepath: object, weights_only: object = None, **more: object
@@ -314,7 +302,7 @@ class _FitAdapter:
 
     def _loss(self, batch: Batch, position: BatchPosition) -> Tensor | None:
         output = self._output(batch, position)
-        return None if output is None else _loss_in(output)
+        return None if output is None else loss_in(output)
 
     def _find_obstacle(self) -> str:
         assert self._recipe is not None
@@ -324,7 +312,11 @@ class _FitAdapter:
 
     def _output(self, batch: Batch, position: BatchPosition) -> object:
         precision = self._trainer.precision_plugin.train_step_context()
-        with self._at(position), precision, self._without_metrics():
+        with self._at(position), precision, self._values.recording():
+            return self._call_own_step(batch, position.batch)
+
+    def _step_at(self, batch: Batch, position: BatchPosition) -> object:
+        with self._at(position):
             return self._call_own_step(batch, position.batch)
 
     def _call_own_step(self, batch: Batch, index: int) -> object:
@@ -353,71 +345,6 @@ class _FitAdapter:
         members = {"global_step": property(step), "current_epoch": property(epoch)}
         return type(own_class.__name__, (own_class,), members)
 
-    @contextmanager
-    def _without_metrics(self) -> Generator[None]:
-        """Discard what ``training_step`` records, because no end of an epoch would clear it."""
-        lists = [(one, len(one)) for one in self._lists().values()]
-        with ExitStack() as stack:
-            stack.enter_context(assigned(self._module, log=_ignore, log_dict=_ignore))
-            for metric in self._metrics().values():
-                stack.enter_context(assigned(metric, forward=_zero, update=_ignore, compute=_zero))
-            try:
-                yield
-            finally:
-                for items, length in lists:
-                    del items[length:]
-
-    def _lists(self) -> dict[str, list[Any]]:
-        return {name: one for name, one in attributes_of(self._module).items() if type(one) is list}
-
-    def _metrics(self) -> dict[str, Module]:
-        """Return the module's torchmetrics, except those that may be part of the loss."""
-        named = self._module.named_modules()
-        metrics = ((name, one) for name, one in named if hasattr(type(one), "is_differentiable"))  # pyright: ignore[reportUnknownArgumentType]
-        return {name: one for name, one in metrics if not one.is_differentiable}
-
-    def _find_repeats(self, recipe: Recipe, batch: Batch) -> None:
-        """Call ``training_step`` until it has a loss, and find the places where it records that."""
-        module, logged = self._module, list[tuple[str, object, tuple[Any, ...], dict[str, Any]]]()
-        lengths = {name: len(items) for name, items in self._lists().items()}
-        counts = {name: metric.update_count for name, metric in self._metrics().items()}
-
-        def log(name: str, value: object, *args: object, **kwargs: object) -> None:
-            logged.append((name, value, args, kwargs))
-
-        batches = chain([(copy_batch(batch), BatchPosition(0, 0))], recipe.dry_run_batches())
-        with recipe.dry_run(), assigned(module, log=log):
-            output = None
-            while output is None:
-                logged.clear()
-                tried, position = next(batches)
-                with self._at(position):
-                    output = self._call_own_step(tried, position.batch)
-            added = [
-                (n, v) for n, items in self._lists().items() for v in items[lengths.get(n, 0) :]
-            ]
-            missing = [n for n, m in self._metrics().items() if m.update_count != counts.get(n)]
-        loss = float(_loss_in(output).detach())
-        self._returns_mapping = is_mapping(output)
-
-        def is_loss(value: Any) -> bool:  # noqa: ANN401
-            if isinstance(value, torch.Tensor) and value.numel() == 1:
-                value = float(value.detach())
-            return isinstance(value, float) and value == loss
-
-        for name, value, args, kwargs in logged:
-            if is_loss(value):
-                self._repeats.append(partial(_log_again, module, name, args, kwargs))
-        for name, value in added:
-            if is_loss(value):
-                self._repeats.append(partial(_append_again, module, name, isinstance(value, float)))
-        missing += (str(one[0]) for one in (*logged, *added) if not is_loss(one[1]))
-        if missing:
-            print_warning(
-                "training_step runs on the members, and only its loss is available here. "
-                f"{format_names(list(dict.fromkeys(missing)))} will not be recorded"
-            )
-
 
 def _are_equal(batch: Batch, other: Batch) -> bool:
     tensors = ([t for t in flatten_arguments(one) if torch.is_tensor(t)] for one in (batch, other))
@@ -425,31 +352,3 @@ def _are_equal(batch: Batch, other: Batch) -> bool:
         one is not None and two is not None and are_same(one, two)
         for one, two in zip_longest(*tensors)
     )
-
-
-def _loss_in(output: Any) -> Tensor:  # noqa: ANN401
-    loss = output.get("loss") if is_mapping(output) else output
-    if not isinstance(loss, torch.Tensor):
-        raise ProgramError(
-            "training_step has returned no loss",
-            hint='return a tensor, a dict with the key "loss", or None to skip the batch',
-        )
-    return loss
-
-
-def _log_again(
-    module: Module, name: str, args: tuple[Any, ...], kwargs: dict[str, Any], loss: Tensor
-) -> None:
-    module.log(name, loss, *args, **kwargs)
-
-
-def _append_again(module: Module, name: str, is_float: bool, loss: Tensor) -> None:  # noqa: FBT001
-    getattr(module, name).append(float(loss) if is_float else loss)
-
-
-def _ignore(*_: object, **__: object) -> None:
-    """Discard a value that would be logged."""
-
-
-def _zero(*_: object, **__: object) -> Tensor:
-    return torch.zeros(())

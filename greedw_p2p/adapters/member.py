@@ -1,26 +1,21 @@
-"""A script as a program: it runs in a thread up to its first training step, and stays there.
+"""A script as a program: it runs up to its first training step, and stays there.
 
-The thread is suspended, not unwound, because an exception would run the script's ``finally`` blocks
-and delete its temporary directories. No loop runs on a member, so any step can be repeated, and
-nothing after the training call is executed.
+No loop runs on a member, so any step can be repeated, and nothing after the training call is
+executed.
 """
 
 import copy
 import os
-import queue
-import signal
 import sys
-import threading
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property, wraps
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from greedw_p2p.adapters.debugging import MEMBER_VARIABLES, disable_interaction
 from greedw_p2p.adapters.first_step import check_first_step
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
@@ -35,9 +30,7 @@ from greedw_p2p.adapters.recipe_summary import (
     optimizer_state_of,
     set_optimizer_state,
 )
-from greedw_p2p.adapters.running import run_on_member
-from greedw_p2p.adapters.session import ScriptSession
-from greedw_p2p.adapters.side_effects import assigned
+from greedw_p2p.adapters.script_thread import ScriptThread
 from greedw_p2p.description.program_settings import (
     ZERO_LOSS,
     BatchSlicing,
@@ -47,11 +40,10 @@ from greedw_p2p.description.program_settings import (
 )
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.program_errors import ProgramError, format_names
-from greedw_p2p.programs.batches import BatchSlice, SlicingError, copy_batch, rows_of
+from greedw_p2p.programs.batches import BatchSlice, SlicingError, rows_of
 from greedw_p2p.programs.observations import Inspection
 from greedw_p2p.programs.program import Batch, Functions, Program, SampleOrders
-from greedw_p2p.programs.seeding import seed_global_generators
-from greedw_p2p.programs.type_guards import attributes_of, is_pair
+from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.model import label_means
 from greedw_p2p.pytorch.model.adapter_training import adapter_obstacle
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
@@ -79,7 +71,7 @@ class ScriptProgram(Program):
         working_directory.mkdir(parents=True, exist_ok=True)
         os.chdir(working_directory)
         self._preloaded_modules = set(sys.modules) - {"__main__"}
-        self._thread = _ScriptThread(launch, self.directory)
+        self._thread = ScriptThread(launch, self.directory)
         self._initial_state: dict[str, Any] | None = None
         """The state of the optimizer and the schedulers, unless it is in the start file."""
 
@@ -316,96 +308,3 @@ class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
         self._steps_done = state["steps_done"]
         for (scheduler, _), stored in zip(self._schedulers, state["schedulers"], strict=True):
             scheduler.load_state_dict(stored)
-
-
-class _ScriptThread:
-    """The thread that runs a script. It never runs at the same time as its caller."""
-
-    def __init__(self, launch: ScriptLaunch, directory: Path) -> None:
-        self._launch, self._directory = launch, directory
-        self._events: queue.Queue[Recipe | BaseException | None] = queue.Queue()
-        self._may_continue = threading.Event()
-        self._batches: list[Batch] = []
-        self._hook: Any = None
-        self._seed_batch: Callable[[int], None] = seed_global_generators
-
-    def start(self) -> Recipe:
-        """Run the script until it is about to compute its first batch."""
-        os.environ.update(MEMBER_VARIABLES)
-        disable_interaction()
-        _disable_loader_workers()
-        threading.Thread(target=self._run, name="script", daemon=True).start()
-        recipe = self._wait()
-        assert recipe is not None, "a recipe precedes the first optimizer step"
-        self._hook.remove()
-        return recipe
-
-    def compute_first_step(self, optimizer: Optimizer) -> list[Batch]:
-        """Let the framework compute its first gradient, and return the batches that it used.
-
-        Before each batch, the generators are seeded with the batch's index.
-        """
-        assert not self._may_continue.is_set(), "the thread stays suspended after its first step"
-        self._watch_optimizer(optimizer)
-        self._may_continue.set()
-        try:
-            self._wait()
-        finally:
-            self._hook.remove()
-        batches, self._batches = self._batches, []
-        return batches
-
-    def _wait(self) -> Recipe | None:
-        # The signal handlers and the number of threads belong to the worker.
-        threads = torch.get_num_threads()
-        with assigned(signal, signal=_ignore_handler):
-            event = self._events.get()
-        torch.set_num_threads(threads)
-        if isinstance(event, BaseException):
-            raise event
-        return event
-
-    def _run(self) -> None:
-        session = ScriptSession(True, self._begin, self._watch_optimizer, self._record_batch)  # noqa: FBT003
-        try:
-            run_on_member(session, self._launch, self._directory)
-        except BaseException as error:  # noqa: BLE001 - raised again by ``_wait``
-            self._events.put(error)
-        else:
-            self._events.put(ProgramError(f"{self._launch.name} has ended without training"))
-
-    def _begin(self, recipe: Recipe) -> None:
-        self._seed_batch = recipe.seed
-        self._events.put(recipe)
-        self._may_continue.wait()
-
-    def _record_batch(self, batch: Batch) -> None:
-        self._batches.append(copy_batch(batch))
-        self._seed_batch(len(self._batches) - 1)
-
-    def _watch_optimizer(self, optimizer: Optimizer) -> None:
-        self._hook = optimizer.register_step_pre_hook(self._suspend_before_step)
-
-    def _suspend_before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: Any) -> None:  # noqa: ANN401
-        # Lightning computes the gradient in a closure. The first argument is the optimizer.
-        for closure in filter(None, (*args[1:], kwargs.get("closure"))):
-            closure()
-        self._events.put(None)
-        threading.Event().wait()
-
-
-def _ignore_handler(*_: object) -> signal.Handlers:
-    return signal.SIG_DFL
-
-
-def _disable_loader_workers() -> None:
-    """Keep a script's loaders from starting processes, which would stay idle during the job."""
-    initialize = torch.utils.data.DataLoader.__init__
-
-    @wraps(initialize)
-    def without_workers(loader: Any, *args: object, **kwargs: object) -> None:  # noqa: ANN401
-        initialize(loader, *args, **kwargs)
-        attributes_of(loader).update(num_workers=0, persistent_workers=False, timeout=0)
-        loader.prefetch_factor = loader.multiprocessing_context = None
-
-    torch.utils.data.DataLoader.__init__ = without_workers

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from greedw_p2p.adapters.loaders import Loader
 from greedw_p2p.adapters.loop_variables import LoopVariables
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
@@ -21,7 +22,7 @@ from greedw_p2p.adapters.recipe import (
 )
 from greedw_p2p.adapters.remote_training import RemoteTraining
 from greedw_p2p.adapters.restart import RestartCheckpoint
-from greedw_p2p.adapters.sample_orders import Loader, SamplerOrders
+from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.program_errors import ProgramError

@@ -4,14 +4,16 @@ import re
 import sys
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import starmap
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.debugging import without_breakpoints
-from greedw_p2p.adapters.sample_orders import Loader, SamplerOrders
+from greedw_p2p.adapters.loaders import Loader
+from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.side_effects import preserved, seeded
+from greedw_p2p.adapters.step_values import StepValues
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.generators import ProgramGenerators
@@ -75,6 +77,7 @@ class Recipe:
     prepare: Callable[[Batch, BatchPosition], Batch] = lambda batch, _: batch
     """Converts a batch of the loader to the argument of ``loss``."""
 
+    values: StepValues = field(default_factory=StepValues)
     owners: Sequence[object] = ()
     """The objects other than the model in which ``loss`` may record metrics."""
 

@@ -49,6 +49,7 @@ class RecipeSummary(Record, frozen=True):
     samples: int
     data: Fingerprint
     seed: int
+    value_names: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, recipe: Recipe) -> Self:
@@ -76,6 +77,7 @@ class RecipeSummary(Record, frozen=True):
             len(data),
             data_fingerprint,
             recipe.orders.seed,
+            recipe.values.names,
         )
 
     def check_structure(self, recipe: Recipe) -> None:

@@ -51,6 +51,10 @@ class ScriptJob(Protocol):
         """Return the loss of a step, counted from 1. With local SGD, the mean of its round."""
         ...
 
+    def values_of(self, step: int) -> Mapping[str, float]:
+        """Return the other values of a step whose loss has been read, as far as they are known."""
+        ...
+
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return the verified snapshot of a kept step, and the locations of its tensors."""
         ...
@@ -125,6 +129,10 @@ class RemoteTraining:
         loss = self._job.loss_of(self.step + 1)
         self.is_skipped = not loss
         return loss if abs(loss) > _ZERO_LOSS_MAX else 0.0
+
+    def values(self) -> Mapping[str, float]:
+        """Return the other values of the step that ``loss`` last waited for."""
+        return self._job.values_of(self.step + 1)
 
     def record_resume_point(self) -> None:
         """Record that a restart needs only the job's state after the current step."""

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from greedw_p2p.adapters.recipe_summary import ScriptLaunch
 
 _ADAPTERS: Final = {
-    "transformers.training_args": ("greedw_p2p.adapters.hugging_face", "install_arguments"),
+    "transformers.training_args": ("greedw_p2p.adapters.member_outputs", "install_arguments"),
     "transformers.trainer": ("greedw_p2p.adapters.hugging_face", "install"),
     "lightning.pytorch": ("greedw_p2p.adapters.lightning_fit", "install"),
     "pytorch_lightning": ("greedw_p2p.adapters.lightning_fit", "install"),

@@ -11,46 +11,14 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from greedw_p2p.adapters.loaders import Loader, check_loader
 from greedw_p2p.adapters.side_effects import seeded
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.pytorch.tensors import torch
 
-Loader = Any
-
 _CACHED_EPOCHS: Final = 2
 """Prefetching reads the next epoch while the current one is still being trained."""
-
-
-def check_loader(loader: Loader) -> None:
-    """Check that any machine can read any batch of a loader.
-
-    Raises:
-        ProgramError: the loader streams its samples, or changes its batches while it is iterated.
-    """
-    data, name = torch.utils.data, type(loader).__name__
-    if not isinstance(loader, data.DataLoader):
-        raise ProgramError(
-            f"the training data is a {name}, not a DataLoader",
-            hint="use one DataLoader; ConcatDataset combines several data sets",
-        )
-    if isinstance(loader.dataset, data.IterableDataset):
-        raise ProgramError(
-            "streaming data sets are not supported, because any machine may have to read any "
-            "sample",
-            hint="use a map-style data set, with len() and indexing. For load_dataset, omit "
-            "streaming=True",
-        )
-    if loader.batch_sampler is None:
-        raise ProgramError(
-            "a DataLoader with batch_size=None is not supported",
-            hint="return single samples from the data set, and give the loader a batch size",
-        )
-    if not loader.__iter__.__module__.startswith(("torch.", "accelerate.")):
-        raise ProgramError(
-            f"{name} is not supported, because it overrides __iter__",
-            hint="move that code into the data set or into collate_fn",
-        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -91,6 +91,10 @@ class ScriptSettings(Record, frozen=True):
     """The factor on a batch's loss in an epoch's last step, relative to the other steps. A worker
     sets it together with ``batch_size``."""
 
+    result_offset: Counter = 0
+    """The number that is added to a step to name its results in the store. A run's later training
+    or changed training has a larger offset, so that it never reads an earlier one's results."""
+
     @property
     def steps_per_epoch(self) -> int:
         """The optimizer steps of an epoch. The last may have fewer batches."""

@@ -19,8 +19,8 @@ from tests.scripts.conftest import WAIT_S
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.member import _ScriptThread
 from greedw_p2p.adapters.recipe_summary import RecipeSummary, ScriptLaunch
+from greedw_p2p.adapters.script_thread import ScriptThread
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +31,7 @@ def submit(path, script, options):
     path.with_name(LAUNCH_FILE).write_bytes(pack(settings))
     settings.enter(path)
     launch = ScriptLaunch(script.encode(), b".", 1, None)
-    recipe = _ScriptThread(launch, path.parent).start()
+    recipe = ScriptThread(launch, path.parent).start()
     path.write_bytes(pack(msgspec.structs.replace(launch, recipe_summary=RecipeSummary.of(recipe))))
     batch = recipe.orders.batch_size * recipe.settings.accumulate
     return {"steps": recipe.settings.steps, "batch": batch, "micro_batch": 8}

@@ -35,6 +35,9 @@ class Job:
         self.directory, self.kills, self.is_full = directory, list(kills), is_full
         self.settings, self.points, self.loaded = None, [], set()
 
+    def values_of(self, _step):
+        return {}
+
     def loss_of(self, step):
         self.reach(step)
         return float(step)

@@ -121,6 +121,11 @@ class RemoteJob:
         self._last_step = self._steps_taken = step
         return loss
 
+    def values_of(self, step: int) -> dict[str, float]:
+        """Return the other values of a step."""
+        del step
+        return {}
+
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return the state after a kept step; raises DaemonError."""
         self.clock.pause()
