@@ -289,8 +289,8 @@ class _TrainerAdapter:
                 suppress(Exception),
             ):  # the loss may need more samples
                 recipe.seed(0)
-                samples = [recipe.loader.dataset[number] for number in range(2)]
-                if self._measure_on(recipe.loader.collate_fn(samples)):
+                samples = [recipe.dataset[number] for number in range(2)]
+                if self._measure_on(recipe.collate(samples)):
                     return
         self._measure_on(batch)
 

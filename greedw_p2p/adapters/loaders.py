@@ -1,13 +1,20 @@
 """The data loaders that members can reproduce, and how a member reads their samples."""
 
+from collections.abc import Callable, Iterator, Sequence
 from functools import wraps
-from typing import Any
+from typing import Any, Final
 
 from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch
 
 Loader = Any
+
+_LOADER_OPTIONS: Final = (
+    "collate_fn", "multiprocessing_context", "num_workers", "pin_memory", "prefetch_factor",
+    "timeout", "worker_init_fn",
+)  # fmt: skip
 
 
 def check_loader(loader: Loader) -> None:
@@ -39,6 +46,22 @@ def check_loader(loader: Loader) -> None:
             f"{name} is not supported, because it overrides __iter__",
             hint="move that code into the data set or into collate_fn",
         )
+
+
+def dataset_of(loader: Loader) -> Any:  # noqa: ANN401
+    """Return the data set from which greedw reads a loader's samples."""
+    return loader.dataset
+
+
+def collate_of(loader: Loader) -> Callable[[list[Any]], Batch]:
+    """Return the function that turns samples into the batch that a loader yields."""
+    return loader.collate_fn
+
+
+def read_batches(loader: Loader, batches: Sequence[Sequence[int]]) -> Iterator[Batch]:
+    """Read the batches with these sample indices, with a loader's settings."""
+    options = {name: getattr(loader, name) for name in _LOADER_OPTIONS}
+    yield from torch.utils.data.DataLoader(loader.dataset, batch_sampler=batches, **options)
 
 
 def disable_loader_workers() -> None:

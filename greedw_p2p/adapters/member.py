@@ -93,8 +93,8 @@ class ScriptProgram(Program):
 
         return Functions(
             model=self._model,
-            data=lambda: (recipe.loader.dataset, list[object]()),
-            collate=recipe.loader.collate_fn,
+            data=lambda: (recipe.dataset, list[object]()),
+            collate=recipe.collate,
             loss=self._loss,
             optimizer=self._optimizer,
         )

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from greedw_p2p.adapters.loaders import Loader
+from greedw_p2p.adapters.loaders import Loader, read_batches
 from greedw_p2p.adapters.loop_variables import LoopVariables
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
@@ -37,10 +37,6 @@ _LEFT: Final = "left"
 """The parts of a restart checkpoint. With the second, a restart skips the loop."""
 
 _LOOP_EXITS: Final = frozenset({"POP_TOP", "POP_ITER"})
-_LOADER_OPTIONS: Final = (
-    "collate_fn", "multiprocessing_context", "num_workers", "pin_memory", "prefetch_factor",
-    "timeout", "worker_init_fn",
-)  # fmt: skip
 
 
 def step_losses(
@@ -205,6 +201,4 @@ def _scale_gradients(recipe: Recipe, factor: float) -> None:
 
 def _read_epoch(recipe: Recipe, epoch: int, first: int) -> Iterator[Batch]:
     """Read an epoch's batches with the loader's settings, in the order that a job would use."""
-    options = {name: getattr(recipe.loader, name) for name in _LOADER_OPTIONS}
-    sampler = list(recipe.orders.batches(epoch, first))
-    yield from torch.utils.data.DataLoader(recipe.loader.dataset, batch_sampler=sampler, **options)
+    return read_batches(recipe.loader, list(recipe.orders.batches(epoch, first)))

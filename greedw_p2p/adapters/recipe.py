@@ -10,7 +10,7 @@ from itertools import starmap
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.debugging import without_breakpoints
-from greedw_p2p.adapters.loaders import Loader
+from greedw_p2p.adapters.loaders import Loader, collate_of, dataset_of
 from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.side_effects import preserved, seeded
 from greedw_p2p.adapters.step_values import StepValues
@@ -106,6 +106,21 @@ class Recipe:
                 )
 
     @cached_property
+    def dataset(self) -> Any:  # noqa: ANN401
+        """The data set, for greedw's own reads."""
+        return dataset_of(self.loader)
+
+    @cached_property
+    def collate(self) -> Callable[[list[Any]], Batch]:
+        """Turns samples into a batch of the loader."""
+        return collate_of(self.loader)
+
+    @cached_property
+    def averages(self) -> list[Any]:
+        """The weight averages that members update after each step."""
+        return []
+
+    @cached_property
     def trained(self) -> list[Tensor]:
         """The parameters that the optimizer updates."""
         return [parameter for parameter in self.optimized if parameter.requires_grad]
@@ -192,7 +207,7 @@ class Recipe:
         Raises:
             ProgramError: the caller has found no batch with a loss.
         """
-        data, settings = self.loader.dataset, self.settings
+        data, settings = self.dataset, self.settings
         size = min(self.orders.batch_size, len(data))
         for index in range(_TRIED_BATCHES_MAX):
             numbers = [(index * size + offset) % len(data) for offset in range(size)]
@@ -201,7 +216,7 @@ class Recipe:
             self.seed(data_seed)
             samples = data.__getitems__(numbers) if batched else [data[n] for n in numbers]
             self.seed(index)
-            yield self.prepare(self.loader.collate_fn(samples), position), position
+            yield self.prepare(self.collate(samples), position), position
         raise ProgramError(
             f"training_step has returned None for all {_TRIED_BATCHES_MAX} batches that were tried",
             hint="return the loss, and remove the samples that are always skipped",
@@ -219,7 +234,7 @@ class Recipe:
 
         Random samples cannot be compared, because the two methods may draw in different orders.
         """
-        if not getattr(self.loader.dataset, "__getitems__", None):
+        if not getattr(self.dataset, "__getitems__", None):
             return
         single = self.first_probe.loss
         differs = abs(self.probe(batched=True) - single) > _READING_TOLERANCE * abs(single)
@@ -231,7 +246,7 @@ class Recipe:
 
     def splitting_obstacle(self) -> str:
         """Return why batches must stay whole although the first samples allow parts, or else ""."""
-        data, collate = self.loader.dataset, self.loader.collate_fn
+        data, collate = self.dataset, self.collate
         # The weight of a part would depend on the samples that the other parts have dropped.
         with self.dry_run(), suppress(Exception):
             plain, padded = (collate([data[0], *extra]) for extra in ([], [None]))

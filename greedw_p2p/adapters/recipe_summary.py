@@ -58,7 +58,7 @@ class RecipeSummary(Record, frozen=True):
         Raises:
             ProgramError: the loss of a batch is not repeatable.
         """
-        data, loss = recipe.loader.dataset, recipe.first_probe.loss
+        data, loss = recipe.dataset, recipe.first_probe.loss
         if not is_same_loss(recipe.probe(), loss, _LOSS_TOLERANCE):
             raise ProgramError(
                 "the loss of the same samples differs from one call to the next, with equal seeds",
@@ -84,7 +84,7 @@ class RecipeSummary(Record, frozen=True):
         """Raise ProgramError if a recipe describes another training run."""
         own, expected = recipe.settings, self.settings
         for subject, found, submitted in (
-            ("number of samples", len(recipe.loader.dataset), self.samples),
+            ("number of samples", len(recipe.dataset), self.samples),
             ("number of batches per epoch", own.batches, expected.batches),
             ("gradient accumulation", own.accumulate, expected.accumulate),
             ("number of steps", own.steps, expected.steps),
@@ -246,7 +246,7 @@ def _read(recipe: Recipe, errors: list[Exception], numbers: Sequence[int]) -> li
     for number in numbers:
         recipe.seed(number)
         try:
-            samples.append(recipe.loader.dataset[number])
+            samples.append(recipe.dataset[number])
         except Exception as error:
             errors[:] = errors or [error]
             raise ProgramError(f"sample {number} cannot be read") from error

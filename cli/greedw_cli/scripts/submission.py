@@ -122,13 +122,13 @@ class ScriptSubmission:
             self._clock.queued_s += _QUEUE_POLL_S
 
     def _read_samples(self, recipe: Recipe) -> None:
-        data = recipe.loader.dataset
+        data = recipe.dataset
         with self._recorder.reading_samples(), seeded(0):
             numbers = {(len(data) - 1) * n // (_SAMPLES_READ - 1) for n in range(_SAMPLES_READ)}
             for number in sorted(numbers):
                 # Arbitrary samples may not fit into one batch. The training reports real errors.
                 with suppress(Exception):
-                    recipe.loader.collate_fn([data[number]])
+                    recipe.collate([data[number]])
 
     @contextmanager
     def _start_file(self, recipe: Recipe) -> Generator[Path | None]:
