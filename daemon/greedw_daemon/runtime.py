@@ -641,11 +641,11 @@ class NodeRuntime:
         if job is not None and job.spec.id == message.job:
             self.script_results.record_uncommitted(job, message.rounds_done, message.losses)
 
-    def is_saving(self, run: JobId, step: int) -> bool:
-        """Return whether this node is about to store the state of a run's step itself."""
+    def is_saving(self, run: JobId, number: int) -> bool:
+        """Return whether this node is about to store a run's state with a result number itself."""
         jobs = (checkpoint.entry.job for checkpoint in self._checkpoint_writer.pending)
         return any(
-            j and j.spec.run == run and j.spec.steps_before(j.next_round) == step for j in jobs
+            j and j.spec.run == run and j.spec.result_number(j.next_round) == number for j in jobs
         )
 
     def release_states(self, message: StatesReleased) -> None:

@@ -20,7 +20,6 @@ from greedw_p2p.adapters.first_step import check_first_step
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
     Loss,
-    Optimizer,
     Recipe,
     step_schedulers,
 )
@@ -77,11 +76,11 @@ class ScriptProgram(Program):
 
         with self.wrap_errors("the set-up"):
             recipe = self._recipe = self._thread.start()
-            self._recipe_summary.check_structure(recipe)
             if launch.start_file:
                 load_start(recipe, self._start_file, with_model=True)
             else:
                 self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
+            self._recipe_summary.check_structure(recipe)  # the start file can freeze parameters
             self._recipe_summary.check_hyperparameters(recipe)
             self.batch_size = recipe.orders.batch_size
         settings = self._recipe_summary.settings
@@ -263,14 +262,14 @@ class ScriptProgram(Program):
             )
         return torch.zeros((), device=self._recipe.trained[0].device)
 
-    def _optimizer(self, _model: Module, steps: int) -> tuple["_Clipping", Optimizer, "_Schedule"]:
+    def _optimizer(self, _model: Module, steps: int) -> tuple[object, ...]:
         del steps
         if self._initial_state is None:
             load_start(self._recipe, self._start_file, with_model=False)
         else:
             set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
         schedule = _Schedule(self._recipe, self._recipe_summary.settings)
-        return _Clipping(self._recipe), self._recipe.optimizer, schedule
+        return _Clipping(self._recipe), self._recipe.optimizer, schedule, *self._recipe.averages
 
 
 class _Clipping:

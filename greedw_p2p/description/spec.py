@@ -271,6 +271,15 @@ class JobSpec(Record, frozen=True):
             return None
         return self.continued_run or (self.id if self.resumed_from is None else None)
 
+    @property
+    def result_offset(self) -> int:
+        """``ScriptSettings.result_offset``; 0 for a job without a script."""
+        return 0 if self.script is None else self.script.result_offset
+
+    def result_number(self, rounds_done: int) -> int:
+        """Return the number under which a run stores the state after this many rounds."""
+        return self.result_offset + self.steps_before(rounds_done)
+
     def keeps_state_after(self, rounds_done: int) -> bool:
         """Return whether a script needs the state after this many rounds."""
         script = None if self.run is None else self.script

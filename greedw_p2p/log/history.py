@@ -98,8 +98,8 @@ class RunSummary(Record, frozen=True):
     """A script's side of its run. Only ``origin`` changes it, and raises ``version`` each time.
 
     ``state`` is ``RUNNING`` whenever the script's process exists. ``job`` is the job that the
-    script last followed; its results after the step ``lost_after`` must be computed again. A run
-    that ``is_closed`` cannot be continued, and needs no more files.
+    script last followed; its results after the result number ``lost_after`` must be computed again.
+    A run that ``is_closed`` cannot be continued, and needs no more files.
     """
 
     id: JobIdField

@@ -700,7 +700,7 @@ class SoloLosses(Record, frozen=True):
 
 
 class StatesReleased(Record, frozen=True):
-    """Notification that a job's script no longer needs the states before ``step``."""
+    """Notification that a script no longer needs the states before the result number ``step``."""
 
     job: JobIdField
     step: Counter

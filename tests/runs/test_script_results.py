@@ -238,6 +238,41 @@ def test_run_that_stopped_before_its_released_step_resumes_and_warns(tmp_path):
     asyncio.run(check())
 
 
+def test_job_with_a_later_offset_never_sees_the_results_of_an_earlier_one(tmp_path):
+    script = ScriptSettings(200, 200, keep_every=(2,), batch_size=4, result_offset=201)
+    later = changed_spec(spec_of(script, round_steps=1), local=None)
+    later = replace(changed_spec(later, payload_bytes=1024), id="later-1", continued_run=SPEC.id)
+
+    def write(member, step):
+        checkpoint = checkpoint_after(step)
+        job = replace(checkpoint.entry.job, spec=later)
+        entry = replace(checkpoint.entry, job=job, index=1000 + step)
+        member.results.write_checkpoint(replace(checkpoint, entry=entry), snapshot_at(step), 1)
+        return job
+
+    async def check():
+        member = Member(tmp_path / "a")
+        user, stopped = Member(tmp_path / "b", member), checkpoint_after(5, JobPhase.STOPPED)
+        for one in (member, user):
+            one.write(4)
+            one.write(5, JobPhase.STOPPED)
+            one.files.write_losses([(4, struct.pack("<d", 9.0))])
+        files = ScriptFiles(tmp_path / "b", SPEC.id, 201)
+        assert (files.loss_of(4), files.steps()) == (None, [])
+        member.results.record_uncommitted(write(member, 2), 4, struct.pack("<f", 3))
+        jobs = [stopped.entry.job, write(member, 6)]
+        await user.results.fetch_loss(SPEC.id, 4, 201)
+        run = SimpleNamespace(id=SPEC.id, job=later.id, lost_after=201 + 5, machine="a")
+        found = await find_continuation(run, jobs, user.checkpoints, user.results)
+        assert (found.rounds_done, files.loss_of(4), files.steps()) == (2, 3, [2])
+        member.history.states = lambda: jobs[:1]
+        member.results.release(SPEC.id, 201 + 6)
+        await member.results.flush()
+        assert member.files.steps() == [201 + 6]
+
+    asyncio.run(check())
+
+
 def test_reservation_includes_the_low_rank_bases():
     plain, compressed = (
         SimpleNamespace(state_bytes=GB, compressed_bytes={4: 1000}, mode=SimpleNamespace(rank=rank))

@@ -75,7 +75,9 @@ def uncommitted_warnings(directory: Path, saved: JobState) -> Iterator[str]:
         return
     steps = [record.resume_step for _, record in RunDirectory.all(directory) if record.id == run]
     released = ScriptFiles(directory, run).released_step()
-    seen = max([*steps, released if released < ALL_STEPS else 0])
+    if saved.spec.result_number(saved.spec.rounds) < released < ALL_STEPS:
+        return  # the steps are those of a later job, of which ``outdated_warnings`` tells
+    seen = max([*steps, released - saved.spec.result_offset if released < ALL_STEPS else 0])
     if seen > (step := saved.spec.steps_before(saved.next_round)):
         yield f"these weights are from step {step:,}, but the script has reached step {seen:,}"
 

@@ -74,7 +74,13 @@ class RemoteJob:
         self.allows_local_sgd: Final = bool(record.job_options.get("fastest"))
         self._directory, self._run, self._job = directory, record.id, job
         self._client = ControlClient(directory.state_dir, _CALL_TIMEOUT_S, starting_s=0)
-        self._files = ScriptFiles(directory.state_dir, self._run)
+        offset = recipe_summary.settings.result_offset
+        self._files = ScriptFiles(directory.state_dir, self._run, offset)
+        self._program = directory.program_directory()
+        """The record names only the newest program, and a later job of the run has another."""
+
+        if record.lost_after is not None and record.lost_after < offset:
+            directory.update(lost_after=None)  # an earlier job has lost these results
         self._model_file: ModelFile | None = None
         self._notices, self._members = set[str](), MemberNotices()
         self._last_step = max(recipe_summary.settings.first_step, record.resume_step)
@@ -142,12 +148,16 @@ class RemoteJob:
     def record_resume_point(self, step: int, path: str) -> None:
         """Record the step after which a restart continues, and release the states before it."""
         try:
-            self._directory.record_resume_point(step, path)
+            self._directory.record_resume_point(step, path, self._files.offset)
         except (OSError, StateDirError) as error:
             self._notify(f"warning: the job's earlier states stay on disk: {error}")
             return
+        self.release_states(step)
+
+    def release_states(self, step: int) -> None:
+        """Let the members delete the states before a step, and those of the run's earlier jobs."""
         with contextlib.suppress(DaemonError):  # the next release includes this one
-            self._client.send(calls.ReleaseStates(self._run, step))
+            self._client.send(calls.ReleaseStates(self._run, self._files.offset + step))
 
     def requested_checkpoint(self, step: int) -> str:
         """Return "", because this job continues if its script is interrupted."""
@@ -195,8 +205,8 @@ class RemoteJob:
                 self._members.print_waste(job)
 
     def _read_model_file(self) -> ModelFile | None:
-        """Return the model file of any job of the run. No other run has the same program."""
-        program = self._directory.program_directory()
+        """Return the model file of any job of this program, which no other run has."""
+        program = self._program or self._directory.program_directory()
         paths = () if program is None else program.glob(f"{MODELS_DIRECTORY}/*")
         return next(filter(None, map(read_model_file, paths)), None)
 
@@ -302,9 +312,10 @@ class RemoteJob:
     def _fetch(self, subject: StepResult, step: int) -> _Wait | None:
         """Let the daemon fetch a result. Return None if no connected member has it."""
         client = ControlClient(self._directory.state_dir, _FETCH_TIMEOUT_S, starting_s=0)
+        call = calls.FetchStepResult(self._run, step, subject, self._files.offset)
         try:
             with reporting_wait(lambda: f"this machine is fetching the {subject} of step {step:,}"):
-                response = client.send(calls.FetchStepResult(self._run, step, subject))
+                response = client.send(call)
         except DaemonError as error:
             return _Wait(f"the daemon on this machine: {error}")
         if response.failures:
@@ -313,7 +324,7 @@ class RemoteJob:
 
     def _give_up(self, result: str) -> NoReturn:
         self.is_abandoned, step = True, self._directory.read().resume_step
-        self._directory.update(job=self._job, lost_after=step)
+        self._directory.update(job=self._job, lost_after=self._files.offset + step)
         raise DaemonError(
             f"no member has {result}",
             hint=f"If a machine that is switched off has it, start that machine and attach again. "

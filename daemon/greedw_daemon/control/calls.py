@@ -380,10 +380,11 @@ class FetchStepResult(Call[FetchReply], frozen=True):
     run: JobIdField = msgspec.field(name="job")
     step: Annotated[int, msgspec.Meta(ge=1, le=STEPS_MAX)]
     subject: StepResult = StepResult.LOSS
+    result_offset: Counter = 0
 
 
 class ReleaseStates(Call[EmptyReply], frozen=True):
-    """Let all members delete a run's states before ``step``."""
+    """Let all members delete a run's states before the result number ``step``."""
 
     NAME = "script_release"
 

@@ -41,16 +41,20 @@ class RunCalls:
     async def _script_fetch(self, call: calls.FetchStepResult) -> calls.FetchReply:
         runtime = self._require_runtime()
         run, step, results, waits_for = call.run, call.step, runtime.script_results, ""
+        offset = call.result_offset
         try:
             match call.subject:
-                case StepResult.STATE if runtime.is_saving(run, step) or results.has_failed_writes:
+                case StepResult.STATE if (
+                    runtime.is_saving(run, offset + step) or results.has_failed_writes
+                ):
                     waits_for = f"the state of step {step:,} to be written to {runtime.state_dir}"
                 case StepResult.STATE:
-                    await results.fetch_state(run, step)
+                    await results.fetch_state(run, step, offset)
                 case StepResult.MODEL_FILE:
-                    await results.fetch_model_file([job.spec for job in runtime.runs.jobs_of(run)])
+                    specs = (job.spec for job in runtime.runs.jobs_of(run))
+                    await results.fetch_model_file([s for s in specs if s.result_offset == offset])
                 case StepResult.LOSS:
-                    await results.fetch_loss(run, step)
+                    await results.fetch_loss(run, step, offset)
         except PeerError as error:
             return calls.FetchReply((str(error),))
         except DataSetError as error:

@@ -31,6 +31,7 @@ async def find_continuation(
     """Return the newest state up to which the script has all its results.
 
     That is a local checkpoint, or a kept state of any member. ``jobs`` are the run's, oldest first.
+    Only those with the offset of the newest one belong to the same training.
 
     Raises:
         DaemonError: there is no such state, or no room for it.
@@ -38,15 +39,18 @@ async def find_continuation(
     for newest in jobs[-1:]:
         spec, last = newest.spec, newest.next_round
         assert spec.script is not None, "a run's job has a script"
+        offset = spec.result_offset
         if run.lost_after is not None and run.job == spec.id:
-            last = min(last, spec.rounds_for(run.lost_after))
-        local = await asyncio.to_thread(_newest_checkpoint, checkpoints, jobs, last)
-        oldest = spec.rounds_for(min(results.released_step(run.id), spec.script.steps))
+            last = min(last, spec.rounds_for(max(run.lost_after - offset, 0)))
+        related = [job for job in jobs if job.spec.result_offset == offset]
+        local = await asyncio.to_thread(_newest_checkpoint, checkpoints, related, last)
+        released = max(results.released_step(run.id) - offset, 0)
+        oldest = spec.rounds_for(min(released, spec.script.steps))
         oldest = min(oldest, last)  # the script may have passed steps that were never committed
         for rounds in range(last, max(oldest - 1, 0 if local is None else local.rounds_done), -1):
             if rounds == last or spec.script.keeps(spec.steps_before(rounds)):
                 try:
-                    path = await results.fetch_state(run.id, spec.steps_before(rounds))
+                    path = await results.fetch_state(run.id, spec.steps_before(rounds), offset)
                     snapshot = await asyncio.to_thread(open_state, path)
                     return Continuation(snapshot, rounds, path)
                 except (PeerError, CheckpointError, OSError):

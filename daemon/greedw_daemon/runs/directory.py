@@ -243,7 +243,7 @@ class RunDirectory:
         """Return an unused path for a file or directory from which the script can restart."""
         return self.path / f"{_RESTART_PREFIX}{step}-{secrets.token_hex(4)}"
 
-    def record_resume_point(self, step: int, path: str) -> None:
+    def record_resume_point(self, step: int, path: str, result_offset: int = 0) -> None:
         """Record durably from where a restart continues; raises OSError and StateDirError."""
         file = Path(path)
         for written in (file, *file.rglob("*")) if file.is_relative_to(self.path) else ():
@@ -253,8 +253,8 @@ class RunDirectory:
             finally:
                 os.close(descriptor)
         lost_after = self.read().lost_after
-        if lost_after is not None and step > lost_after:  # a member that had the results is back
-            lost_after = None
+        if lost_after is not None and result_offset + step > lost_after:
+            lost_after = None  # a member that had the results is back
         self.update(resume_step=step, resume_path=os.fsencode(path), lost_after=lost_after)
         self.remove_restart_files(keep=file)
 

@@ -222,7 +222,7 @@ def _record_stop(directory: RunDirectory, job: JobState) -> None:
         if lost_after is None and len(unread) > UNREAD_STATES_KEPT:
             fraction = (done - unread[-2]) / (done - script.first_step)
             if 0 <= fraction * (time.time() - record.started_s) < RETRAINING_S_MAX:
-                lost_after = unread[-2]
+                lost_after = script.result_offset + unread[-2]
         with contextlib.suppress(StateDirError):  # the run then keeps all its states
             directory.update(name=record.id, job=spec.id, lost_after=lost_after)
     finally:

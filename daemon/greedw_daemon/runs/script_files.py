@@ -1,10 +1,12 @@
 """The results that a script reads, in the store's entry ``scripts/<run>`` on each member.
 
-- ``losses`` has one float64 per step. All-zero bytes mark a step that this node did not see. With
-  local SGD, each step has the mean loss of its round.
-- ``<step>.safetensors`` is the state after a kept step, or after the last step of a stopped job. It
-  is usually a hard link to its checkpoint.
-- ``released`` holds the step before which no state is needed any more.
+A *result number* is a step plus the ``result_offset`` of its job.
+
+- ``losses``, or ``losses-<offset>``, has one float64 per step. All-zero bytes mark a step that this
+  node did not see. With local SGD, each step has the mean loss of its round.
+- ``<result number>.safetensors`` is the state after a kept step, or after the last step of a
+  stopped job. It is usually a hard link to its checkpoint.
+- ``released`` holds the result number before which no state is needed any more.
 """
 
 import contextlib
@@ -16,19 +18,25 @@ from typing import Final
 from greedw_daemon.runs.step_losses import LOSS
 from greedw_daemon.store.entries import RELEASED, script_entry
 from greedw_p2p.disk_limit import growth_bytes
+from greedw_p2p.ids import JobId
 from greedw_p2p.snapshot import Snapshot
 
-LOSSES: Final = "losses"
 _UNKNOWN: Final = bytes(LOSS.size)
 
 
 class ScriptFiles:
-    """The results of one run. All methods block."""
+    """The results of one run, with steps that count from ``offset``. All methods block.
 
-    def __init__(self, state_dir: Path, run: str) -> None:
+    With an offset of 0, the steps of states are result numbers, and so cover all jobs of the run.
+    """
+
+    def __init__(self, state_dir: Path, run: str, offset: int = 0) -> None:
         self.entry: Final = script_entry(run)
         self.directory: Final = state_dir / self.entry
-        self._losses = self.directory / LOSSES
+        self.run: Final = JobId(run)
+        self.offset: Final = offset
+        self.losses_name: Final = f"losses-{offset}" if offset else "losses"
+        self._losses = self.directory / self.losses_name
 
     def loss_of(self, step: int) -> float | None:
         """Return the loss of a step, counted from 1; None if this node lacks it."""
@@ -56,15 +64,16 @@ class ScriptFiles:
 
     def state_path(self, step: int) -> Path:
         """Return the path of the state after a step. A file at that path is complete."""
-        return self.directory / f"{step}.safetensors"
+        return self.directory / f"{self.offset + step}.safetensors"
 
     def steps(self) -> list[int]:
         """Return the steps whose states are stored, in order."""
         stems = (path.stem for path in self.directory.glob("*.safetensors"))
-        return sorted(int(stem) for stem in stems if stem.isdecimal())
+        numbers = (int(stem) for stem in stems if stem.isdecimal())
+        return sorted(number - self.offset for number in numbers if number >= self.offset)
 
     def released_step(self) -> int:
-        """Return the step before which no state is needed."""
+        """Return the result number before which no state is needed."""
         try:
             return int((self.directory / RELEASED).read_text())
         except (OSError, ValueError):

@@ -19,7 +19,7 @@ from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.history.metrics_log import RoundMetrics
 from greedw_daemon.runs.checkpoint_space import CheckpointSpace
 from greedw_daemon.runs.reservations import checkpoint_bytes
-from greedw_daemon.runs.script_files import LOSSES, ScriptFiles, open_state, read_losses
+from greedw_daemon.runs.script_files import ScriptFiles, open_state, read_losses
 from greedw_daemon.runs.step_losses import stored_losses, stored_means
 from greedw_daemon.store.entries import (
     ALL_STEPS,
@@ -92,7 +92,7 @@ class ScriptResults:
         """Store the losses of committed rounds as the script's framework would compute them."""
         if spec.script is not None and spec.run is not None:
             losses = stored_losses(spec, spec.script, rounds)
-            self._submit(partial(self._write_losses, spec.run, list(losses)))
+            self._submit(partial(self._write_losses, self._files_of(spec), list(losses)))
 
     def record_uncommitted(self, job: JobState, rounds_done: int, losses: bytes) -> None:
         """Store a solo trainer's newest losses, which end with round ``rounds_done``.
@@ -108,7 +108,7 @@ class ScriptResults:
                 if job.next_round < number < spec.rounds and math.isfinite(mean)
             )
             stored = stored_means(spec, spec.script, rounds)
-            self._submit(partial(self._write_losses, spec.run, list(stored)))
+            self._submit(partial(self._write_losses, self._files_of(spec), list(stored)))
 
     async def keep_uncommitted(
         self, job: JobState, rounds_done: int, losses: bytes, snapshot: Snapshot
@@ -117,12 +117,10 @@ class ScriptResults:
 
         The state has no reservation, so it must leave room for one that the script has to fetch.
         """
-        spec, run = job.spec, job.spec.run
-        assert run is not None, "only a run has kept steps"
-        files, step = self._files(run), spec.steps_before(rounds_done)
+        files, step = self._files_of(job.spec), job.spec.steps_before(rounds_done)
 
         def put() -> bool:
-            if self._failed_writes or step < self.released_step(run):
+            if self._failed_writes or files.offset + step < self.released_step(files.run):
                 return False
             try:
                 self._store.make_room(2 * snapshot.nbytes)
@@ -150,7 +148,7 @@ class ScriptResults:
             return
         if job.spec.run is not None:
             # A job that continues from here after a power failure repeats no earlier loss.
-            self._submit(partial(self._files(job.spec.run).write_losses, (), syncs=True)).result()
+            self._submit(partial(self._files_of(job.spec).write_losses, (), syncs=True)).result()
         path, is_kept = None, job.phase is JobPhase.RUNNING and self.space.is_reserved(job)
         with contextlib.ExitStack() as admission:
             try:
@@ -164,7 +162,7 @@ class ScriptResults:
                     self._submit(partial(self._keep, job, path, snapshot)).result()
 
     def release(self, run: JobId, step: int) -> None:
-        """Delete a run's states before a step, now and when they are added."""
+        """Delete a run's states before a result number, now and when they are added."""
         self._submit(partial(self._release, run, step))
 
     def on_run_changed(self, run: RunSummary) -> None:
@@ -189,9 +187,9 @@ class ScriptResults:
 
         self._submit(read)
 
-    async def fetch_loss(self, run: JobId, step: int) -> None:
+    async def fetch_loss(self, run: JobId, step: int, offset: int = 0) -> None:
         """Fetch the losses from a step on; raises as ``FileStore.fetch`` does."""
-        files, losses = self._files(run), dict[int, bytes]()
+        files, losses = self._files(run, offset), dict[int, bytes]()
 
         def verify(path: Path) -> None:
             losses.update(read_losses(path, step))
@@ -202,21 +200,25 @@ class ScriptResults:
         if files.loss_of(step) is None:
             await asyncio.to_thread(self._store.make_room, files.loss_growth_bytes(step))
             await self._store.fetch(
-                files.entry, LOSSES, verify=verify, save_as=_FETCHED_LOSSES, is_record=True
+                files.entry,
+                files.losses_name,
+                verify=verify,
+                save_as=_FETCHED_LOSSES,
+                is_record=True,
             )
             self._submit(partial(self._store.delete, files.entry, _FETCHED_LOSSES))
-            self._submit(partial(self._write_losses, run, list(losses.items())))
+            self._submit(partial(self._write_losses, files, list(losses.items())))
             await self.flush()
 
-    async def fetch_state(self, run: JobId, step: int) -> Path:
+    async def fetch_state(self, run: JobId, step: int, offset: int = 0) -> Path:
         """Fetch the state after a step, unless it is stored; raises as ``FileStore.fetch`` does."""
-        files = self._files(run)
+        files = self._files(run, offset)
         if not (path := files.state_path(step)).exists():
             await self._store.fetch(files.entry, path.name, verify=open_state)
         return path
 
     async def fetch_model_file(self, specs: Sequence[JobSpec]) -> None:
-        """Fetch the model file of any of a run's jobs; raises PeerError and DataSetError."""
+        """Fetch the model file of any of the jobs; raises PeerError and DataSetError."""
         for entry in (model_entry(s.program.digest, s.id) for s in specs if s.program is not None):
             with contextlib.suppress(PeerError):
                 await self._store.fetch(entry, verify=lambda _: None)  # the script verifies it
@@ -229,7 +231,7 @@ class ScriptResults:
         return bool(self._failed_writes)
 
     def released_step(self, run: JobId) -> int:
-        """Return the step before which a run needs no state."""
+        """Return the result number before which a run needs no state."""
         summary = self._history.runs.get(run)
         return ALL_STEPS if summary and summary.is_closed else self._files(run).released_step()
 
@@ -237,8 +239,12 @@ class ScriptResults:
         """Wait for the pending writes."""
         await asyncio.wrap_future(self._submit(lambda: None))
 
-    def _files(self, run: JobId) -> ScriptFiles:
-        return ScriptFiles(self._store.state_dir, run)
+    def _files(self, run: JobId, offset: int = 0) -> ScriptFiles:
+        return ScriptFiles(self._store.state_dir, run, offset)
+
+    def _files_of(self, spec: JobSpec) -> ScriptFiles:
+        assert spec.run is not None, "only a run has results"
+        return self._files(spec.run, spec.result_offset)
 
     def _submit(self, write: Callable[[], None]) -> Future[None]:
         return self._thread.submit(self._try, write)
@@ -275,8 +281,7 @@ class ScriptResults:
         if self.released_step(run) < ALL_STEPS:
             self._store.pin(_owner(run), job_entries(spec), is_durable=True)
 
-    def _write_losses(self, run: JobId, losses: Sequence[tuple[int, bytes]]) -> None:
-        files = self._files(run)
+    def _write_losses(self, files: ScriptFiles, losses: Sequence[tuple[int, bytes]]) -> None:
         self._store.make_room(files.loss_growth_bytes(max((s for s, _ in losses), default=0)))
         files.write_losses(losses)
 
@@ -295,7 +300,7 @@ class ScriptResults:
             if spec.id not in self.space.jobs:
                 self._pin(spec, spec.run)
             if not self._failed_writes:
-                stored = sum(map(spec.script.keeps, self._files(spec.run).steps()))
+                stored = sum(map(spec.script.keeps, self._files_of(spec).steps()))
         report = self.space.reserve(job, stored, is_writing=spec.id in saving)
         if is_closed and not report.missing_bytes:
             report = StorageReported(spec.id, None)
@@ -305,21 +310,22 @@ class ScriptResults:
         spec, step = job.spec, job.spec.steps_before(job.next_round)
         released = ALL_STEPS if spec.run is None else self.released_step(spec.run)
         if job.phase is JobPhase.STOPPED:
-            is_needed = released < ALL_STEPS
+            is_needed = _may_continue(spec, released)
         else:
-            is_needed = spec.keeps_state_after(job.next_round) and step >= released
+            is_unread = spec.result_number(job.next_round) >= released
+            is_needed = spec.keeps_state_after(job.next_round) and is_unread
         if path is None or not path.exists():
             path = None if snapshot is None else proc_files.descriptor_path(snapshot.descriptor)
         if path and spec.run and is_needed:
-            files = self._files(spec.run)
+            files = self._files_of(spec)
             self._store.put(files.entry, files.state_path(step).name, path)
 
     def _release(self, run: JobId, step: int) -> None:
         files, first_needed = self._files(run), step
         jobs = [job for job in self._history.states() if job.spec.run == run]
-        if jobs and jobs[-1].phase is JobPhase.STOPPED and step < ALL_STEPS:
+        if jobs and jobs[-1].phase is JobPhase.STOPPED and _may_continue(jobs[-1].spec, step):
             # The run resumes from this state, even if its script has passed uncommitted steps.
-            first_needed = min(step, jobs[-1].spec.steps_before(jobs[-1].next_round))
+            first_needed = min(step, jobs[-1].spec.result_number(jobs[-1].next_round))
         self._delete_states(run, range(first_needed))
         if step >= ALL_STEPS:
             self._store.release(_owner(run))
@@ -330,6 +336,11 @@ class ScriptResults:
         files = self._files(run)
         for step in filter(steps.__contains__, files.steps()):
             self._store.delete(files.entry, files.state_path(step).name)
+
+
+def _may_continue(spec: JobSpec, released: int) -> bool:
+    """Return whether the script has neither ended nor moved on to a job with a later offset."""
+    return released <= spec.result_number(spec.rounds)
 
 
 def _owner(run: JobId) -> str:
