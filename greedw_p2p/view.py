@@ -311,7 +311,7 @@ class View(Record, frozen=True, dict=True):
             other execution mode, in percent of the cost of a switch. A switch is permitted at 100
             (``plan.mode``).
         lost_ns: the time that data-parallel rounds have lost against a timed solo trainer, net of
-            later gains; never negative.
+            their gains; negative if those are larger.
     """
 
     entry: EntryIndexField
@@ -328,7 +328,7 @@ class View(Record, frozen=True, dict=True):
     active_set: ActiveMembers | None = None
     sustained_percent: Counter = 0
     switch_progress_percent: Counter = 0
-    lost_ns: Counter = 0
+    lost_ns: Nanoseconds = 0
 
     def __post_init__(self) -> None:
         if list(self.members) != sorted(set(self.members)):

@@ -25,7 +25,8 @@ the cost of a switch. It is also waived between active sets, where a switch only
 gradient, and the CPU time that its daemon takes. PyTorch jobs are therefore also timed in
 single-node mode (``Speed.solo_ns``). That time does not share the rounds' delays, such as those
 during a script's evaluation, so the second condition needs more evidence: the cumulative sum of the
-measured rounds' losses (``View.lost_ns``) must reach ``LOST_PERCENT`` of the remaining time.
+measured rounds' losses (``View.lost_ns``) must reach ``LOST_PERCENT`` of the remaining time. The
+gains of faster rounds, earlier ones included, count against it.
 """
 
 from collections.abc import Container, Iterable, Mapping, Sequence
@@ -76,7 +77,7 @@ LOST_PERCENT: Final = 2
 """Part of its remaining time that a job may lose against a timed solo trainer before a switch."""
 
 LOST_NS_MAX: Final = 30_000_000_000
-"""Upper limit of that loss, for long jobs."""
+"""Upper limit of that loss, for long jobs, and of the earlier gains that offset a loss."""
 
 ERROR_DECAY_SEGMENTS: Final = 32
 """Time constant, in solo segments, with which the prediction error of data-parallel rounds decays
@@ -333,7 +334,7 @@ def _lost_time(
     limit_ns = min(max(remaining_ns * LOST_PERCENT // 100, PARALLEL_SWITCH_NS), LOST_NS_MAX)
     measured_ns = _measured_ns([report for report in reports if report.units]) or solo_ns
     lost_ns = before_ns + min(measured_ns - solo_ns, limit_ns // 3 + 1)
-    return min(max(lost_ns, 0), limit_ns), lost_ns >= limit_ns
+    return min(max(lost_ns, -LOST_NS_MAX), limit_ns), lost_ns >= limit_ns
 
 
 def _lost_time_percent(loss_ns: int, switch_ns: int) -> int:

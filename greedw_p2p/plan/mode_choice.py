@@ -10,6 +10,7 @@ yield it in ``_Estimator.candidates``.
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -19,12 +20,16 @@ from greedw_p2p.plan.active_set import ActiveSet
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.goodput import best_local_sgd, break_even_noise, mean_step_ns
-from greedw_p2p.plan.mode import RemainingWork, estimate_modes, is_faster
+from greedw_p2p.plan.mode import MARGIN_PERCENT, RemainingWork, estimate_modes, is_faster
 from greedw_p2p.plan.mode_records import ChosenMode, ModeCandidate, ModeName, ModeOptions, StepTime
 from greedw_p2p.plan.rank_choice import permitted_ranks, with_compression
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
 from greedw_p2p.plan.split_steps import best_split_steps
 from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
+
+INT8_MARGIN_PERCENT: Final = 5
+"""Margin for int8 against the same rounds in float32. Both estimates have the same error in the
+compute time, and both omit the CPU time of the transfers, which favors int8."""
 
 
 def choose_mode(
@@ -38,7 +43,7 @@ def choose_mode(
     """Return the mode that reaches a loss soonest.
 
     Candidates are compared in the order of how much they change the result, and each must beat the
-    best earlier one by ``plan.mode.MARGIN_PERCENT``.
+    best earlier one by a margin.
 
     Args:
         view: a view with the current links.
@@ -62,9 +67,11 @@ def choose_mode(
     best = default = candidates[0]
     for candidate in candidates:
         # ``plan.mode`` has already weighed single-node mode, with its state transfer.
-        if candidate.name is not ModeName.SOLO and is_faster(
-            candidate.progress_ns, best.progress_ns
-        ):
+        if candidate.name is ModeName.SOLO:
+            continue
+        only_quantizes = candidate.name is best.name and not candidate.rank
+        margin = INT8_MARGIN_PERCENT if only_quantizes else MARGIN_PERCENT
+        if is_faster(candidate.progress_ns, best.progress_ns, margin):
             best = candidate
     cheapest = {c.name: c for c in sorted(candidates, key=lambda c: -c.progress_ns)}
     return ChosenMode(

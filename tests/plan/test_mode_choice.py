@@ -57,6 +57,14 @@ def test_result_changes_only_where_that_is_faster(mbit, name, is_int8):
     assert (chosen.mode.samples_permille > 1_000) == (name is LOCAL)
 
 
+def test_int8_is_chosen_although_the_backward_pass_hides_most_of_the_all_reduce():
+    workload = Workload(44_000_000, solo_units=32, standby_units=32, overlap_units=32)
+    options = replace(EXACT, int8_bytes=24_000_000, dense_bytes=91_000_000)
+    chosen = choice_of(1_000, (2_000, 2_000), workload, options)
+    assert chosen.mode.is_int8
+    assert chosen.default_ns < 1.1 * chosen.mode.progress_ns
+
+
 @pytest.mark.parametrize("mbit", [300, 30])
 def test_result_is_kept_without_permission(mbit):
     chosen = choice_of(mbit, options=EXACT)

@@ -52,6 +52,17 @@ def test_faster_rounds_survive_passing_delays(rounds: int, slow_ms: int) -> None
     assert train(lambda step: slow_ms if step % 100 < rounds else 700)[0] == [None]
 
 
+@pytest.mark.parametrize("first", [100, 200, 270])
+def test_earlier_gains_outweigh_the_slow_rounds_during_an_evaluation(first: int) -> None:
+    assert train(lambda step: 1_800 if first <= step < first + 20 else 700)[0] == [None]
+
+
+def test_rounds_that_become_slow_for_the_rest_of_the_job_are_left() -> None:
+    trainers, seconds = train(lambda step: 700 if step < 100 else 2_000)
+    assert trainers == [None, ORIGIN]
+    assert seconds < 1.03 * STEPS
+
+
 @pytest.mark.parametrize(("kept_states", "is_origin"), [(1, False), (100, True)])
 def test_script_with_many_kept_states_trains_on_its_own_machine(kept_states, is_origin) -> None:
     view = started(4, RemainingWork(10_000, STATE_BYTES, kept_states), 2 * SOLO_US)
