@@ -26,10 +26,10 @@ from greedw_p2p.programs.batches import BatchSlice, SlicingError
 from greedw_p2p.programs.factor_layout import compressed_sizes
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_backend import ModelBackend, Observer
-from greedw_p2p.programs.model_recipe import DRY_RUN_SAMPLES, ModelRecipe
+from greedw_p2p.programs.model_recipe import ModelRecipe
 from greedw_p2p.programs.numpy_backend import NumpyBackend
 from greedw_p2p.programs.observations import Inspection, LossCall, Observation, SplitAnalysis
-from greedw_p2p.programs.program import Batch, Program
+from greedw_p2p.programs.program import DRY_RUN_SAMPLES, Batch, Program
 
 _NORMALIZED_SAMPLES_MIN: Final = 8
 """The fewest samples that ``--fastest`` normalizes together. Fewer give too noisy statistics."""
@@ -162,7 +162,7 @@ def find_working_recipe(
 
 def _read_batch(program: Program, backend: ModelBackend, seed: int, positions: range) -> Batch:
     numbers = program.orders(seed).at(0, positions)
-    samples = program.samples(program.train, numbers, seed, 0, "training")
+    samples = program.samples(program.train, numbers, seed, 0, "training", positions=positions)
     with program.wrap_errors("collate()"):
         return (program.collate or backend.collate)(samples)
 
@@ -171,6 +171,8 @@ def _detect_splitting(
     program: Program, backend: ModelBackend, seed: int, batch: int
 ) -> SplitAnalysis:
     """Return the first way to split batches that is exact, or else the analysis without slicing."""
+    if program.batch_size == 1:  # two samples never share a pass, and may not fit into one batch
+        return SplitAnalysis(backend.declared_kind)
     results: dict[BatchSlicing | None, SplitAnalysis] = {}
     with backend.observing() as observer:
         for slicing in (None,) if program.obstacle else program.slicings:

@@ -43,7 +43,7 @@ class FunctionProgram(Program):
     """The program that the functions of an imported file define."""
 
     creates_models = may_skip_steps = True
-    sets_module_modes = declares_weight = False
+    sets_module_modes = declares_weight = repeats_samples = False
     zero_loss = 0.0
 
     def _load(self, path: Path) -> Functions:

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from greedw_p2p.description.kinds import PROGRAM_DEFAULTS
 from greedw_p2p.description.program_settings import (
@@ -12,10 +12,6 @@ from greedw_p2p.description.program_settings import (
 )
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.programs.program import Program
-
-DRY_RUN_SAMPLES: Final = 2
-"""Samples in a model's dry run. This is the minimum for batch normalization; large models need a
-lot of memory per sample."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +38,7 @@ class ModelRecipe:
 
 def dry_run_samples(program: Program, recipe: ModelRecipe) -> list[Any]:
     """Return the samples of the model's dry run."""
-    numbers: Sequence[int] = range(min(DRY_RUN_SAMPLES, len(program.train)))
+    numbers: Sequence[int] = range(min(program.dry_run_size, len(program.train)))
     if recipe.first_batch_size:
         numbers = program.orders(recipe.seed).at(0, range(recipe.first_batch_size))
     return program.samples(program.train, numbers, recipe.seed, 0, "training")

@@ -44,6 +44,10 @@ _LISTED_SAMPLES_MAX: Final = 8
 """Maximum samples listed in an error. A micro-batch may have hundreds."""
 
 
+DRY_RUN_SAMPLES: Final = 2
+"""Samples in a model's dry run. This is the minimum for batch normalization; large models need a
+lot of memory per sample."""
+
 SAMPLES_MAX: Final = 2**40 - 1
 """Maximum samples per split, the limit of a job's spec."""
 
@@ -89,6 +93,9 @@ class Program(ABC):
 
     zero_loss: ClassVar[float]
     """The loss per sample that is reported for a computed loss of exactly 0."""
+
+    repeats_samples: ClassVar[bool] = True
+    """Whether an epoch may draw a sample more than once."""
 
     def __init__(self, path: Path, launch: LaunchSettings | None = None, seed: int = 0) -> None:
         """Load the program.
@@ -170,6 +177,11 @@ class Program(ABC):
     @abstractmethod
     def epoch_samples(self) -> int:
         """The number of training samples per epoch."""
+
+    @property
+    def dry_run_size(self) -> int:
+        """The samples in a dry run. With batches of one, two samples may not fit together."""
+        return min(DRY_RUN_SAMPLES, self.batch_size or DRY_RUN_SAMPLES)
 
     @property
     def late_step(self) -> int:
@@ -257,9 +269,18 @@ class Program(ABC):
         return wrap_user_errors(self.directory, f"{operation} in {self.name}", hint)
 
     def samples(
-        self, data: Sequence[Any], numbers: Sequence[int], seed: int, epoch: int, split: str
+        self,
+        data: Sequence[Any],
+        numbers: Sequence[int],
+        seed: int,
+        epoch: int,
+        split: str,
+        *,
+        positions: Sequence[int] = (),
     ) -> list[Any]:
         """Read samples, seeding each from its index and the epoch so that all nodes agree.
+
+        If an epoch may repeat a sample, the seeds also depend on the ``positions`` in its order.
 
         Seeding Python's ``random`` takes longer than reading a small sample, and few data sets use
         that module. Its per-sample seeding is therefore skipped at first. If a sample turns out to
@@ -268,7 +289,10 @@ class Program(ABC):
         Raises:
             ProgramError: a sample cannot be read. The message names it.
         """
-        seeds = [seed_of(seed, epoch, number) for number in numbers]
+        if positions and self.repeats_samples:
+            seeds = [seed_of(seed, epoch, *pair) for pair in zip(numbers, positions, strict=True)]
+        else:
+            seeds = [seed_of(seed, epoch, number) for number in numbers]
         loaded: list[Any] = []
         if not self._samples_use_random:
             random.seed(0)

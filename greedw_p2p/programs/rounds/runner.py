@@ -21,8 +21,8 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
 from greedw_p2p.programs.batches import BatchSlice
 from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
-from greedw_p2p.programs.model_recipe import DRY_RUN_SAMPLES, ModelRecipe
-from greedw_p2p.programs.program import Batch, Program, format_samples
+from greedw_p2p.programs.model_recipe import ModelRecipe
+from greedw_p2p.programs.program import DRY_RUN_SAMPLES, Batch, Program, format_samples
 from greedw_p2p.programs.reading import HELD_OUT, MicroBatch
 from greedw_p2p.programs.rounds.share_tracker import ShareTracker
 from greedw_p2p.programs.seeding import seed_of
@@ -242,18 +242,20 @@ class ProgramRunner:
     def _read(self, micro_batch: MicroBatch) -> Batch:
         epoch, start, stop = micro_batch
         if self._slicing is None:
-            return self._batch_of(self._sample_indices(micro_batch), epoch)
+            return self._batch_of(self._sample_indices(micro_batch), epoch, range(start, stop))
         size = self._program.batch_size
         first = start - start % size
-        numbers = self._orders.at(epoch, range(first, min(first + size, self._spec.samples)))
-        rows = range(start - first, stop - first)
-        return BatchSlice(self._batch_of(numbers, epoch), len(numbers), rows, self._slicing)
+        whole = range(first, min(first + size, self._spec.samples))
+        batch = self._batch_of(self._orders.at(epoch, whole), epoch, whole)
+        return BatchSlice(batch, len(whole), range(start - first, stop - first), self._slicing)
 
-    def _batch_of(self, numbers: Sequence[int], epoch: int) -> Batch:
+    def _batch_of(self, numbers: Sequence[int], epoch: int, positions: Sequence[int] = ()) -> Batch:
         """Read samples and collate them into a batch."""
         program, is_held_out = self._program, epoch == HELD_OUT
         data, split = (program.held_out, "held-out") if is_held_out else (program.train, "training")
-        samples = program.samples(data, numbers, self._spec.seed, max(epoch, 0), split)
+        samples = program.samples(
+            data, numbers, self._spec.seed, max(epoch, 0), split, positions=positions
+        )
         collate = program.collate or self._backend.collate
         with program.wrap_errors(f"collate() of {format_samples(numbers)}"):
             return collate(samples)
