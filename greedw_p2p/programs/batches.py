@@ -3,15 +3,17 @@
 import copy
 import dataclasses
 from collections import UserDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import SimpleNamespace
-from typing import Any, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 import numpy as np
 
 from greedw_p2p.description.program_settings import BatchSlicing
 from greedw_p2p.program_errors import UnsupportedError
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
+
+_OBJECT_DEPTH_MAX: Final = 3
 
 
 class SlicingError(UnsupportedError):
@@ -48,6 +50,17 @@ def rows_of(batch: Any, samples: int, rows: range) -> Any:  # noqa: ANN401
     if not shape or shape[0] != samples:
         raise SlicingError(f"a {kind.__name__} in the batch does not have one row per sample")
     return batch[rows.start : rows.stop]
+
+
+def leaves_of_batch(batch: Any, depth: int = _OBJECT_DEPTH_MAX) -> Iterator[Any]:  # noqa: ANN401
+    """Yield the arrays and other values in a batch, also those in the attributes of objects."""
+    if is_mapping(batch) or is_list_or_tuple(batch):
+        for part in batch.values() if is_mapping(batch) else batch:
+            yield from leaves_of_batch(part, depth)
+    elif depth and attributes_of(batch) and not hasattr(type(batch), "__array__"):  # pyright: ignore[reportUnknownArgumentType]
+        yield from leaves_of_batch(dict(attributes_of(batch)), depth - 1)
+    else:
+        yield batch
 
 
 def stack_samples(samples: Sequence[Any]) -> Any:  # noqa: ANN401

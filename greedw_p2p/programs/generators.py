@@ -34,9 +34,12 @@ class ProgramGenerators:
     def __init__(self) -> None:
         self._generators: list[Any] = []
 
-    def search(self, roots: Iterable[object]) -> None:
+    def __len__(self) -> int:
+        return len(self._generators)
+
+    def search(self, roots: Iterable[object], excluded: "ProgramGenerators | None" = None) -> None:
         """Add the generators that can be reached from these objects, in a reproducible order."""
-        pending, seen = deque(roots), set[int]()
+        pending, seen = deque(roots), set(map(id, excluded._generators if excluded else ()))  # noqa: SLF001
         while pending and len(seen) < _OBJECTS_MAX:
             value = pending.popleft()
             if id(value) in seen:
