@@ -229,6 +229,6 @@ def _is_same_leaf(one: Any, other: Any) -> bool:  # noqa: ANN401
         return False
     if isinstance(one, torch.Tensor):
         return are_same(one.to_dense(), other.to_dense())
-    if isinstance(one, np.ndarray | np.generic | float):
-        return bool(np.array_equal(one, other, equal_nan=np.asarray(other).dtype.kind == "f"))
+    if hasattr(one, "__array__") or type(other) is float:
+        return bool(np.array_equal(one, other, equal_nan=np.asarray(one).dtype.kind == "f"))
     return not isinstance(one, str | bytes | int) or one == other

@@ -28,7 +28,14 @@ from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_backend import ModelBackend, Observer
 from greedw_p2p.programs.model_recipe import ModelRecipe
 from greedw_p2p.programs.numpy_backend import NumpyBackend
-from greedw_p2p.programs.observations import Inspection, LossCall, Observation, SplitAnalysis
+from greedw_p2p.programs.observations import (
+    Inspection,
+    LossCall,
+    LossStructure,
+    Observation,
+    SplitAnalysis,
+    TracedBatch,
+)
 from greedw_p2p.programs.program import DRY_RUN_SAMPLES, Batch, Program
 
 _NORMALIZED_SAMPLES_MIN: Final = 8
@@ -193,7 +200,7 @@ def _analyze(
     batch: int,
     slicing: BatchSlicing | None,
 ) -> SplitAnalysis:
-    group = range(0)
+    group, structure = range(0), LossStructure()
 
     def observe(positions: range, call: LossCall) -> Observation:
         nonlocal group
@@ -202,6 +209,8 @@ def _analyze(
         content = _read_batch(program, backend, seed, group)
         if slicing is not None:
             content = BatchSlice(content, len(group), call.part or range(len(group)), slicing)
+        if program.batch_size and call.part is None:  # a script promises the result of python
+            structure.samples, content = len(positions), TracedBatch(content, structure)
         return observer(content, len(positions), call)
 
     analyze = partial(
@@ -219,6 +228,9 @@ def _analyze(
             program.reset()
         change = "" if late.kind is analysis.kind else "the loss changes its form during training"
         analysis = replace(analysis, obstacle=late.obstacle or change)
+    if structure.depends_on_batch and analysis is not None and not analysis.obstacle:
+        obstacle = "the loss depends on a count over the whole batch, as a masked mean does"
+        analysis = replace(analysis, obstacle=obstacle)
     is_weighted = program.declares_weight and backend.declared_kind is LossKind.WEIGHTED
     if is_weighted and analysis is not None and analysis.kind is not LossKind.WEIGHTED:
         obstacle = analysis.obstacle or "the loss is not a sum that its weight divides"

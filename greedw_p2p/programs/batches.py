@@ -29,6 +29,12 @@ class BatchSlice(NamedTuple):
     slicing: BatchSlicing
 
 
+class WeightedBatches(NamedTuple):
+    """A micro-batch whose loss is a weighted sum of the losses of some batches."""
+
+    terms: list[tuple[Any, float]]
+
+
 def rows_of(batch: Any, samples: int, rows: range) -> Any:  # noqa: ANN401
     """Return some rows of a collated batch.
 

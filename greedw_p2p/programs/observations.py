@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -32,6 +32,35 @@ class LossCall:
     is_negated: bool = False
     is_initial: bool = False
     is_forward_only: bool = False
+
+
+class LossStructure:
+    """The findings on the operations of a loss, which ``masked_means.py`` adds for each group."""
+
+    def __init__(self) -> None:
+        self.samples = 0
+        """The size of the group that is being traced."""
+
+        self.has_other_count = False
+        """Whether the loss depends on a count over the batch by which parts are not weighted."""
+
+        self.has_several_terms = False
+        self.has_uneven_labels = False
+
+    @property
+    def depends_on_batch(self) -> bool:
+        """Whether later samples may show a dependence that the traced ones have not shown.
+
+        If all samples had equally many labels, any term has passed as a mean over labels.
+        """
+        return self.has_other_count or (self.has_several_terms and not self.has_uneven_labels)
+
+
+class TracedBatch(NamedTuple):
+    """A batch for which the operations of the loss are traced."""
+
+    batch: Any
+    structure: LossStructure
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,6 +44,9 @@ _LISTED_SAMPLES_MAX: Final = 8
 """Maximum samples listed in an error. A micro-batch may have hundreds."""
 
 
+IGNORED_LABEL: Final = -100
+"""The label that PyTorch's cross-entropy ignores by default."""
+
 DRY_RUN_SAMPLES: Final = 2
 """Samples in a model's dry run. This is the minimum for batch normalization; large models need a
 lot of memory per sample."""

@@ -26,6 +26,8 @@ from tests.scripts.test_reopening import in_new_process, submit
 
 SPLIT = "smoothed class weights", "shifted in the loss", "own division", "selection"
 WHOLE = "two means", "in-batch negatives", "sequence first"
+LATE_SPLIT = "default index, two terms", "own index", "squeeze"
+LATE_WHOLE = ("own index, two terms",)
 SHARES = [(0, 1), (1, 1), (2, 3), (5, 1), (6, 6)]
 
 
@@ -44,11 +46,11 @@ def train_as_job(path, request, shares):
     return rounds.losses, rounds.arrays(), spec.unit_samples, notes
 
 
-def compare(script, option, *, is_whole):
+def compare(script, option, *, is_whole, split_unit=2):
     path = Path(SCRIPT_FILE).absolute()
     request = in_new_process(submit, path, script, [option])
     losses, arrays, unit, notes = in_new_process(train_as_job, path, request, SHARES)
-    assert (unit, "stay whole" in notes) == ((8, True) if is_whole else (2, False)), option
+    assert (unit, "stay whole" in notes) == ((8, True) if is_whole else (split_unit, False)), option
     if option == "random masks":  # python draws other masks
         expected = in_new_process(train_as_job, path, request, None)
     else:
@@ -63,6 +65,9 @@ def compare_all(directory):
     importlib.import_module("torch._dynamo")  # each process's optimizer would import it
     for loss in (*SPLIT, "random masks", *WHOLE):
         compare("tagger.py", loss, is_whole=loss in WHOLE)
+    for loss in (*LATE_SPLIT, *LATE_WHOLE):
+        compare("late_samples.py", loss, is_whole=loss in LATE_WHOLE)
+    compare("single_samples.py", "", is_whole=False, split_unit=1)
     for module in ("trainer_seq2seq", "models.t5.modeling_t5"):
         importlib.import_module(f"transformers.{module}")
     compare("translator.py", "plain", is_whole=False)

@@ -12,10 +12,12 @@ With ``--fastest``, that includes models with batch normalization.
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TypeVar
 
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.description.kinds import MICRO_BATCH
+from greedw_p2p.description.program_settings import LossKind
 from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
@@ -25,6 +27,7 @@ from greedw_p2p.programs.model_recipe import ModelRecipe
 from greedw_p2p.programs.program import DRY_RUN_SAMPLES, Batch, Program, format_samples
 from greedw_p2p.programs.reading import HELD_OUT, MicroBatch
 from greedw_p2p.programs.rounds.share_tracker import ShareTracker
+from greedw_p2p.programs.rounds.unlabeled import corrected_part, has_ignored_label
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, MetricSums
 
@@ -241,13 +244,32 @@ class ProgramRunner:
 
     def _read(self, micro_batch: MicroBatch) -> Batch:
         epoch, start, stop = micro_batch
-        if self._slicing is None:
-            return self._batch_of(self._sample_indices(micro_batch), epoch, range(start, stop))
-        size = self._program.batch_size
+        part, size = range(start, stop), self._program.batch_size
+        if not size:
+            return self._batch_of(self._sample_indices(micro_batch), epoch)
         first = start - start % size
         whole = range(first, min(first + size, self._spec.samples))
-        batch = self._batch_of(self._orders.at(epoch, whole), epoch, whole)
-        return BatchSlice(batch, len(whole), range(start - first, stop - first), self._slicing)
+        numbers = self._orders.at(epoch, whole)
+
+        def read(positions: Sequence[int]) -> Batch:
+            return self._batch_of([numbers[at - first] for at in positions], epoch, positions)
+
+        if self._slicing is not None:
+            rows = range(start - first, stop - first)
+            return BatchSlice(read(whole), len(whole), rows, self._slicing)
+        batch = read(part)
+        if part != whole and self._corrects_unlabeled and has_ignored_label(batch):
+            return corrected_part(read, part, whole)
+        return batch
+
+    @cached_property
+    def _corrects_unlabeled(self) -> bool:
+        """Whether a script's loss has passed as a mean over samples without any ignored label."""
+        findings = None if self._spec.program is None else self._spec.program.findings
+        if findings is None or not findings.is_splittable or findings.loss is not LossKind.MEAN:
+            return False
+        positions = range(min(self._program.batch_size, self._spec.samples))
+        return not has_ignored_label(self._batch_of(self._orders.at(0, positions), 0, positions))
 
     def _batch_of(self, numbers: Sequence[int], epoch: int, positions: Sequence[int] = ()) -> Batch:
         """Read samples and collate them into a batch."""

@@ -22,6 +22,11 @@ class ShareTracker:
     def __init__(self, spec: JobSpec, batch_size: int = 0) -> None:
         """Start with no round recorded. ``batch_size`` is ``Program.batch_size``."""
         self._spec, self._batch_size = spec, batch_size
+        self._samples_min: int = spec.pass_samples_min or (
+            2 if batch_size and spec.has_flexible_micro_batch and spec.unit_samples > 1 else 0
+        )
+        """The fewest samples in a part. A script may fail on one sample, as with ``squeeze``."""
+
         self._round = -1
         self._current = self._previous = range(0)
         """The share's positions in the latest and the previous round, relative to the round's
@@ -39,7 +44,7 @@ class ShareTracker:
             parts = [
                 range(max(at, positions.start), min(at + length, positions.stop)) for at in starts
             ]
-        if self._spec.pass_samples_min:
+        if self._samples_min:
             return [
                 MicroBatch(epoch, *ends)
                 for part in parts
@@ -52,15 +57,12 @@ class ShareTracker:
         ]
 
     def _normalized_boundaries(self, round_number: int, part: range, size: int) -> list[int]:
-        """Divide a part of a batch into even passes that are large enough for normalization.
+        """Divide a part of a batch into even passes that are not too small.
 
         A boundary between shares moves to the batch's end if it would cut off too few samples. Both
         machines move it alike, so each sample is still computed once.
         """
-        samples_min, (first, last) = (
-            self._spec.pass_samples_min,
-            self._spec.batch_range(round_number),
-        )
+        samples_min, (first, last) = self._samples_min, self._spec.batch_range(round_number)
         if self._batch_size:
             first = part.start - part.start % self._batch_size
             last = min(first + self._batch_size, last)
@@ -72,7 +74,7 @@ class ShareTracker:
         start = moved(part.start)
         if (samples := moved(part.stop) - start) <= 0:
             return []
-        passes = max(min(-(-samples // size), samples // samples_min), 1)
+        passes = max(min(-(-samples // size), samples // (self._spec.pass_samples_min or 1)), 1)
         return [start + samples * number // passes for number in range(passes + 1)]
 
     def record(self, round_number: int, positions: range) -> None:

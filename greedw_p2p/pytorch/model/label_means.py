@@ -14,12 +14,12 @@ from typing import Any, Final
 
 from greedw_p2p.description.program_settings import LabelField
 from greedw_p2p.programs.batches import SlicingError
-from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.program import IGNORED_LABEL, Batch
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 
 _ELEMENTWISE: Final = frozenset({"Add", "Clone", "Mul", "Neg", "Sub", "ToCopy"})
 _MEAN_REDUCTION: Final = 1
-_USUAL_IGNORED: Final = (-100, 0)
+_USUAL_IGNORED: Final = (IGNORED_LABEL, 0)
 _DEPTH_MAX: Final = 16
 """Scalar operations between a mean and the loss. A loop over samples can chain thousands."""
 
@@ -76,9 +76,23 @@ def find_labels(batch: Batch, loss: Tensor) -> LabelField | None:
 
 
 def is_uneven(batch: Batch, field: LabelField) -> bool:
-    """Return whether the samples of a batch may differ in their weight."""
-    counts = {_count(row, field, None) for row in labels_in(batch, field)}
-    return field.has_class_weights or len(counts) > 1
+    """Return whether the samples of this batch or of a later one may differ in their weight.
+
+    Sequences may differ in their length. ``unlabeled.py`` handles a late ``IGNORED_LABEL``.
+    """
+    labels = labels_in(batch, field)
+    is_masked = field.ignored != IGNORED_LABEL or bool((labels == field.ignored).any())
+    return field.has_class_weights or is_masked or labels.ndim == 2
+
+
+def row_counts(batch: Batch, field: LabelField) -> list[float]:
+    """Return the number of labels of each sample."""
+    return [_count(row, field, None) for row in labels_in(batch, field)]
+
+
+def has_several_terms(loss: Tensor) -> bool:
+    """Return whether a loss is a sum of terms, before its backward pass."""
+    return len(list(_terms(loss.grad_fn))) > 1
 
 
 def labels_in(batch: Batch, field: LabelField) -> Tensor:

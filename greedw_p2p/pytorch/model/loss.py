@@ -7,11 +7,13 @@ from typing import Any, Final
 
 from greedw_p2p.description.program_settings import LossKind, Precision
 from greedw_p2p.program_errors import LossError, ProgramError
-from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.batches import WeightedBatches, copy_batch
 from greedw_p2p.programs.named_metrics import named_metrics
+from greedw_p2p.programs.observations import TracedBatch
 from greedw_p2p.programs.program import Batch, Program, correct_count
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 from greedw_p2p.pytorch.devices import device_hint
+from greedw_p2p.pytorch.model.masked_means import traced_loss
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 
 
@@ -41,7 +43,7 @@ class LossFunction:
         self._program.seed(seed)
         # Pass a copy, because the loss may modify its batch and may be called on it again.
         with self._wrap_errors("loss()"), self._autocast():
-            found = self._program.loss(self._model, copy_batch(batch))
+            found = self._compute(copy_batch(batch))
         values: list[Any] = list(found) if is_list_or_tuple(found) and found else [found]
         if self.value_count and len(values) != self.value_count:
             raise ProgramError(
@@ -66,6 +68,14 @@ class LossFunction:
         if self.kind is LossKind.WEIGHTED and (second is None or not 0 <= second < math.inf):
             raise ProgramError(f"loss() in {name} returned the weight {second}")
         return loss, second
+
+    def _compute(self, batch: Batch) -> Any:  # noqa: ANN401
+        if isinstance(batch, TracedBatch):
+            return traced_loss(self._program, self._compute, *batch)
+        if isinstance(batch, WeightedBatches):
+            terms = (weight * self._compute(one) for one, weight in batch.terms)
+            return sum(terms, torch.zeros((), device=self._device))
+        return self._program.loss(self._model, batch)
 
     def for_training(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
         """Call the loss and check that it has a gradient. A constant 0 needs none."""
