@@ -530,6 +530,7 @@ class NodeRuntime:
         if entry.dropped is not None:
             run_isolated("recording a dropped job", lambda: history.update(records()))
         run_isolated("recording the end of a job", lambda: history.on_commit(effect.job, records))
+        run_isolated("storing a step's values", lambda: self.script_results.on_commit(entry))
         run_isolated("writing metrics", lambda: self._metrics_log.on_commit(entry))
         run_isolated("counting rounds", lambda: self._totals.on_commit(entry, self.me.node))
         if is_debug_enabled():
@@ -639,6 +640,7 @@ class NodeRuntime:
     def _record_losses(self, message: SoloLosses) -> None:
         job = None if self._node.ledger is None else self._node.ledger.running_job
         if job is not None and job.spec.id == message.job:
+            self.script_results.record_values(job.spec, message.rounds_done, message.step_values)
             self.script_results.record_uncommitted(job, message.rounds_done, message.losses)
 
     def is_saving(self, run: JobId, number: int) -> bool:

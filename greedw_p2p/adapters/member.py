@@ -5,6 +5,7 @@ executed.
 """
 
 import copy
+import math
 import os
 import sys
 import zlib
@@ -30,6 +31,8 @@ from greedw_p2p.adapters.recipe_summary import (
     set_optimizer_state,
 )
 from greedw_p2p.adapters.script_thread import ScriptThread
+from greedw_p2p.adapters.step_values import GRADIENT_NORM, PartValues, RowLayout, collecting
+from greedw_p2p.adapters.value_trials import label_weight
 from greedw_p2p.description.program_settings import (
     ZERO_LOSS,
     BatchSlicing,
@@ -45,8 +48,11 @@ from greedw_p2p.programs.program import Batch, Functions, Program, SampleOrders
 from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.model import label_means
 from greedw_p2p.pytorch.model.adapter_training import adapter_obstacle
+from greedw_p2p.pytorch.state.program_optimizer import OPTIMIZER
+from greedw_p2p.pytorch.state.state_tree import decode_tree
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.record import unpack
+from greedw_p2p.snapshot import Snapshot
 
 _CHECKED_EPOCHS: Final = 3
 """Epochs after the first whose batch sizes are checked before the job starts."""
@@ -90,6 +96,14 @@ class ScriptProgram(Program):
         self._is_dry_run = True
         """Whether the model is being examined, which needs a loss even for a skipped batch."""
 
+        names = self._recipe_summary.value_names
+        self._layout = RowLayout(names, settings.accumulate) if names else None
+        self._part, self._is_summed = range(0), False
+        self._parts: dict[int, PartValues] = {}
+        """The values of the newest call of the loss on each part, by its first position."""
+
+        self._clipping: _Clipping | None = None
+
         return Functions(
             model=self._model,
             data=lambda: (recipe.dataset, list[object]()),
@@ -128,6 +142,7 @@ class ScriptProgram(Program):
         self._position = BatchPosition(step, part.start // size)
         samples = min(size, positions.stop - part.start // size * size)
         self._is_dry_run, self._is_whole_batch = False, len(part) == samples
+        self._part, self._is_summed = part, kind is LossKind.SUM
         self._scale = self._recipe.batch_factor(-(-len(positions) // size))
         if kind is LossKind.MEAN:
             self._scale *= len(positions) / samples
@@ -137,6 +152,22 @@ class ScriptProgram(Program):
         super().reset()
         self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
         self._is_dry_run = True
+
+    def begin_values(self) -> None:
+        """Discard the values of earlier calls of the loss."""
+        self._parts.clear()
+
+    def loss_values(self) -> bytes:
+        """Return the values of the calls of the loss since ``begin_values``."""
+        if self._layout is None or not self._parts:
+            return b""
+        norm = None if self._clipping is None else self._clipping.norm_of(self._position.step)
+        return self._layout.encode(list(self._parts.values()), norm)
+
+    def optimizer_values(self) -> bytes:
+        """Return the gradient norm of the newest step."""
+        norm = None if self._clipping is None else self._clipping.norm
+        return b"" if norm is None else RowLayout.encode_norm(norm)
 
     def verify(self) -> None:
         """Compare this process with the user's, and the recipe's gradient with the framework's."""
@@ -151,6 +182,8 @@ class ScriptProgram(Program):
             self.slicings = None, BatchSlicing()
             check_first_step(self._recipe, self._thread.compute_first_step, self._find_labels)
             self.obstacle = self._recipe.splitting_obstacle()
+            if not self.obstacle and self._layout is not None:
+                self.obstacle = self._layout.obstacle
         self._is_verified = True
 
     def _find_labels(self, batch: Batch, loss: Tensor) -> None:
@@ -245,10 +278,30 @@ class ScriptProgram(Program):
         if field is None:
             return self._scaled_loss(batch)
         labels = label_means.labels_in(part.batch, field)
-        return label_means.weighted_loss(self._scaled_loss(batch), labels, field, part.rows)
+        loss = self._scaled_loss(batch)
+        weighted = label_means.weighted_loss(loss, labels, field, part.rows)
+        if not self._is_dry_run and (values := self._parts.get(self._part.start)) and values.values:
+            weight = label_weight(weighted, loss, len(part.rows))
+            tokens = values.tokens if torch.is_tensor(values.tokens) else weight
+            self._parts[self._part.start] = values._replace(tokens=tokens, loss_weight=weight)
+        return weighted
 
     def _scaled_loss(self, batch: Batch) -> Loss:
-        found: Any = self._recipe.loss(self._recipe.prepare(batch, self._position), self._position)
+        recipe, position = self._recipe, self._position
+        batch = recipe.prepare(batch, position)
+        tokens = recipe.values.count_tokens(batch)  # the loss may remove the labels
+        with collecting() as values:
+            found: Any = recipe.loss(batch, position)
+        if self._layout is not None and not self._is_dry_run:
+            weight: Any = found[1] if is_pair(found) else len(self._part)
+            self._parts[self._part.start] = PartValues(
+                values,
+                position.batch % recipe.settings.accumulate,
+                len(self._part),
+                self._is_whole_batch,
+                weight if tokens is None else tokens,
+                None if self._is_summed else weight,
+            )
         if found is None:
             return self._recipe.substitute_loss() if self._is_dry_run else self._skipped_loss()
         return found if is_pair(found) or self._scale == 1 else found * self._scale
@@ -269,20 +322,49 @@ class ScriptProgram(Program):
         else:
             set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
         schedule = _Schedule(self._recipe, self._recipe_summary.settings)
-        return _Clipping(self._recipe), self._recipe.optimizer, schedule, *self._recipe.averages
+        is_measured = GRADIENT_NORM in self._recipe_summary.value_names
+        self._clipping = _Clipping(self._recipe, schedule, is_measured=is_measured)
+        return self._clipping, self._recipe.optimizer, schedule, *self._recipe.averages
+
+
+def gradient_norm_in(snapshot: Snapshot, step: int) -> float | None:
+    """Return the gradient norm of the step after which a snapshot was taken, if it is known."""
+    state = decode_tree(snapshot.metadata[OPTIMIZER], lambda _: None)[0]
+    return state["norm"] if state.get("step") == step else None
 
 
 class _Clipping:
-    """Clips a step's gradient as the script would, as a part of ``optimizer()``."""
+    """Measures a step's gradient and clips it as the script would, as a part of ``optimizer()``."""
 
-    def __init__(self, recipe: Recipe) -> None:
-        self.step = recipe.clip
+    def __init__(self, recipe: Recipe, schedule: "_Schedule", *, is_measured: bool) -> None:
+        self._recipe, self._schedule, self._is_measured = recipe, schedule, is_measured
+        self.norm: Tensor | None = None
+        self._step = 0
+
+    def norm_of(self, step: int) -> Tensor | None:
+        return self.norm if step == self._step else None
+
+    def step(self) -> None:
+        recipe, limit = self._recipe, self._recipe.settings.clip_norm
+        if not self._is_measured:
+            recipe.clip()
+            return
+        parameters = list(
+            recipe.model.parameters() if recipe.clips_model_only else recipe.optimized
+        )
+        gradients = [one.grad for one in parameters if one.grad is not None]
+        dense = [one.coalesce().values() if one.is_sparse else one for one in gradients]
+        self.norm, self._step = torch.nn.utils.get_total_norm(dense), self._schedule.steps_done + 1
+        if limit:
+            torch.nn.utils.clip_grads_with_norm_(parameters, limit, self.norm)
 
     def state_dict(self) -> dict[str, Any]:
-        return {}
+        norm = math.nan if self.norm is None else float(self.norm)
+        return {"step": self._step, "norm": norm} if math.isfinite(norm) else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        del state
+        self._step = state.get("step", 0)
+        self.norm = torch.tensor(state["norm"], device="cpu") if state else None
 
 
 class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
@@ -293,17 +375,17 @@ class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
 
     def __init__(self, recipe: Recipe, settings: ScriptSettings) -> None:
         self.optimizer = recipe.optimizer
-        self._schedulers, self._steps_done = recipe.schedulers, settings.first_step
+        self._schedulers, self.steps_done = recipe.schedulers, settings.first_step
 
     def step(self) -> None:
-        self._steps_done += 1
-        step_schedulers(self._schedulers, self._steps_done)
+        self.steps_done += 1
+        step_schedulers(self._schedulers, self.steps_done)
 
     def state_dict(self) -> dict[str, Any]:
         states = [scheduler.state_dict() for scheduler, _ in self._schedulers]
-        return {"steps_done": self._steps_done, "schedulers": states}
+        return {"steps_done": self.steps_done, "schedulers": states}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._steps_done = state["steps_done"]
+        self.steps_done = state["steps_done"]
         for (scheduler, _), stored in zip(self._schedulers, state["schedulers"], strict=True):
             scheduler.load_state_dict(stored)

@@ -11,7 +11,7 @@ from greedw_p2p.ids import (
     EntryIndexField,
     StateDigestField,
 )
-from greedw_p2p.log.entry import Evaluations, Losses
+from greedw_p2p.log.entry import Evaluations, Losses, StepRows
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import MetricSums
 
@@ -41,6 +41,9 @@ class StageReached(Record, frozen=True, tag="stage-reached"):
     loss: float = 0.0
     losses: Losses = b""
     """The losses of a script's rounds since the previous report."""
+
+    step_values: StepRows = ()
+    """The other values of a script's newest rounds. They never come later than their losses."""
 
 
 class SnapshotSaved(Record, frozen=True, tag="snapshot-saved"):

@@ -22,7 +22,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.job_queue import JobQueue
 from greedw_p2p.record import Record, digest
-from greedw_p2p.reduction.parts import Contribution, Evaluation, MetricSums
+from greedw_p2p.reduction.parts import Contribution, Evaluation, MetricSums, StepRow
 from greedw_p2p.view import ViewDelta
 
 
@@ -60,6 +60,8 @@ LOSS_BYTES = 4
 """Size in bytes of one encoded loss or weight (float32)."""
 
 Losses = Annotated[bytes, msgspec.Meta(max_length=LOSS_BYTES * SEGMENT_ROUNDS_MAX)]
+
+StepRows = Annotated[tuple[StepRow, ...], msgspec.Meta(max_length=SEGMENT_ROUNDS_MAX)]
 
 Evaluations = Annotated[tuple[Evaluation, ...], msgspec.Meta(max_length=EVALUATIONS_MAX)]
 

@@ -11,6 +11,7 @@ from itertools import zip_longest
 from typing import Annotated, Final
 
 import msgspec
+import numpy as np
 
 from greedw_p2p.errors import ContributionError
 from greedw_p2p.ids import Counter, MemberId
@@ -27,6 +28,13 @@ FaultText = Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)]
 
 METRICS_MAX: Final = 8
 """Maximum number of values that a program's ``metrics()`` returns. Log entries carry them."""
+
+STEP_VALUES_MAX: Final = 5000
+"""Maximum number of values that a script's step returns besides its loss. Log entries carry them,
+and most scripts have a few dozen. It fits a metric with four counts for each of 1000 classes."""
+
+StepRow = Annotated[bytes, msgspec.Meta(max_length=4 * STEP_VALUES_MAX)]
+"""The values of a script's step, as little-endian float32 (``adapters/step_values.py``)."""
 
 
 class UnitRun(Record, frozen=True):
@@ -94,7 +102,7 @@ class MetricSums(Record, frozen=True):
 
     ``named`` has a finite (sum, weight) for each of a program's named metrics, in the order of
     ``ProgramFindings.metric_names``. It is empty unless held-out samples were evaluated.
-    ``noise`` is empty without local SGD.
+    ``noise`` is empty without local SGD. ``step_values`` is empty except in a script's round.
     """
 
     samples: Counter
@@ -105,6 +113,7 @@ class MetricSums(Record, frozen=True):
     fault: FaultText = ""
     named: Annotated[tuple[tuple[float, float], ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
     noise: NoiseSums = NoiseSums()
+    step_values: StepRow = b""
 
     @property
     def mean_loss(self) -> float:
@@ -142,7 +151,20 @@ class MetricSums(Record, frozen=True):
             self.fault or other.fault,
             _add_named(self.named, other.named) if other.named else self.named,
             self.noise.plus(other.noise) if other.noise.probes else self.noise,
+            add_rows(self.step_values, other.step_values),
         )
+
+
+def add_rows(one: bytes, other: bytes) -> bytes:
+    """Return the sum of two rows of step values. The shorter one is padded with zeros."""
+    if not one or not other:
+        return one or other
+    rows = (np.frombuffer(row, "<f4", len(row) // 4) for row in (one, other))
+    shorter, longer = sorted(rows, key=len)
+    total = longer.copy()
+    with np.errstate(all="ignore"):
+        total[: len(shorter)] += shorter
+    return total.tobytes()
 
 
 def _add_named(

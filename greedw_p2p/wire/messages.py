@@ -46,7 +46,7 @@ from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.probe import ELAPSED_US_MAX, ProbeConfidence
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import Ancestors, DurableState, Succession
-from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind, Losses
+from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind, Losses, StepRows
 from greedw_p2p.log.history import JOB_HISTORY_MAX, RunSummaries
 from greedw_p2p.log.job_queue import JobQueue, QueuedJob
 from greedw_p2p.membership.gossip_update import GossipUpdate as GossipUpdate
@@ -692,11 +692,16 @@ class JobExpected(Record, frozen=True):
 
 
 class SoloLosses(Record, frozen=True):
-    """A solo trainer's uncommitted losses up to round ``rounds_done``, for the job's script."""
+    """A solo trainer's uncommitted losses up to round ``rounds_done``, for the job's script.
+
+    ``step_values`` has the other values of the newest rounds. A segment's entry omits them, because
+    a limit on its size would shorten the segments.
+    """
 
     job: JobIdField
     rounds_done: Counter
     losses: Losses
+    step_values: StepRows = ()
 
 
 class StatesReleased(Record, frozen=True):

@@ -31,9 +31,10 @@ def test_fit_validates_logs_saves_and_resumes_as_it_does_alone(greedw, pair):
     assert done.code == 0, done
     assert_same_output(done.out, reference.output())
     assert_same_values("out", "alone")
-    assert "accuracy, train_accuracy will not be recorded" in done.err
+    assert "cannot return" not in done.err
     assert "stay whole" not in done.err
-    assert "train_loss" in Path("out/lightning_logs/version_0/metrics.csv").read_text()
+    logs = (Path(name, "lightning_logs/version_0/metrics.csv") for name in ("out", "alone"))
+    assert_same_output(*map(Path.read_text, logs))
     saved = sorted(path.name for path in Path("out").glob("*.ckpt"))
     assert saved == ["step=12.ckpt", "step=4.ckpt", "step=8.ckpt"]
 

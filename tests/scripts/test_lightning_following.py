@@ -33,7 +33,7 @@ def fit(lightning, monkeypatch):
             return torch.optim.SGD(self.parameters(), 0.1)
 
     def begin(recipe):
-        job = Mock(settings=recipe.settings, loss_of=lambda _: 1.0)
+        job = Mock(settings=recipe.settings, loss_of=lambda _: 1.0, values_of=lambda _: {})
         job.requested_checkpoint.return_value = job.restart_path.return_value = ""
         return RemoteTraining(recipe, job)
 

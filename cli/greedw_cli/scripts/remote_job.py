@@ -8,7 +8,8 @@ import contextlib
 import math
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final, NamedTuple, NoReturn, TypeVar
 
 from greedw_cli import formatting
@@ -25,7 +26,9 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.script_files import ScriptFiles, open_state
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.adapters.member import gradient_norm_in
 from greedw_p2p.adapters.recipe_summary import RecipeSummary
+from greedw_p2p.adapters.step_values import RowLayout
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
@@ -82,6 +85,8 @@ class RemoteJob:
         if record.lost_after is not None and record.lost_after < offset:
             directory.update(lost_after=None)  # an earlier job has lost these results
         self._model_file: ModelFile | None = None
+        self._layout = RowLayout(recipe_summary.value_names, recipe_summary.settings.accumulate)
+        self._values: tuple[int, Mapping[str, float]] | None = None
         self._notices, self._members = set[str](), MemberNotices()
         self._last_step = max(recipe_summary.settings.first_step, record.resume_step)
         self._steps_done, self._steps_taken = 0, self._last_step
@@ -127,10 +132,51 @@ class RemoteJob:
         self._last_step = self._steps_taken = step
         return loss
 
-    def values_of(self, step: int) -> dict[str, float]:
-        """Return the other values of a step."""
-        del step
-        return {}
+    def values_of(self, step: int) -> Mapping[str, float]:
+        """Return the other values of a step whose loss has been read, as far as they are known.
+
+        Reading the gradient norm may wait for the next round.
+        """
+        if not self.recipe_summary.value_names:
+            return {}
+        if self._values is None or self._values[0] != step:
+            row = self._row_of(step)
+            self._values = step, self._layout.decode(row, partial(self._gradient_norm, step))
+        return self._values[1]
+
+    def _gradient_norm(self, step: int) -> float | None:
+        """Return the norm of a data-parallel step, which the next row and the state have."""
+        if self._files.loss_of(step + 1) is None and self.settings.keeps(step):
+            return gradient_norm_in(self.state_after(step)[0], step)
+        self.clock.pause()
+        next_status_s = time.monotonic() + _STATUS_INTERVAL_S
+        while self._files.loss_of(step + 1) is None:
+            if time.monotonic() > next_status_s:
+                if not self._is_computing(step + 1):
+                    break
+                next_status_s = time.monotonic() + _STATUS_INTERVAL_S
+            time.sleep(_POLL_S)
+        norm = RowLayout.previous_norm(self._row_of(step + 1))
+        self.clock.resume()
+        return norm
+
+    def _is_computing(self, step: int) -> bool:
+        """Return whether the job is about to finish a step. Any other wait is left to the loss."""
+        try:
+            job = self._status()
+        except DaemonError:
+            return False
+        is_running = job is not None and job.state is JobStage.RUNNING and not job.waits_for
+        return is_running and self._steps_done < step
+
+    def _row_of(self, step: int) -> bytes | None:
+        """Return a finished step's values; None if no member has them."""
+        deadline_s = time.monotonic() + _LOST_AFTER_S
+        while (row := self._files.values_of(step)) is None and time.monotonic() < deadline_s:
+            if self._fetch(StepResult.VALUES, step) is None:
+                return self._files.values_of(step)
+            time.sleep(_POLL_S)
+        return row
 
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return the state after a kept step; raises DaemonError."""

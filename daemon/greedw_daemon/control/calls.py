@@ -363,6 +363,7 @@ class StepResult(StrEnum):
     LOSS = "loss"
     STATE = "state"
     MODEL_FILE = "model file"
+    VALUES = "values"
 
 
 class FetchReply(msgspec.Struct, frozen=True):

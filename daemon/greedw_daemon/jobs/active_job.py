@@ -294,8 +294,9 @@ class ActiveJob:
             self.stage = report.stage.value
             if report.rounds_done:
                 self.solo_progress = report.rounds_done, report.loss
-            if report.losses:
-                self._context.share_losses(SoloLosses(self.id, report.rounds_done, report.losses))
+            if report.losses or report.step_values:
+                results = report.rounds_done, report.losses, report.step_values
+                self._context.share_losses(SoloLosses(self.id, *results))
         self._snapshots.on_report(report)
         if self._recorder.is_recording:
             self._tracer.on_report(report)

@@ -53,6 +53,8 @@ class RunCalls:
                 case StepResult.MODEL_FILE:
                     specs = (job.spec for job in runtime.runs.jobs_of(run))
                     await results.fetch_model_file([s for s in specs if s.result_offset == offset])
+                case StepResult.VALUES:
+                    await results.fetch_values(run, step, offset)
                 case StepResult.LOSS:
                     await results.fetch_loss(run, step, offset)
         except PeerError as error:

@@ -6,12 +6,16 @@ A *result number* is a step plus the ``result_offset`` of its job.
   node did not see. With local SGD, each step has the mean loss of its round.
 - ``<result number>.safetensors`` is the state after a kept step, or after the last step of a
   stopped job. It is usually a hard link to its checkpoint.
+- ``values-<offset>-<block>`` has the other values of ``_BLOCK_STEPS`` steps: the size of a row, and
+  then the rows. An all-zero row is unknown. A block is deleted when all its steps are released.
 - ``released`` holds the result number before which no state is needed any more.
 """
 
 import contextlib
 import os
+import struct
 from collections.abc import Iterable
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -19,9 +23,12 @@ from greedw_daemon.runs.step_losses import LOSS
 from greedw_daemon.store.entries import RELEASED, script_entry
 from greedw_p2p.disk_limit import growth_bytes
 from greedw_p2p.ids import JobId
+from greedw_p2p.reduction.parts import STEP_VALUES_MAX
 from greedw_p2p.snapshot import Snapshot
 
 _UNKNOWN: Final = bytes(LOSS.size)
+_BLOCK_STEPS: Final = 1024
+_ROW_SIZE: Final = struct.Struct("<I")
 
 
 class ScriptFiles:
@@ -50,17 +57,54 @@ class ScriptFiles:
         size = self._losses.stat().st_size if self._losses.exists() else 0
         return growth_bytes(size, step * LOSS.size)
 
-    def write_losses(self, losses: Iterable[tuple[int, bytes]], *, syncs: bool = False) -> None:
+    def write_losses(self, losses: Iterable[tuple[int, bytes]]) -> None:
         """Store the losses of some steps; raises OSError."""
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self._losses, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             for step, stored in losses:
                 os.pwrite(descriptor, stored, (step - 1) * LOSS.size)
-            if syncs:
-                os.fsync(descriptor)
         finally:
             os.close(descriptor)
+
+    def values_path(self, step: int) -> Path:
+        """Return the path of the block with a step's values."""
+        return self.directory / f"values-{self.offset}-{step // _BLOCK_STEPS}"
+
+    def values_of(self, step: int) -> bytes | None:
+        """Return the row of a step's values; None if this node lacks it."""
+        with contextlib.suppress(OSError):
+            return read_rows(self.values_path(step), step, 1).get(step)
+        return None
+
+    def write_values(self, rows: Iterable[tuple[int, bytes]]) -> None:
+        """Store the rows of some steps, which have equal sizes; raises OSError."""
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for path, block in groupby(rows, lambda pair: self.values_path(pair[0])):
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            try:
+                for index, (step, row) in enumerate(block):
+                    if not index:
+                        os.pwrite(descriptor, _ROW_SIZE.pack(len(row)), 0)
+                    os.pwrite(descriptor, row, _ROW_SIZE.size + step % _BLOCK_STEPS * len(row))
+            finally:
+                os.close(descriptor)
+
+    def value_blocks(self) -> dict[Path, int]:
+        """Return the blocks of all offsets, with the result number of their last step."""
+        names = ((path, path.name.split("-")[1:]) for path in self.directory.glob("values-*-*"))
+        return {
+            path: int(numbers[0]) + (int(numbers[1]) + 1) * _BLOCK_STEPS - 1
+            for path, numbers in names
+            if all(map(str.isdecimal, numbers))
+        }
+
+    def sync(self) -> None:
+        """Make the stored losses and values durable; raises OSError."""
+        self.write_losses(())
+        for path in (*self.value_blocks(), self._losses):
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
 
     def state_path(self, step: int) -> Path:
         """Return the path of the state after a step. A file at that path is complete."""
@@ -86,6 +130,19 @@ def read_losses(path: Path, first: int) -> dict[int, bytes]:
     steps = range(first, len(content) // LOSS.size + 1)
     stored = ((step, content[(step - 1) * LOSS.size : step * LOSS.size]) for step in steps)
     return {step: loss for step, loss in stored if loss != _UNKNOWN}
+
+
+def read_rows(path: Path, first: int, count: int = _BLOCK_STEPS) -> dict[int, bytes]:
+    """Return the known rows of ``count`` steps from ``first`` on in its block; raises OSError."""
+    with path.open("rb", buffering=0) as file:
+        (size,) = _ROW_SIZE.unpack(file.read(_ROW_SIZE.size).ljust(_ROW_SIZE.size, b"\0"))
+        if not 0 < size <= 4 * STEP_VALUES_MAX:
+            return {}
+        count = min(count, _BLOCK_STEPS - first % _BLOCK_STEPS)
+        start = _ROW_SIZE.size + first % _BLOCK_STEPS * size
+        content = os.pread(file.fileno(), count * size, start)
+    rows = (content[n * size : (n + 1) * size] for n in range(len(content) // size))
+    return {step: row for step, row in enumerate(rows, first) if any(row)}
 
 
 def open_state(path: Path) -> Snapshot:

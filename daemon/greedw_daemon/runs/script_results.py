@@ -19,8 +19,8 @@ from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.history.metrics_log import RoundMetrics
 from greedw_daemon.runs.checkpoint_space import CheckpointSpace
 from greedw_daemon.runs.reservations import checkpoint_bytes
-from greedw_daemon.runs.script_files import ScriptFiles, open_state, read_losses
-from greedw_daemon.runs.step_losses import stored_losses, stored_means
+from greedw_daemon.runs.script_files import ScriptFiles, open_state, read_losses, read_rows
+from greedw_daemon.runs.step_losses import stored_losses, stored_means, stored_rows
 from greedw_daemon.store.entries import (
     ALL_STEPS,
     RELEASED,
@@ -36,16 +36,18 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.disk_limit import growth_bytes
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, PeerError
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.entry import unpack_floats
+from greedw_p2p.log.entry import Entry, EntryKind, unpack_floats
 from greedw_p2p.log.history import RunState, RunSummary
 from greedw_p2p.node.events import StorageReported
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import StatesReleased
 
 _FETCHED_LOSSES: Final = "fetched-losses"
+_FETCHED_VALUES: Final = "fetched-values"
 
 log = get_logger()
 
@@ -94,6 +96,18 @@ class ScriptResults:
             losses = stored_losses(spec, spec.script, rounds)
             self._submit(partial(self._write_losses, self._files_of(spec), list(losses)))
 
+    def on_commit(self, entry: Entry) -> None:
+        """Store a round's values. Call it before ``record_rounds``, which lets a script go on."""
+        job, outcome = entry.job, entry.outcome
+        if entry.kind is EntryKind.ROUND and job and outcome and outcome.step_values:
+            self.record_values(job.spec, job.next_round, [outcome.step_values])
+
+    def record_values(self, spec: JobSpec, rounds_done: int, rows: Sequence[bytes]) -> None:
+        """Store the values of the rounds that end with round ``rounds_done``."""
+        if rows and spec.run is not None:
+            stored = stored_rows(spec, rounds_done, rows)
+            self._submit(partial(self._write_values, self._files_of(spec), stored))
+
     def record_uncommitted(self, job: JobState, rounds_done: int, losses: bytes) -> None:
         """Store a solo trainer's newest losses, which end with round ``rounds_done``.
 
@@ -124,7 +138,7 @@ class ScriptResults:
                 return False
             try:
                 self._store.make_room(2 * snapshot.nbytes)
-                files.write_losses((), syncs=True)
+                files.sync()
                 source = proc_files.descriptor_path(snapshot.descriptor)
                 self._store.put(files.entry, files.state_path(step).name, source)
             except (OSError, DataSetError):
@@ -148,7 +162,7 @@ class ScriptResults:
             return
         if job.spec.run is not None:
             # A job that continues from here after a power failure repeats no earlier loss.
-            self._submit(partial(self._files_of(job.spec).write_losses, (), syncs=True)).result()
+            self._submit(self._files_of(job.spec).sync).result()
         path, is_kept = None, job.phase is JobPhase.RUNNING and self.space.is_reserved(job)
         with contextlib.ExitStack() as admission:
             try:
@@ -208,6 +222,25 @@ class ScriptResults:
             )
             self._submit(partial(self._store.delete, files.entry, _FETCHED_LOSSES))
             self._submit(partial(self._write_losses, files, list(losses.items())))
+            await self.flush()
+
+    async def fetch_values(self, run: JobId, step: int, offset: int = 0) -> None:
+        """Fetch a block's values from a step on; raises as ``FileStore.fetch`` does."""
+        files, rows = self._files(run, offset), dict[int, bytes]()
+
+        def verify(path: Path) -> None:
+            if step not in (found := read_rows(path, step)):
+                raise PeerError(f"a member has not seen the values of step {step:,}")
+            rows.update(found)
+
+        await self.flush()
+        if files.values_of(step) is None:
+            name = files.values_path(step).name
+            await self._store.fetch(
+                files.entry, name, verify=verify, save_as=_FETCHED_VALUES, is_record=True
+            )
+            self._submit(partial(self._store.delete, files.entry, _FETCHED_VALUES))
+            self._submit(partial(self._write_values, files, list(rows.items())))
             await self.flush()
 
     async def fetch_state(self, run: JobId, step: int, offset: int = 0) -> Path:
@@ -285,6 +318,13 @@ class ScriptResults:
         self._store.make_room(files.loss_growth_bytes(max((s for s, _ in losses), default=0)))
         files.write_losses(losses)
 
+    def _write_values(self, files: ScriptFiles, rows: Sequence[tuple[int, bytes]]) -> None:
+        if rows:
+            path = files.values_path(rows[0][0])
+            size = path.stat().st_size if path.exists() else 0
+            self._store.make_room(growth_bytes(size, size + sum(len(row) for _, row in rows)))
+            files.write_values(rows)
+
     def _reserve(self, job: JobState | None, saving: Collection[JobId]) -> None:
         self._store.publish_limit()
         self.space.retain(saving if job is None else {*saving, job.spec.id})
@@ -327,6 +367,9 @@ class ScriptResults:
             # The run resumes from this state, even if its script has passed uncommitted steps.
             first_needed = min(step, jobs[-1].spec.result_number(jobs[-1].next_round))
         self._delete_states(run, range(first_needed))
+        for path, last in files.value_blocks().items():
+            if last < first_needed:
+                self._store.delete(files.entry, path.name)
         if step >= ALL_STEPS:
             self._store.release(_owner(run))
         if step > files.released_step() and files.directory.is_dir():

@@ -1,10 +1,13 @@
-"""Converts the metrics of rounds to the losses of a script's steps."""
+"""Converts the metrics of rounds to the losses and other values of a script's steps."""
 
 import math
 import operator
 import struct
 from collections.abc import Iterable, Sequence
+from itertools import repeat
 from typing import Final
+
+import numpy as np
 
 from greedw_daemon.history.metrics_log import RoundMetrics
 from greedw_p2p.description.program_settings import LossKind, ScriptSettings
@@ -34,6 +37,20 @@ def stored_means(
         for number, mean in rounds
         for step, loss in enumerate(_step_losses(spec, script, number, mean), 1)
     ]
+
+
+def stored_rows(spec: JobSpec, rounds_done: int, rows: Sequence[bytes]) -> list[tuple[int, bytes]]:
+    """Return each step of the rounds that end with ``rounds_done``, with the row of its values.
+
+    With local SGD, each step has the mean row of its round.
+    """
+    stored: list[tuple[int, bytes]] = []
+    for number, row in enumerate(rows, rounds_done - len(rows) + 1):
+        if spec.first_round < number <= spec.rounds:
+            steps = range(spec.steps_before(number - 1) + 1, spec.steps_before(number) + 1)
+            mean = np.frombuffer(row, "<f4", len(row) // 4) / np.float32(len(steps))
+            stored += zip(steps, repeat(mean.astype("<f4").tobytes()))
+    return stored
 
 
 def _step_losses(spec: JobSpec, script: ScriptSettings, number: int, loss: float) -> list[float]:

@@ -18,6 +18,7 @@ requests between rounds. Rules:
 6. A script's losses are also reported while their segment is requested, just before a round. A job
    that is stopped therefore ends after a later step than the script has seen. For the states of
    rule 5, the leader requests one more segment before the stop.
+7. The other values of a script's rounds are reported before their losses, and not in segments.
 """
 
 import math
@@ -44,6 +45,7 @@ from greedw_daemon.worker.messages import (
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, StateDigest
+from greedw_p2p.limits import KIB
 from greedw_p2p.log.entry import EVALUATIONS_MAX
 from greedw_p2p.log.entry import SEGMENT_ROUNDS_MAX as ROUNDS_MAX
 from greedw_p2p.reduction.parts import Evaluation, HeldOutLoss, MetricSums
@@ -52,6 +54,9 @@ from greedw_p2p.snapshot import Snapshot
 EMPTY_METRICS: Final = MetricSums(0, 0.0, 0)
 SLEEP_US_MAX: Final = 50_000
 """Maximum delay of a request while the worker is in a duty-cycle sleep."""
+
+_STEP_VALUE_BYTES: Final = 24 * KIB
+"""Size at which step values are reported. With one more row, they still fit into a packet."""
 
 
 class SoloTrainer:
@@ -82,6 +87,7 @@ class SoloTrainer:
         self._losses: list[float] = []
         self._reported_losses, self._are_losses_due = 0, True
         self._weights: list[float] = []
+        self._step_values: list[bytes] = []
         self._last_fault = ""
         """Fault of the most recent round that was not applied."""
 
@@ -183,7 +189,8 @@ class SoloTrainer:
         if metrics.is_usable:
             self._snapshot, self._last_loss = None, metrics.mean_loss
             self._round += 1
-            self._segment_metrics = self._segment_metrics.plus(metrics)
+            self._segment_metrics = self._segment_metrics.plus(replace(metrics, step_values=b""))
+            self._step_values += [metrics.step_values] if metrics.step_values else []
             self._losses.append(metrics.mean_loss)
             self._weights.append(metrics.weight)
             self._must_pause = spec.held_out == 0 and metrics.mean_loss <= spec.target_loss > 0
@@ -191,6 +198,8 @@ class SoloTrainer:
             self._must_pause, self._last_fault = True, metrics.fault
         self._run_queue_ns += opened.run_queue.wait_since_begin_ns()
         self._compute_ns += time.perf_counter_ns() - started_ns
+        if self._is_paused or len(self._step_values) * len(metrics.step_values) > _STEP_VALUE_BYTES:
+            self._report_values()
         if self._round > number and spec.is_evaluated_after(self._round):
             self._evaluate()
         now_ns = time.perf_counter_ns()
@@ -243,9 +252,15 @@ class SoloTrainer:
         """Report a script's first loss at once, and later ones after each keepalive."""
         is_followed = self.pending_request is not None and self._opened.spec.run is not None
         if is_followed and self._are_losses_due and len(self._losses) > self._reported_losses:
+            self._report_values()
             losses = np.array(self._losses[self._reported_losses :], "<f4").tobytes()
             self._reported_losses, self._are_losses_due = len(self._losses), False
             self._report(StageReached(Stage.READY, self._round, self._last_loss, losses))
+
+    def _report_values(self) -> None:
+        if rows := tuple(self._step_values):
+            self._step_values.clear()
+            self._report(StageReached(Stage.READY, self._round, self._last_loss, b"", rows))
 
     def _observe(self, evaluation: HeldOutLoss | None) -> None:
         """Give the replica the newest held-out loss, whether from a request or measured locally."""
@@ -275,6 +290,7 @@ class SoloTrainer:
 
     def _deliver(self) -> None:
         """Report the segment with a snapshot of its state; raises CheckpointError."""
+        self._report_values()
         rounds, segment_metrics = self._round - self._first_round, self._segment_metrics
         snapshot = self._save() if rounds else None
         result = NO_CONTENT if snapshot is None else ContentDigest(snapshot.state)

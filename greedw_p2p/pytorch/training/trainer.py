@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol, runtime_checkable
 
 import msgspec
 
@@ -18,7 +18,24 @@ from greedw_p2p.pytorch.tensors import Tensor, floats_of, torch
 from greedw_p2p.pytorch.torch_backend import MicroBatchLoss, TorchBackend
 from greedw_p2p.pytorch.training.optimizers import StepPosition, optimizer_of
 from greedw_p2p.pytorch.training.reductions import split_result
-from greedw_p2p.reduction.parts import MetricSums
+from greedw_p2p.reduction.parts import MetricSums, add_rows
+
+
+@runtime_checkable
+class RecordingProgram(Protocol):
+    """A program whose steps return values besides the loss, as ``MetricSums.step_values``."""
+
+    def begin_values(self) -> None:
+        """Discard the values of earlier calls of the loss."""
+        ...
+
+    def loss_values(self) -> bytes:
+        """Return the values of the calls of the loss since ``begin_values``."""
+        ...
+
+    def optimizer_values(self) -> bytes:
+        """Return the values of the newest optimizer step."""
+        ...
 
 
 class Trainer:
@@ -35,6 +52,7 @@ class Trainer:
         """False once the program has changed the state in an unknown way."""
 
         self._spec = spec
+        self._recording = program if isinstance(program, RecordingProgram) else None
         self._pieces: list[range] = []
 
     def initialize(self) -> None:
@@ -95,6 +113,9 @@ class Trainer:
             noise = noise_between(probe, self._subsample(gradients))
             metrics = msgspec.structs.replace(metrics, noise=noise)
         self.step(None if sums.micro_batches == 1 else change, gradients, position)
+        if self._recording is not None and metrics.step_values:
+            row = add_rows(metrics.step_values, self._recording.optimizer_values())
+            metrics = msgspec.structs.replace(metrics, step_values=row)
         return metrics
 
     def apply(self, buckets: Iterator[Tensor], position: StepPosition) -> None:
@@ -183,6 +204,8 @@ class Trainer:
                     sink if batch.is_last else None,
                 )
 
+        if self._recording is not None:
+            self._recording.begin_values()
         try:
             losses = self.runner.run(round_number, positions, gradient)
         except ProgramError as error:
@@ -195,12 +218,13 @@ class Trainer:
             self.state.buffers.warn()
             if sink is not None:
                 self.backend.sums.flush(sink)
+            row = b"" if self._recording is None else self._recording.loss_values()
         loss_sum = total.loss_sum
         if not loss_sum:
             loss_sum = self.program.zero_loss * sum(
                 loss.samples for loss in losses if loss.has_gradient
             )
-        return MetricSums(len(positions), loss_sum, 0, total.weight)
+        return MetricSums(len(positions), loss_sum, 0, total.weight, step_values=row)
 
 
 def _are_finite(tensors: Sequence[Tensor | None]) -> bool:

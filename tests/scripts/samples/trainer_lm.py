@@ -27,7 +27,7 @@ def collate(samples):
 
 class Progress(TrainerCallback):
     def on_log(self, args, state, control, logs, **_):
-        names = "loss", "eval_loss", "learning_rate"
+        names = "loss", "grad_norm", "eval_loss", "learning_rate"
         print(state.global_step, *(f"{name} {logs[name]:.6f}" for name in names if name in logs))
 
     def on_pre_optimizer_step(self, *_, model, **__):

@@ -1,0 +1,257 @@
+"""The values that Lightning's step records, from the parts of a batch back to the script.
+
+A stub replaces the job. The learning rate is 0, so it can compute each step in the same process.
+"""
+
+from functools import reduce
+from unittest.mock import Mock
+
+import pytest
+
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.reduction.parts import add_rows
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+
+BATCH, ACCUMULATE = 8, 2
+
+
+@pytest.fixture
+def metrics():
+    return pytest.importorskip("torchmetrics", reason="pip install lightning")
+
+
+def stub_job(recipe, seen):
+    """Return a job whose two members compute three and five samples of each batch."""
+    from greedw_p2p.adapters.recipe import BatchPosition  # noqa: PLC0415
+    from greedw_p2p.adapters.step_values import PartValues, RowLayout, collecting  # noqa: PLC0415
+
+    layout, settings = RowLayout(recipe.values.names, ACCUMULATE), recipe.settings
+    seen["obstacle"] = layout.obstacle
+
+    def rows(step):
+        for index in range(settings.batches_in(step)):
+            number = step % settings.steps_per_epoch * ACCUMULATE + index
+            batch = range(number * BATCH, (number + 1) * BATCH)
+            for part in [batch] if layout.obstacle else [batch[:3], batch[3:]]:
+                with collecting() as values:
+                    samples = recipe.collate([recipe.dataset[n] for n in part])
+                    recipe.loss(samples, BatchPosition(step, number))
+                size = len(part)
+                yield layout.encode(
+                    [PartValues(values, index, size, size == BATCH, size, size)], None
+                )
+
+    job = Mock(settings=settings, loss_of=lambda _: 1.0)
+    job.values_of = lambda step: layout.decode(reduce(add_rows, rows(step - 1)), lambda: None)
+    job.requested_checkpoint.return_value = job.restart_path.return_value = ""
+    return job
+
+
+@pytest.fixture
+def fit(monkeypatch):
+    """Return a function that trains a module's class, and returns what the script has seen."""
+    lightning = pytest.importorskip("lightning.pytorch", reason="pip install lightning")
+    from greedw_p2p.adapters import lightning_fit  # noqa: PLC0415
+    from greedw_p2p.adapters.remote_training import RemoteTraining  # noqa: PLC0415
+    from greedw_p2p.adapters.session import ScriptSession  # noqa: PLC0415
+
+    class Base(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net, self.seen = torch.nn.Linear(4, 3), {}
+            self.build()
+
+        def build(self):
+            pass
+
+        def forward(self, batch):
+            logits = self.net(batch[0])
+            return logits, torch.nn.functional.cross_entropy(logits, batch[1])
+
+        def note(self, **values):
+            self.seen |= {f"{n} {len(self.seen)}": float(one) for n, one in values.items()}
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.0)
+
+    class Notes(lightning.Callback):
+        def on_train_batch_end(self, trainer, module, *_):
+            module.note(**trainer.callback_metrics)
+
+        def on_train_end(self, trainer, module):
+            module.note(**trainer.callback_metrics)
+
+    def run(hooks, *, is_job, callbacks=()):
+        torch.manual_seed(0)
+        module, found = type("Module", (hooks, Base), {})(), {}
+        data = torch.utils.data.TensorDataset(torch.randn(40, 4), torch.randint(3, (40,)))
+        trainer = lightning.Trainer(
+            max_epochs=2,
+            accumulate_grad_batches=ACCUMULATE,
+            callbacks=[Notes(), *callbacks],
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            accelerator="cpu",
+        )
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                RemoteTraining, "_load", lambda self: vars(self).update(_loaded_step=self.step)
+            )
+            patch.setattr(lightning.Trainer, "fit", lightning.Trainer.fit)
+            if is_job:
+                begin = lambda recipe: RemoteTraining(recipe, stub_job(recipe, found))  # noqa: E731
+                lightning_fit.install(ScriptSession(is_member=False, begin=begin), lightning)
+            trainer.fit(module, torch.utils.data.DataLoader(data, BATCH))
+        return module.seen, found.get("obstacle")
+
+    run.lightning = lightning
+    return run
+
+
+@pytest.fixture
+def check_same(fit, capsys):
+    """Return a function that compares a job with python, and returns why batches stay whole."""
+
+    def check(hooks, **options):
+        expected, _ = fit(hooks, is_job=False)
+        found, obstacle = fit(hooks, is_job=True, **options)
+        assert expected
+        assert found == pytest.approx(expected, rel=1e-4, abs=1e-6)
+        assert "warning:" not in capsys.readouterr().err
+        return obstacle
+
+    return check
+
+
+def test_logged_appended_and_returned_scalars_are_those_of_python(check_same):
+    class Hooks:
+        def build(self):
+            self.outputs, self.history, self.unread = [], {}, []
+
+        def training_step(self, batch, index):
+            logits, loss = self(batch)
+            hits = logits.argmax(1) == batch[1]
+            self.log("loss", loss, on_epoch=True, batch_size=len(logits))
+            self.log_dict({"accuracy": hits.float().mean(), "epoch": float(self.current_epoch)})
+            if index % 2:
+                self.log("odd", logits.sum(), on_epoch=True, reduce_fx="sum")
+            if self.current_epoch:
+                self.log("late", logits.mean().item())
+            self.outputs.append({"loss": loss.detach(), "hits": hits.sum(), "size": len(hits)})
+            self.history.setdefault("loss", []).append(loss.item())
+            self.unread.append(logits)
+            return {"loss": loss, "square": logits.square().mean(), "logits": logits}
+
+        def on_train_batch_end(self, outputs, batch, index):
+            self.note(square=outputs["square"])
+
+        def on_train_epoch_end(self):
+            for output in self.outputs:
+                assert (output["hits"].dtype, type(output["size"])) == (torch.int64, int)
+                self.note(**output)
+            self.note(history=sum(self.history["loss"]))
+            self.outputs.clear()
+
+    assert not check_same(Hooks)
+
+
+def test_metrics_end_each_batch_and_epoch_with_the_values_of_python(check_same, metrics):
+    classes = {"task": "multiclass", "num_classes": 3, "average": "macro"}
+
+    class Hooks:
+        def build(self):
+            self.f1, self.mean = metrics.F1Score(**classes), metrics.MeanMetric()
+            self.group = metrics.MetricCollection(
+                [metrics.Precision(**classes), metrics.Recall(**classes)]
+            )
+            self.error, self.r2 = metrics.MeanSquaredError(), metrics.R2Score()
+            self.matrix = metrics.ConfusionMatrix("multiclass", num_classes=3)
+
+        def training_step(self, batch, index):
+            logits, _ = self(batch)
+            loss = self.error(logits, batch[0][:, :3].contiguous())
+            self.mean(loss)
+            self.log("mean", self.mean, on_step=False, on_epoch=True)
+            self.log("f1", self.f1(logits, batch[1]))
+            self.r2.update(logits[:, 0], batch[0][:, 0])
+            self.log("running_r2", self.r2.compute())
+            self.group.update(logits, batch[1])
+            self.matrix.update(logits, batch[1])
+            return loss
+
+        def on_train_epoch_end(self):
+            self.note(f1=self.f1.compute(), error=self.error.compute(), **self.group.compute())
+            self.note(cell=self.matrix.compute()[1, 2])
+            self.f1.reset()
+            self.group.reset()
+
+    assert not check_same(Hooks)
+
+
+def test_value_that_is_no_mean_is_absent_with_one_warning(fit, capsys, metrics):
+    class Hooks:
+        def build(self):
+            self.auroc, self.mean = metrics.AUROC("multiclass", num_classes=3), metrics.MeanMetric()
+
+        def training_step(self, batch, index):
+            logits, loss = self(batch)
+            self.auroc.update(logits, batch[1])
+            self.log("auroc", self.auroc, on_step=False, on_epoch=True)
+            self.mean.update(logits.mean(1))
+            self.log_dict({"loss": loss, "root": loss.sqrt(), "scaled": 2 * self.mean.compute()})
+            return loss
+
+    seen, obstacle = fit(Hooks, is_job=True)
+
+    assert ({name.split()[0] for name in seen}, obstacle) == ({"loss"}, "")
+    warnings = capsys.readouterr().err
+    assert [warnings.count(f"value {name}") for name in ("root", "auroc", "scaled")] == [1, 1, 1]
+
+
+def test_batches_stay_whole_for_such_a_value_if_the_script_depends_on_it(fit, check_same, metrics):
+    class Monitored:
+        def training_step(self, batch, index):
+            self.log("root", (loss := self(batch)[1]).sqrt())
+            return loss
+
+    class Largest:
+        def build(self):
+            self.largest = metrics.MaxMetric()
+
+        def training_step(self, batch, index):
+            logits, loss = self(batch)
+            self.largest.update(logits.flatten())
+            return loss
+
+        def on_train_epoch_end(self):
+            self.note(largest=self.largest.compute())
+
+    stopping = fit.lightning.callbacks.EarlyStopping("root")
+    assert "value root" in check_same(Monitored, callbacks=[stopping])
+    assert "self.largest" in check_same(Largest)
+
+
+@pytest.mark.parametrize("name", ["self.predictions", "self.ranks", "output logits"])
+def test_value_that_cannot_return_is_refused_if_the_script_reads_it(fit, metrics, name):
+    class Hooks:
+        def build(self):
+            self.predictions, self.ranks = [], metrics.SpearmanCorrCoef()
+
+        def training_step(self, batch, index):
+            logits, loss = self(batch)
+            if name == "self.predictions":
+                self.predictions.append(logits)
+            if name == "self.ranks":
+                self.ranks.update(logits[:, 0], logits[:, 1])
+            return {"loss": loss, "logits": logits} if name == "output logits" else loss
+
+        def on_train_batch_end(self, outputs, batch, index):
+            raise AssertionError(outputs["logits"], len(self.predictions), self.ranks.compute())
+
+    with pytest.raises(ProgramError, match=name) as refusal:
+        fit(Hooks, is_job=True)
+    assert ": python " in refusal.value.hint
