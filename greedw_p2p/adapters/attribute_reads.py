@@ -42,15 +42,14 @@ def called_functions() -> Generator[set[Function]]:
 
 
 class AttributeReads:
-    """Searches the project's modules and the classes of some objects, except some functions."""
+    """Searches the project's files and the classes of a module and its callbacks."""
 
-    def __init__(self, owners: Sequence[object], excluded: Collection[Function]) -> None:
-        self._classes = [
-            kind
-            for owner in owners
-            for kind in type(owner).__mro__
-            if kind.__module__.partition(".")[0] not in _FRAMEWORKS
-        ]
+    def __init__(
+        self, module: object, callbacks: Sequence[object], excluded: Collection[Function]
+    ) -> None:
+        """The search omits the ``excluded`` functions."""
+        self._module_classes = _own_classes(module)
+        self._classes = [kind for one in (module, *callbacks) for kind in _own_classes(one)]
         self._excluded = excluded
 
     def reads_list(self, name: str) -> bool:
@@ -71,16 +70,19 @@ class AttributeReads:
 
     def reads_output(self, key: str) -> bool:
         """Return whether a hook may read an entry of the dict that ``training_step`` returns."""
-        for hook in (vars(kind)[_BATCH_END] for kind in self._classes if _BATCH_END in vars(kind)):
+        for kind in self._classes:
+            if (hook := vars(kind).get(_BATCH_END)) is None:
+                continue
             try:
                 tree = ast.parse(textwrap.dedent(inspect.getsource(hook)))
             except (OSError, SyntaxError, TypeError):
                 return True
-            parameters = list(inspect.signature(hook).parameters)
-            # The hook of a callback also gets the trainer and the module.
-            names = {"outputs", *parameters[-3:-2]}
+            # The hook of a callback gets the trainer and the module before the output.
+            position = 1 if kind in self._module_classes else 3
+            signature = inspect.getfullargspec(inspect.unwrap(hook))
+            name = next(iter(signature.args[position:]), signature.varargs)
             parents = {child: one for one in ast.walk(tree) for child in ast.iter_child_nodes(one)}
-            uses = (one for one in parents if isinstance(one, ast.Name) and one.id in names)
+            uses = (one for one in parents if isinstance(one, ast.Name) and one.id == name)
             if any(_may_read(key, use, parents) for use in uses):
                 return True
         return False
@@ -123,6 +125,10 @@ class AttributeReads:
                     pending.append(child)
 
 
+def _own_classes(owner: object) -> list[type]:
+    return [k for k in type(owner).__mro__ if k.__module__.partition(".")[0] not in _FRAMEWORKS]
+
+
 def _is_loaded(node: ast.Attribute | ast.Subscript) -> bool:
     return isinstance(node.ctx, ast.Load)
 
@@ -132,15 +138,17 @@ def _called_name(call: ast.Call) -> str:
     return function.attr if isinstance(function, ast.Attribute) else getattr(function, "id", "")
 
 
-def _may_read(key: str, use: ast.Name, parents: dict[ast.AST, ast.AST]) -> bool:
+def _may_read(key: str, use: ast.AST, parents: dict[ast.AST, ast.AST]) -> bool:
     """Return whether one use of a dict may read a key."""
     user, index = parents[use], None
     if isinstance(user, ast.Subscript):
         index = user.slice
     elif isinstance(user, ast.Attribute) and isinstance(call := parents[user], ast.Call):
         index = call.args[0] if user.attr == "get" and call.args else None
+    elif isinstance(user, ast.Starred):
+        return _may_read(key, user, parents)
     elif isinstance(user, ast.Call):
         return _called_name(user) not in {_BATCH_END, "isinstance"}
     elif isinstance(user, ast.Compare | ast.Delete):
         return False
-    return not isinstance(index, ast.Constant) or index.value == key
+    return not isinstance(index, ast.Constant) or index.value == key or type(index.value) is int

@@ -245,7 +245,7 @@ class LightningValues(StepValues):
         trainer = self._module.trainer
         watchers = *trainer.callbacks, *trainer.lr_scheduler_configs
         monitored = {getattr(watcher, "monitor", None) for watcher in watchers}
-        reads = AttributeReads([self._module, *trainer.callbacks], called)
+        reads = AttributeReads(self._module, trainer.callbacks, called)
 
         def is_needed(subject: str) -> bool:
             if subject.startswith(_LOGGED):

@@ -4,10 +4,10 @@ A stub replaces the job. The learning rate is 0, so it can compute each step in 
 """
 
 from functools import reduce
-from unittest.mock import Mock
 
 import pytest
 
+from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.reduction.parts import add_rows
 
@@ -22,40 +22,54 @@ def metrics():
     return pytest.importorskip("torchmetrics", reason="pip install lightning")
 
 
-def stub_job(recipe, seen):
-    """Return a job whose two members compute three and five samples of each batch."""
-    from greedw_p2p.adapters.recipe import BatchPosition  # noqa: PLC0415
+def follow_job(module, loader):
+    """Replace a module's step by a job whose members compute three and five samples of a batch."""
+    from greedw_p2p.adapters.lightning_values import LightningValues, loss_in  # noqa: PLC0415
+    from greedw_p2p.adapters.recipe import BatchPosition, Recipe  # noqa: PLC0415
+    from greedw_p2p.adapters.sample_orders import SamplerOrders  # noqa: PLC0415
+    from greedw_p2p.adapters.side_effects import assigned  # noqa: PLC0415
     from greedw_p2p.adapters.step_values import PartValues, RowLayout, collecting  # noqa: PLC0415
 
-    layout, settings = RowLayout(recipe.values.names, ACCUMULATE), recipe.settings
-    seen["obstacle"] = layout.obstacle
+    own_step, settings = module.training_step, ScriptSettings(6, len(loader), ACCUMULATE)
+
+    def step_at(batch, position):
+        progress = module.trainer.fit_loop.epoch_progress.current
+        epoch = position.step // settings.steps_per_epoch
+        with assigned(progress, processed=epoch, completed=epoch):
+            return own_step(batch, position.batch)
+
+    def loss(batch, position):
+        with values.recording():
+            output = step_at(batch, position)
+        return loss_in(output)
 
     def rows(step):
         for index in range(settings.batches_in(step)):
             number = step % settings.steps_per_epoch * ACCUMULATE + index
             batch = range(number * BATCH, (number + 1) * BATCH)
             for part in [batch] if layout.obstacle else [batch[:3], batch[3:]]:
-                with collecting() as values:
-                    samples = recipe.collate([recipe.dataset[n] for n in part])
-                    recipe.loss(samples, BatchPosition(step, number))
+                with collecting() as found:
+                    loss(loader.dataset[list(part)], BatchPosition(step, number))
                 size = len(part)
                 yield layout.encode(
-                    [PartValues(values, index, size, size == BATCH, size, size)], None
+                    [PartValues(found, index, size, size == BATCH, size, size)], None
                 )
 
-    job = Mock(settings=settings, loss_of=lambda _: 1.0)
-    job.values_of = lambda step: layout.decode(reduce(add_rows, rows(step - 1)), lambda: None)
-    job.requested_checkpoint.return_value = job.restart_path.return_value = ""
-    return job
+    def replay(*_):
+        returned = layout.decode(reduce(add_rows, rows(module.global_step)), lambda: None)
+        return values.replay(torch.ones((), requires_grad=True), returned)
+
+    values, orders = LightningValues(module, step_at), SamplerOrders(loader, len(loader))
+    parts = module, loader, orders, module.trainer.optimizers[0], [], settings
+    values.discover(Recipe(*parts, loss, lambda _: 1, values=values), next(iter(loader)))
+    layout, module.training_step = RowLayout(values.names, ACCUMULATE), replay
+    return layout.obstacle
 
 
 @pytest.fixture
-def fit(monkeypatch):
+def fit():
     """Return a function that trains a module's class, and returns what the script has seen."""
     lightning = pytest.importorskip("lightning.pytorch", reason="pip install lightning")
-    from greedw_p2p.adapters import lightning_fit  # noqa: PLC0415
-    from greedw_p2p.adapters.remote_training import RemoteTraining  # noqa: PLC0415
-    from greedw_p2p.adapters.session import ScriptSession  # noqa: PLC0415
 
     class Base(lightning.LightningModule):
         def __init__(self):
@@ -65,6 +79,9 @@ def fit(monkeypatch):
 
         def build(self):
             pass
+
+        def on_train_start(self):
+            self.obstacle = self.is_job and follow_job(self, self.trainer.train_dataloader)
 
         def forward(self, batch):
             logits = self.net(batch[0])
@@ -85,7 +102,7 @@ def fit(monkeypatch):
 
     def run(hooks, *, is_job, callbacks=()):
         torch.manual_seed(0)
-        module, found = type("Module", (hooks, Base), {})(), {}
+        module = type("Module", (hooks, Base), {"is_job": is_job})()
         data = torch.utils.data.TensorDataset(torch.randn(40, 4), torch.randint(3, (40,)))
         trainer = lightning.Trainer(
             max_epochs=2,
@@ -97,16 +114,8 @@ def fit(monkeypatch):
             enable_model_summary=False,
             accelerator="cpu",
         )
-        with monkeypatch.context() as patch:
-            patch.setattr(
-                RemoteTraining, "_load", lambda self: vars(self).update(_loaded_step=self.step)
-            )
-            patch.setattr(lightning.Trainer, "fit", lightning.Trainer.fit)
-            if is_job:
-                begin = lambda recipe: RemoteTraining(recipe, stub_job(recipe, found))  # noqa: E731
-                lightning_fit.install(ScriptSession(is_member=False, begin=begin), lightning)
-            trainer.fit(module, torch.utils.data.DataLoader(data, BATCH))
-        return module.seen, found.get("obstacle")
+        trainer.fit(module, torch.utils.data.DataLoader(data, BATCH))
+        return module.seen, module.obstacle
 
     run.lightning = lightning
     return run
@@ -120,6 +129,7 @@ def check_same(fit, capsys):
         expected, _ = fit(hooks, is_job=False)
         found, obstacle = fit(hooks, is_job=True, **options)
         assert expected
+        assert list(found) == list(expected)
         assert found == pytest.approx(expected, rel=1e-4, abs=1e-6)
         assert "warning:" not in capsys.readouterr().err
         return obstacle
