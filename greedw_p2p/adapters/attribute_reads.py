@@ -129,8 +129,8 @@ def _own_classes(owner: object) -> list[type]:
     return [k for k in type(owner).__mro__ if k.__module__.partition(".")[0] not in _FRAMEWORKS]
 
 
-def _is_loaded(node: ast.Attribute | ast.Subscript) -> bool:
-    return isinstance(node.ctx, ast.Load)
+def _is_loaded(node: ast.AST) -> bool:
+    return isinstance(getattr(node, "ctx", None), ast.Load)
 
 
 def _called_name(call: ast.Call) -> str:

@@ -64,7 +64,8 @@ class TrainerValues(StepValues):
         counters = dict.fromkeys({_TOKEN_COUNTER} & attributes_of(self._trainer).keys(), 0)
         with assigned(self._trainer, **{name: store}, **counters):
             yield
-            if counters and store["train"].pop(_TOKENS, None):
+            if counters and _TOKENS in store["train"]:
+                del store["train"][_TOKENS]
                 record(f"{_TOKENS}\t", getattr(self._trainer, _TOKEN_COUNTER))
         for metric, values in store["train"].items():
             for index, value in enumerate(values):
