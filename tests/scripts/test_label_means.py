@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from greedw_p2p.description.program_settings import SCRIPT_FILE
+from greedw_p2p.description.program_settings import SCRIPT_FILE, ZERO_LOSS
 from greedw_p2p.loading.program_loader import ProgramLoader
 from greedw_p2p.programs.batches import SlicingError
 from tests.programs.rounds import Rounds, examine_program
@@ -95,12 +95,12 @@ def test_part_with_another_divisor_than_its_labels_is_an_error():
         label_means.weighted_loss(loss_of(labels[:2], ignore_index=2)[0], labels, field, range(2))
 
 
-def test_batch_without_labels_has_a_loss_and_a_gradient_of_zero():
+def test_batch_without_labels_has_a_finite_loss_and_a_gradient_of_zero():
     labels, none = torch.tensor([1, -100]), torch.tensor([-100, -100])
     field = label_means.find_labels([labels], loss_of(labels)[0])
     loss, logits = loss_of(none[:1])
     (loss := label_means.weighted_loss(loss, none, field, range(1))).backward()
-    assert (loss.item(), logits.grad.tolist()) == (0, [[0, 0, 0]])
+    assert (loss.item(), logits.grad.tolist()) == (-ZERO_LOSS, [[0, 0, 0]])
 
 
 def test_class_weights_are_not_used_for_another_term_although_the_rare_class_is_missing():

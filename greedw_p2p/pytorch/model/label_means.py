@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import product
 from typing import Any, Final
 
-from greedw_p2p.description.program_settings import LabelField
+from greedw_p2p.description.program_settings import ZERO_LOSS, LabelField
 from greedw_p2p.programs.batches import SlicingError
 from greedw_p2p.programs.program import IGNORED_LABEL, Batch
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
@@ -122,10 +122,13 @@ def weighted_loss(loss: Tensor, labels: Tensor, field: LabelField, rows: range) 
 
 
 def without_empty_mean(loss: Tensor) -> Tensor:
-    """Return 0 for a mean over no labels, which is NaN, and keep its gradient."""
-    if any(divisor.equals(0) for term in _terms(loss.grad_fn) for divisor in term):
-        loss = loss.clone()
-        loss.data.zero_()
+    """Replace a mean over no labels by ``-ZERO_LOSS``, and keep its gradient.
+
+    The mean is NaN, which would fail the job, whereas the script alone takes the step.
+    """
+    if loss.isnan() and any(divisor.equals(0) for term in _terms(loss.grad_fn) for divisor in term):
+        loss = loss.float().clone()
+        loss.data.fill_(-ZERO_LOSS)
     return loss
 
 
