@@ -13,8 +13,11 @@ from typing import Any, Final, NoReturn
 from greedw_p2p.programs.host import print_warning
 
 MEMBER_VARIABLES: Final = {
+    "CLEARML_OFFLINE_MODE": "1",
+    "COMET_START_ONLINE": "0",
     "GREEDW_MEMBER": "1",
     "MPLBACKEND": "agg",
+    "NEPTUNE_MODE": "debug",
     "TQDM_DISABLE": "1",
     "WANDB_MODE": "disabled",
 }

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from greedw_p2p.adapters.recipe_summary import ScriptLaunch
 
 _ADAPTERS: Final = {
+    "huggingface_hub.hf_api": ("greedw_p2p.adapters.member_uploads", "install_hub"),
+    "transformers.utils.hub": ("greedw_p2p.adapters.member_uploads", "install_transformers"),
     "transformers.training_args": ("greedw_p2p.adapters.member_outputs", "install_arguments"),
     "transformers.trainer": ("greedw_p2p.adapters.hugging_face", "install"),
     "lightning.pytorch": ("greedw_p2p.adapters.lightning_fit", "install"),

@@ -9,11 +9,13 @@ import queue
 import signal
 import threading
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from greedw_p2p.adapters.debugging import MEMBER_VARIABLES, disable_interaction
 from greedw_p2p.adapters.loaders import disable_loader_workers
+from greedw_p2p.adapters.overlay_hooks import temporary_overlay
 from greedw_p2p.adapters.recipe import (
     Optimizer,
     Recipe,
@@ -47,8 +49,10 @@ class ScriptThread:
         os.environ.update(MEMBER_VARIABLES)
         disable_interaction()
         disable_loader_workers()
-        threading.Thread(target=self._run, name="script", daemon=True).start()
-        recipe = self._wait()
+        # A worker has a permanent overlay, but greedw export also runs scripts.
+        with temporary_overlay(self._directory):
+            threading.Thread(target=self._run, name="script", daemon=True).start()
+            recipe = self._wait()
         assert recipe is not None, "a recipe precedes the first optimizer step"
         self._hook.remove()
         return recipe
@@ -71,7 +75,7 @@ class ScriptThread:
     def _wait(self) -> Recipe | None:
         # The signal handlers and the number of threads belong to the worker.
         threads = torch.get_num_threads()
-        with assigned(signal, signal=_ignore_handler):
+        with assigned(signal, signal=partial(_set_in_child, signal.signal, os.getpid())):
             event = self._events.get()
         torch.set_num_threads(threads)
         if isinstance(event, BaseException):
@@ -107,5 +111,5 @@ class ScriptThread:
         threading.Event().wait()
 
 
-def _ignore_handler(*_: object) -> signal.Handlers:
-    return signal.SIG_DFL
+def _set_in_child(set_handler: Callable[..., object], worker: int, *arguments: object) -> object:
+    return signal.SIG_DFL if os.getpid() == worker else set_handler(*arguments)

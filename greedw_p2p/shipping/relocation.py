@@ -178,6 +178,11 @@ def install(directory: Path) -> None:
     sys.path.extend(str(path) for path in added if path.is_dir())
 
 
+def job_directory() -> Path:
+    """Return the directory of the last ``install``."""
+    return _current[0].directory
+
+
 def has_packages() -> bool:
     """Return whether the copy has packages that replace or extend this machine's."""
     return bool(_current[0].layout.import_path)
@@ -227,12 +232,13 @@ class _FileFunction:
         return self._function.__name__
 
 
-class _Entry:
-    """An entry of the copy, with its path in the directory that the script has listed."""
+class ListedEntry:
+    """An entry of another directory, with its path in the directory that the script has listed."""
 
     def __init__(self, entry: os.DirEntry[Any], directory: Any) -> None:  # noqa: ANN401
         self._entry = entry
-        self.path: str | bytes = os.path.join(directory, entry.name)
+        self.name = os.fsencode(entry.name) if isinstance(directory, bytes) else entry.name
+        self.path: str | bytes = os.path.join(directory, self.name)
 
     def __fspath__(self) -> object:
         return self.path
@@ -241,7 +247,7 @@ class _Entry:
         return getattr(self._entry, name)
 
 
-class _Entries:
+class ListedEntries:
     """The result of ``os.scandir`` for a list of entries."""
 
     def __init__(self, entries: list[Any]) -> None:
@@ -260,6 +266,7 @@ class _Entries:
         self.close()
 
     def close(self) -> None:
+        """End the iteration."""
         self._entries = iter(())
 
 
@@ -281,10 +288,12 @@ def _wrap_listings() -> None:
             return entries
         with entries:
             found: list[Any] = sorted(entries, key=lambda one: key(one.name) if key else (0, ""))
-        return _Entries(found if located is path else [_Entry(one, path) for one in found])
+        return ListedEntries(
+            found if located is path else [ListedEntry(one, path) for one in found]
+        )
 
     for function in (listdir, scandir):
-        _replace(os, _FileFunction(function, paths=0))
+        replace_function(os, _FileFunction(function, paths=0))
         # A library may have been loaded already, with ``from os import listdir``.
         name = function.__name__
         for module in tuple(sys.modules.values()):
@@ -296,13 +305,15 @@ def _wrap_listings() -> None:
 @cache
 def _wrap_file_functions() -> None:
     for name in (*_ONE_PATH, *_TWO_PATHS):
-        _replace(os, _FileFunction(getattr(os, name), paths=1 + (name in _TWO_PATHS)))
-    _replace(io, _FileFunction(io.open))
+        replace_function(os, _FileFunction(getattr(os, name), paths=1 + (name in _TWO_PATHS)))
+    replace_function(io, _FileFunction(io.open))
     builtins.__dict__["open"] = io.open
 
 
-def _replace(module: ModuleType, wrapper: _FileFunction) -> None:
-    name, wrapper.__module__ = vars(wrapper)["__name__"], module.__name__
+def replace_function(module: ModuleType, wrapper: Any) -> None:  # noqa: ANN401
+    """Replace the function of ``os`` or ``io`` that has the wrapper's name."""
+    name: str = wrapper.__name__
+    wrapper.__module__ = module.__name__
     function = getattr(module, name)
     setattr(module, name, wrapper)
     # shutil checks these sets for the features that a function supports.

@@ -3,6 +3,8 @@
 The script keeps its real directory and paths, so it saves where it did before. Imports of changed
 modules get the submitted source. Until the training begins, so does ``open`` for the small files of
 the bundle, such as configurations. Later, the script may read files that it has written itself.
+
+The repeated set-up also cannot remove or truncate the files that the script has written before.
 """
 
 import builtins
@@ -19,11 +21,15 @@ from pathlib import Path
 from types import CodeType
 from typing import Any, Final
 
+from greedw_cli.console import print_stderr
+from greedw_p2p.adapters import overlay_hooks
+from greedw_p2p.program_errors import format_names
 from greedw_p2p.record import unpack
 from greedw_p2p.shipping.bundle import Bundle
 from greedw_p2p.shipping.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout
 from greedw_p2p.shipping.file_selection import RESERVED_NAMES
 from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
+from greedw_p2p.shipping.overlay import RestartOverlay
 
 _OPEN: Final[Any] = io.open
 
@@ -51,6 +57,23 @@ def changed_files(bundle: Bundle, script: Path) -> dict[str, bytes]:
                 continue
         changed[os.path.realpath(path)] = bundle.files[name]
     return changed
+
+
+def keep_earlier_files(execution: Path) -> None:
+    """Protect existing files until ``release_earlier_files`` in any process of an execution."""
+    writable = str(execution.parent), *overlay_hooks.cache_directories()
+    overlay = RestartOverlay(str(execution / "overlay"), writable)
+    if not overlay.has_ended:
+        overlay_hooks.activate(overlay)
+
+
+def release_earlier_files() -> None:
+    """End the protection, if there is one, and name the files that have needed it."""
+    if kept := overlay_hooks.end_restart():
+        print_stderr(
+            "note: the repeated set-up has not removed or overwritten files from before the "
+            f"restart: {format_names(kept)}"
+        )
 
 
 class SubmittedFiles:

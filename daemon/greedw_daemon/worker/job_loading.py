@@ -26,6 +26,7 @@ from greedw_daemon.worker.calibration import (
     initialize_for_timing,
     step_time,
 )
+from greedw_daemon.worker.child_processes import stoppable_children
 from greedw_daemon.worker.device_loss import DeviceGuard
 from greedw_daemon.worker.messages import (
     JobOpened,
@@ -49,7 +50,7 @@ from greedw_daemon.worker.run_queue import ProgramRunQueueWait, RunQueueWait
 from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes, read_model_labels
 from greedw_p2p.description import kinds
 from greedw_p2p.description.optimizer_settings import OptimizerSettings
-from greedw_p2p.description.program_settings import ProgramOptions
+from greedw_p2p.description.program_settings import SCRIPT_FILE, ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TextTask, TrainingTask, UpdateRule
 from greedw_p2p.errors import DataSetError
@@ -108,6 +109,7 @@ class JobLoader:
         )
         self._early_imports: EarlyImports | None = None
         self._load_error: DataSetError | None = None
+        self._is_isolated = False
         self._labels = ""
         self._costs: dict[tuple[object, ...], Calibration] = {}
         """The timings so far, by the parts of a mode that affect them."""
@@ -137,7 +139,7 @@ class JobLoader:
         with nullcontext() if imports is None else imports.checking():
             try:
                 with self._timing_load():
-                    self._programs.load(request.path)
+                    self._load(request.path)
                 if request.options is not None:
                     self._programs.prepare(request.path, request.options)
             except DataSetError as error:
@@ -157,7 +159,7 @@ class JobLoader:
             raise self._load_error
         options = request.options if isinstance(request.options, ProgramOptions) else None
         with self._timing_load():
-            self._programs.load(request.data_dir)
+            self._load(request.data_dir)
         return self._programs.inspect(request.data_dir, options)
 
     def open_job(self, request: OpenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
@@ -217,6 +219,16 @@ class JobLoader:
         self._free_bytes = available_bytes()
         return ProgramLoader(self._host)
 
+    def _load(self, path: str) -> None:
+        """Import a program or run a script's set-up, unless that has been done."""
+        if Path(path).name == SCRIPT_FILE and not self._is_isolated:
+            from greedw_daemon.worker.script_isolation import isolate_script  # noqa: PLC0415
+
+            isolate_script(Path(path).absolute().parent)
+            self._is_isolated = True
+        with stoppable_children():
+            self._programs.load(path)
+
     @contextmanager
     def _timing_load(self) -> Generator[None]:
         started_ns = self._run_queue.begin()
@@ -249,6 +261,8 @@ class JobLoader:
 
     def _open_replica(self, spec: JobSpec) -> Replica:
         self._begin_loading(spec.kind)
+        if spec.kind == kinds.PROGRAM:
+            self._load(spec.data_dir)
         return registry.open_replica(spec, self._programs if spec.kind == kinds.PROGRAM else None)
 
     def _compile(self, replica: Replica, kind: str) -> tuple[AddSums, IsFinite]:

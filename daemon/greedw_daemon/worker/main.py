@@ -17,7 +17,6 @@ only when a job needs it.
 
 import faulthandler
 import os
-import signal
 import socket
 import sys
 import threading
@@ -32,6 +31,7 @@ import msgspec
 
 from greedw_daemon.system import proc_files, system_calls
 from greedw_daemon.system.parent_death import die_with_parent
+from greedw_daemon.worker.child_processes import ignore_stop_signals
 from greedw_daemon.worker.job_loading import JobLoader
 from greedw_daemon.worker.live_state import LiveState
 from greedw_daemon.worker.messages import (
@@ -103,8 +103,7 @@ def main() -> None:
     _ensure_valid_cwd()
     # A service manager that stops the daemon also sends SIGTERM to the worker, but the current
     # round must finish. Only the daemon decides when its workers exit.
-    for signal_number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(signal_number, signal.SIG_IGN)
+    ignore_stop_signals()
     # Redirect stdout to stderr, so that the daemon captures all output of libraries.
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     channel = socket.socket(fileno=channel_fd)

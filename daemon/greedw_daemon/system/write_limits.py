@@ -1,0 +1,53 @@
+"""Limits the directories that a process can change, with Linux's unprivileged Landlock."""
+
+import ctypes
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+SYSTEM_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
+"""Directories whose entries are interfaces of the kernel, or shared memory."""
+
+_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446  # on all architectures
+_GET_VERSION: Final = 1
+_PATH_BENEATH: Final = 1
+_PR_SET_NO_NEW_PRIVS: Final = 38
+
+_CHANGES: Final = 0b11_1111_1111_0010
+"""Writing to a file; removing, creating, linking and moving an entry of any type."""
+
+_TRUNCATE: Final = 1 << 14
+_VERSION_MIN: Final = 2
+"""Version 1 forbids every move between directories. Version 2 is in Linux 5.19."""
+
+
+def limit_writes(directories: Iterable[str]) -> bool:
+    """Deny changes outside some directories to this thread, and to all that it starts later.
+
+    Files that are open stay writable, and so do all permissions and timestamps.
+
+    Returns:
+        False if the kernel lacks Landlock, or a sandbox forbids it.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+
+    def call(number: int, *arguments: int | bytes) -> int:
+        values = (ctypes.c_long(one) if isinstance(one, int) else one for one in arguments)
+        return int(libc.syscall(ctypes.c_long(number), *values))
+
+    if (version := call(_CREATE_RULESET, 0, 0, _GET_VERSION)) < _VERSION_MIN:
+        return False
+    rights = bytes(ctypes.c_uint64(_CHANGES | (_TRUNCATE if version > _VERSION_MIN else 0)))
+    if (ruleset := call(_CREATE_RULESET, rights, len(rights), 0)) < 0:
+        return False
+    try:
+        for directory in directories:
+            with suppress(OSError):
+                descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+                call(_ADD_RULE, ruleset, _PATH_BENEATH, rights + bytes(ctypes.c_int(descriptor)), 0)
+                os.close(descriptor)
+        libc.prctl(_PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        return call(_RESTRICT_SELF, ruleset, 0) == 0
+    finally:
+        os.close(ruleset)

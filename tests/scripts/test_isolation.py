@@ -1,0 +1,235 @@
+"""A repeated set-up, on a member or in a restart, leaves the user's files as they are."""
+
+import os
+import subprocess
+import sys
+import textwrap
+import time
+from pathlib import Path
+
+import pytest
+
+from greedw_p2p.shipping.bundle import Bundle, pack, write
+
+MEMBER = """
+from pathlib import Path
+from greedw_daemon.worker.script_isolation import isolate_script
+isolate_script(Path.cwd())
+"""
+RESTART = """
+from pathlib import Path
+from greedw_cli.scripts.submitted_files import keep_earlier_files, release_earlier_files
+keep_earlier_files(Path.cwd() / "execution")
+"""
+RANDOM_CHANGES = """
+import os, random, shutil, sys
+from pathlib import Path
+
+def read(path):
+    return os.readlink(path) if path.is_symlink() else path.is_dir() or path.read_text()
+
+def append(path, _):
+    with open(path, "a") as file:
+        file.write("+")
+
+def unlink_in(path, _):
+    descriptor = os.open(path.parent, os.O_RDONLY)
+    os.unlink(path.name, dir_fd=descriptor)
+
+changes = [
+    lambda a, b: a.write_text(b.name), append, unlink_in, os.rename, shutil.move, shutil.copy2,
+    lambda a, b: os.path.lexists(a) or a.mkdir(),
+    lambda a, b: a.mkdir(parents=True, exist_ok=True),
+    lambda a, b: a.rmdir(), lambda a, b: shutil.rmtree(a), lambda a, b: a.touch(),
+    lambda a, b: os.truncate(a, 1), lambda a, b: a.is_symlink() or a.symlink_to(b.name),
+    lambda a, b: a.read_text(),
+]
+for root in sorted(Path(sys.argv[1]).iterdir()):
+    rng = random.Random(root.name)
+    for _ in range(25):
+        paths = [root.joinpath(*rng.choices("abc", k=rng.randint(1, 2))) for _ in range(2)]
+        try:
+            print(root.name, number := rng.randrange(len(changes)), end=" ")
+            changes[number](*paths)
+        except OSError:
+            print("fails", end=" ")
+        found = [Path(top, n) for top, *names in os.walk(root) for n in sum(names, [])]
+        print([(str(path.relative_to(root)), read(path)) for path in sorted(found)])
+"""
+
+
+def contents(directory):
+    files = (path for path in directory.rglob("*"))
+    return {str(p.relative_to(directory)): p.is_dir() or p.read_bytes() for p in files}
+
+
+@pytest.fixture
+def out(tmp_path):
+    """Return a directory with the earlier outputs of a script."""
+    (directory := tmp_path / "results" / "old").mkdir(parents=True)
+    for name in ("log.txt", "model.pt", "old/epoch-1.pt"):
+        (directory.parent / name).write_text("earlier\n")
+    time.sleep(0.02)  # a file's timestamp can lag by a clock tick
+    return directory.parent
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return a function that runs code in a program's directory, and returns its output."""
+    directory, bundle = tmp_path / "state/programs/1/files", Bundle("a.py", {"a.py": b""})
+    write(bundle, directory)
+    directory.with_name("packed").write_bytes(pack(bundle))
+
+    def run_code(start, code, *arguments):
+        (script := tmp_path / "script.py").write_text(start + textwrap.dedent(code))
+        command = [sys.executable, script, *arguments]
+        result = subprocess.run(
+            command, cwd=directory, capture_output=True, text=True, timeout=60, check=False
+        )
+        assert result.returncode == 0, result.stderr
+        return result
+
+    return run_code
+
+
+@pytest.mark.parametrize("start", [MEMBER, RESTART], ids=["member", "restart"])
+def test_random_changes_look_real_and_lose_nothing(run, tmp_path, start):
+    for top in ("real", "protected"):
+        for seed in range(15):
+            for name in ("a/a", "a/b/c", "b"):
+                (path := tmp_path / top / str(seed) / name).parent.mkdir(
+                    parents=True, exist_ok=True
+                )
+                path.write_text(name)
+    before = contents(tmp_path / "protected")
+
+    expected = run("", RANDOM_CHANGES, tmp_path / "real").stdout
+    found = run(start, RANDOM_CHANGES, tmp_path / "protected").stdout
+
+    for line, expected_line in zip(found.splitlines(), expected.splitlines(), strict=True):
+        assert line == expected_line
+    if start == MEMBER:
+        assert contents(tmp_path / "protected") == before
+    for name, content in before.items():
+        assert content is True or (tmp_path / "protected" / name).read_bytes().startswith(content)
+
+
+def test_member_reads_back_what_libraries_and_commands_write(run, out):
+    pytest.importorskip("safetensors.torch", reason="safetensors is not installed")
+    before = contents(out.parent / "results")
+    code = """
+        import logging, os, sqlite3, subprocess, sys, tempfile
+        import numpy, safetensors.torch, torch
+        out, ones = Path(sys.argv[1]), torch.ones(2)
+        out.mkdir()  # the user's process has done the same
+        os.symlink(out, "link")
+        logging.basicConfig(filename="link/log.txt", filemode="w", format="%(message)s")
+        logging.error("new")
+        assert (out / "log.txt").read_text() == "new\\n"
+        torch.save(ones, out / "model.pt")
+        assert torch.load(out / "model.pt", mmap=True).sum() == 2
+        torch.jit.script(torch.nn.ReLU()).save(str(out / "jit.pt"))
+        torch.jit.load(out / "jit.pt")
+        numpy.save(out / "a.npy", ones)
+        assert numpy.load(out / "a.npy", mmap_mode="r").sum() == 2
+        safetensors.torch.save_file({"a": ones}, out / "a.safetensors")
+        assert safetensors.torch.load_file(out / "a.safetensors")["a"].sum() == 2
+        sqlite3.connect(out / "a.db").execute("create table a (b)")
+        (out / "generated.py").write_text("")
+        sys.path.append(str(out))
+        import generated
+        subprocess.run(["mv", out / "old", out / "older"], check=True)
+        assert os.listdir(out / "older") == ["epoch-1.pt"]
+        assert not os.system(f"rm -rf {out}/*.pt 2>/dev/null") and not list(out.glob("*.pt"))
+        assert not os.system(f"rm -r '{out}' && mkdir -p {out}/new && echo 1 > {out}/log.txt")
+        subprocess.run(["cp", "a.py", out], check=True)
+        assert sorted(os.listdir(out)) == ["a.py", "log.txt", "new"]
+        assert subprocess.check_output(["cat", out / "log.txt"]) == b"1\\n"
+        print(tempfile.mkdtemp())
+    """
+
+    temporary = Path(run(MEMBER, code, out).stdout.strip())
+
+    assert contents(out) == before
+    deadline = time.monotonic() + 10
+    while temporary.parent.exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def test_kernel_denies_a_members_other_writes(run, out):
+    probe = "from greedw_daemon.system.write_limits import limit_writes; print(limit_writes([]))"
+    if run("", probe).stdout != "True\n":
+        pytest.skip("the kernel has no Landlock")
+    before = contents(out)
+
+    code = "import os, sys; os.system(f'cd {sys.argv[1]}; : > log.txt'); "
+    run(MEMBER, code + "os.system(f'find {sys.argv[1]} -delete')", out)
+
+    assert contents(out) == before
+
+
+def test_next_worker_starts_without_the_outputs_of_the_last(run):
+    code = "import os; print(os.listdir()); os.mkdir('logs'); open('notes.txt', 'x').close()"
+
+    assert [run(MEMBER, code).stdout for _ in range(2)] == ["['a.py']\n"] * 2
+
+
+def test_pools_end_share_the_view_and_leave_no_process(run, out):
+    code = """
+        import multiprocessing, os, signal, sys, time
+        from concurrent.futures import ProcessPoolExecutor
+        from pathlib import Path
+        from greedw_daemon.worker import child_processes, script_isolation
+
+        def extend(path):
+            path.write_text(path.read_text() + "+")
+
+        if __name__ == "__main__":
+            os.setsid()
+            child_processes.ignore_stop_signals()
+            script_isolation.isolate_script(Path.cwd())
+            log = Path(sys.argv[1], "log.txt")
+            with child_processes.stoppable_children():
+                os.kill(os.getpid(), signal.SIGTERM)
+                for context in map(multiprocessing.get_context, ["fork"] * 5 + ["spawn"]):
+                    with context.Pool(2) as pool:
+                        pool.apply(extend, [log])
+                        pool.apply_async(time.sleep, [100])
+                with ProcessPoolExecutor(1) as executor, multiprocessing.Manager():
+                    executor.submit(extend, log).result()
+                multiprocessing.Process(target=time.sleep, args=[100]).start()
+            print(log.read_text(), flush=True)
+            os._exit(0)
+    """
+
+    # The output ends only when all children have closed it.
+    assert run("", code, out).stdout == "earlier\n+++++++\n"
+    assert (out / "log.txt").read_text() == "earlier\n"
+
+
+def test_restart_keeps_earlier_files_and_continues_its_log(run, out):
+    code = """
+        import os, shutil, sys
+        out = Path(sys.argv[1])
+        os.system(f"rm -r {out}/old")
+        shutil.rmtree(out)
+        os.makedirs(out / "new")
+        log, events = open(out / "log.txt", "w"), open(out / "new/events", "w")
+        print("header", file=log, flush=True)
+        release_earlier_files()
+        for file in (log, events):
+            print("later", file=file, flush=True)
+        os.remove(out / "model.pt")
+    """
+
+    result = run(RESTART, code, out)
+
+    assert contents(out) == {
+        "log.txt": b"earlier\nlater\n",
+        "new": True,
+        "new/events": b"later\n",
+        "old": True,
+        "old/epoch-1.pt": b"earlier\n",
+    }
+    assert os.fspath(out / "old/epoch-1.pt") in result.stderr
