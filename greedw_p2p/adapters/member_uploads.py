@@ -33,8 +33,10 @@ def install_hub(session: ScriptSession, module: Any) -> None:  # noqa: ANN401
 
 def install_transformers(session: ScriptSession, module: Any) -> None:  # noqa: ANN401
     """On a member, skip ``push_to_hub``, which also reads the repository."""
-    if session.is_member:
-        module.PushToHubMixin.push_to_hub = _skip
+    kinds = [module.PushToHubMixin] if session.is_member else []
+    for kind in kinds:  # some subclasses have a copy of the method
+        kind.push_to_hub = _skip
+        kinds += kind.__subclasses__()
 
 
 def _replace_everywhere(name: str, own: object, function: object) -> None:

@@ -7,10 +7,8 @@ import os
 import posix
 import shutil
 import stat
-import subprocess
 import sys
 import tempfile
-import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial, reduce, update_wrapper, wraps
@@ -63,7 +61,6 @@ _CACHE_VARIABLES: Final = (
 _HOME_CACHES: Final = ("~/.cupy", "~/.keras", "~/.nv", "~/.triton", "~/nltk_data")
 
 _active: Final[list[Overlay]] = []
-_release: Final = threading.Lock()
 _directories: Final[dict[tuple[int, int], str]] = {}
 """The path of each directory that has been opened, by device and inode."""
 
@@ -108,10 +105,10 @@ def end_restart() -> list[str]:
 
 def _is_active() -> bool:
     """Return whether the hooks apply, and release an overlay that has ended."""
-    if _active and (overlay := _active[0]).has_ended and _release.acquire(blocking=False):
-        assert isinstance(overlay, RestartOverlay), "a member's overlay does not end"
+    if _active and isinstance(overlay := _active[0], RestartOverlay) and overlay.has_ended:
         overlay.redirect_open_files()
-    return bool(_active) and not _active[0].has_ended
+        return False
+    return bool(_active)
 
 
 class _Hook:
@@ -278,7 +275,7 @@ def _install() -> None:
         after_import(module_name, _wrap_native)
     for package in ("multiprocessing", "multiprocess"):
         after_import(f"{package}.spawn", _wrap_spawn)
-    _wrap_popen()
+    after_import("subprocess", _wrap_popen)
     sys.meta_path.append(_PrivateModules)
 
 
@@ -367,9 +364,8 @@ def _wrap_spawn(module: Any) -> None:
     module.get_preparation_data = with_overlay
 
 
-def _wrap_popen() -> None:
-    popen: Any = subprocess.Popen
-    initialize = popen.__init__
+def _wrap_popen(module: Any) -> None:
+    initialize = module.Popen.__init__
 
     @wraps(initialize)
     def start(process: object, args: Any, *more: object, **options: Any) -> None:
@@ -385,4 +381,4 @@ def _wrap_popen() -> None:
                 args = paths.shell(os.fsdecode(args))  # pyright: ignore[reportUnknownArgumentType]
         initialize(process, args, *more, **options)
 
-    popen.__init__ = start
+    module.Popen.__init__ = start

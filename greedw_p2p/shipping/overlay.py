@@ -322,7 +322,8 @@ class RestartOverlay(Overlay):
 
     def redirect_open_files(self) -> None:
         """After the end, let this process's open private files append to the real ones."""
-        for descriptor, private in self._descriptors.items():
+        descriptors, self._descriptors = self._descriptors, {}
+        for descriptor, private in descriptors.items():
             if _is_open(descriptor, private):
                 flags = os.O_RDWR | os.O_APPEND | os.O_CREAT
                 real = posix.open(private.removeprefix(self._files), flags, 0o666)

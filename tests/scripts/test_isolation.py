@@ -233,3 +233,24 @@ def test_restart_keeps_earlier_files_and_continues_its_log(run, out):
         "old/epoch-1.pt": b"earlier\n",
     }
     assert os.fspath(out / "old/epoch-1.pt") in result.stderr
+
+
+def test_members_trainer_keeps_its_paths_and_reaches_no_service(tmp_path):
+    lightning = pytest.importorskip("lightning.pytorch", reason="pip install lightning")
+    from greedw_p2p.adapters.member_outputs import silence_lightning  # noqa: PLC0415
+
+    class Service(lightning.loggers.Logger):
+        name = version = "run"
+        experiment = property(pytest.fail)
+        log_metrics = log_hyperparams = pytest.fail
+
+    loggers = [lightning.loggers.CSVLogger(tmp_path), Service()]
+    trainer = lightning.Trainer(accelerator="cpu", logger=loggers)
+    expected = trainer.log_dir, trainer.logger.log_dir, trainer.checkpoint_callback
+
+    silence_lightning(trainer, lightning)
+
+    assert (trainer.log_dir, trainer.logger.log_dir, trainer.checkpoint_callback) == expected
+    assert isinstance(service := trainer.loggers[1], Service)
+    service.log_metrics({"loss": 1.0})
+    service.experiment.log_artifact("model.txt")

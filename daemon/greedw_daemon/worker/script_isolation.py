@@ -15,7 +15,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES, limit_writes
 from greedw_daemon.worker.child_processes import clean_up_at_exit
 from greedw_p2p.adapters import overlay_hooks
@@ -26,8 +25,9 @@ from greedw_p2p.shipping.launch import LaunchSettings
 from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest
 from greedw_p2p.shipping.overlay import Overlay
 
+_BUNDLE: Final = "packed"
 _OVERLAYS: Final = "overlays"
-"""A sibling of the working directory, with one directory for each worker."""
+"""Siblings of the working directory. The second has one directory for each worker."""
 
 _NATIVE_CACHES: Final = {"CUDA_CACHE_PATH": "nv", "TRITON_CACHE_DIR": "triton"}
 """Variables for the caches of GPU code, with their hidden default directories in the home."""
@@ -103,7 +103,7 @@ def _discard_earlier_outputs(directory: Path, overlays: Path) -> None:
 
 def _sent_names(directory: Path) -> set[str]:
     """Return the names of a program's files and directories."""
-    files = unpack(directory.with_name(PACKED).read_bytes()).files
+    files = unpack(directory.with_name(_BUNDLE).read_bytes()).files
     names = set(files)
     if packed := files.get(MANIFEST_FILE):
         manifest = DataManifest.decode(packed)
