@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.shipping import relocation
+from greedw_p2p.shipping.file_access import without_watchers
 from greedw_p2p.shipping.overlay import Overlay, RestartOverlay
 from greedw_p2p.shipping.overlay_commands import CommandPaths
 from greedw_p2p.shipping.relocation import ListedEntries, ListedEntry, replace_function
@@ -74,7 +75,8 @@ def cache_directories() -> list[str]:
 
 def activate(overlay: Overlay) -> None:
     """Make this process, and those that multiprocessing starts, see an overlay."""
-    _install()
+    with without_watchers():
+        _install()
     _active[:] = [overlay]
 
 

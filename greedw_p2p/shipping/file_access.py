@@ -226,6 +226,19 @@ def remove_watcher(watcher: Watcher) -> None:
             os.__dict__.update(_unwatched)
 
 
+@contextmanager
+def without_watchers() -> Generator[None]:
+    """Suspend all watchers, so that the block can replace functions of ``os`` permanently."""
+    watchers = tuple(_watchers)
+    for watcher in watchers:
+        remove_watcher(watcher)
+    try:
+        yield
+    finally:
+        for watcher in watchers:
+            add_watcher(watcher)
+
+
 def path_user(prefixes: tuple[str, ...]) -> PathUser:
     """Return the innermost program or importer on the call stack.
 

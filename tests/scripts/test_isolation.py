@@ -251,6 +251,7 @@ def test_members_trainer_keeps_its_paths_and_reaches_no_service(tmp_path):
     silence_lightning(trainer, lightning)
 
     assert (trainer.log_dir, trainer.logger.log_dir, trainer.checkpoint_callback) == expected
-    assert isinstance(service := trainer.loggers[1], Service)
+    service = trainer.loggers[1]
+    assert isinstance(service, Service)
     service.log_metrics({"loss": 1.0})
     service.experiment.log_artifact("model.txt")
