@@ -53,7 +53,7 @@ fuzz:
 # The oldest releases that docs/scripts.md names. The download is too large for .ci/run.
 oldest:
 	$(PYTHON) -m uv run --isolated --no-project --with-editable '.[test]' --with torch==2.6.0 \
-		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate \
+		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate --with trl \
 		python -m pytest -m "slow or not slow" tests/scripts
 
 tutorial:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.attribute_reads import AttributeReads, Function, called_functions
-from greedw_p2p.adapters.metric_states import MetricStates, is_metric
+from greedw_p2p.adapters.metric_states import MetricStates, is_metric, is_small_dict
 from greedw_p2p.adapters.recipe import BatchPosition, Recipe
 from greedw_p2p.adapters.side_effects import assigned
 from greedw_p2p.adapters.step_values import (
@@ -121,9 +121,8 @@ class LightningValues(StepValues):
         for name, value in attributes_of(self._module).items():
             if type(value) is list:
                 yield (name,), value
-            elif isinstance(value, dict):
-                items: Any = value
-                lists = ((k, one) for k, one in items.items() if type(one) is list)
+            elif is_small_dict(value):
+                lists: Any = ((k, one) for k, one in value.items() if type(one) is list)
                 yield from (((name, key), one) for key, one in lists if isinstance(key, str))
 
     def _record(self, key: str, value: object, **site: Any) -> None:  # noqa: ANN401
@@ -326,13 +325,11 @@ class LightningValues(StepValues):
     def _note_losses(self, batch: BatchValues) -> None:
         """Give up the subjects with a value that is lost, because their means would be wrong."""
         lost = [name for name in self._filled if self._metrics.is_lost(name, batch)]
-        for key, site in self._sites.items():
-            if batch.is_lost(f"{key} batch size") and batch.has_row:
-                lost.append(site.subject)
+        for site in self._sites.values():
             for leaf in site.leaves:
                 is_loss = self._columns[leaf.key].combination is Combination.LOSS
                 lacks_metric = self._is_derived(leaf) and leaf.metric in {*lost, *self._missing}
-                if lacks_metric or (batch.is_lost(leaf.key) and (batch.has_row or not is_loss)):
+                if lacks_metric or (batch.is_lost(leaf.key) and not is_loss):
                     lost.append(site.subject)
         for subject in set(lost) - self._missing:
             if subject.startswith(_LOGGED):
@@ -354,7 +351,7 @@ class LightningValues(StepValues):
     def _value_of(self, leaf: _Leaf, batch: BatchValues, loss: Tensor) -> object:
         """Return a value with the type of its example; None if the batch does not have it."""
         numbers, example = batch.numbers(leaf.key), leaf.example
-        if not batch.has_row and self._columns[leaf.key].combination is Combination.LOSS:
+        if batch.is_lost(leaf.key) and self._columns[leaf.key].combination is Combination.LOSS:
             numbers = [float(loss.detach())]
         if numbers is None or (self._is_derived(leaf) and leaf.metric in self._missing):
             return None
@@ -394,7 +391,7 @@ def _entries_of(output: Mapping[Any, Any]) -> Iterator[tuple[str, object]]:
 
 def _map_leaves(key: str, value: Any, convert: Callable[[str, Any], object]) -> Any:  # noqa: ANN401
     """Return a copy of nested dicts, lists and tuples with converted values. None stays."""
-    if type(value) is dict:
+    if is_mapping(value):
         return {name: _map_leaves(f"{key}/{name}", one, convert) for name, one in value.items()}
     if is_list_or_tuple(value) and type(value) in {list, tuple} and len(value) <= _ITEMS_MAX:
         return type(value)(_map_leaves(f"{key}/{n}", one, convert) for n, one in enumerate(value))

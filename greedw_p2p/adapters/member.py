@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -304,7 +304,7 @@ class ScriptProgram(Program):
             )
         if found is None:
             return self._recipe.substitute_loss() if self._is_dry_run else self._skipped_loss()
-        return found if is_pair(found) or self._scale == 1 else found * self._scale
+        return found if is_pair(found) or self._scale == 1 else cast("Tensor", found) * self._scale
 
     def _skipped_loss(self) -> Loss:
         """Return a loss without a gradient. The optimizer and the schedulers still take a step."""

@@ -4,16 +4,17 @@ import math
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from greedw_p2p.adapters.recipe import class_names
 from greedw_p2p.adapters.side_effects import assigned
 from greedw_p2p.adapters.step_values import BatchValues, Column, Combination, record
-from greedw_p2p.programs.type_guards import attributes_of, is_mapping
+from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 
 _UPDATES: Final = "_update_count"
 _RESET: Final = "reset"
+_KEYS_MAX: Final = 256
 _EXTREMES: Final[Mapping[str, Callable[[Tensor, Tensor], Tensor]]] = {
     "dim_zero_max": torch.maximum,
     "dim_zero_min": torch.minimum,
@@ -44,7 +45,7 @@ class MetricStates:
     def _modules(self) -> dict[str, Any]:
         roots = {"self": self._module}
         for name, value in attributes_of(self._module).items():  # plain dicts are not registered
-            if is_mapping(value) and not name.startswith("_"):
+            if is_small_dict(value) and not name.startswith("_"):
                 roots |= {f"self.{name}.{k}": one for k, one in value.items() if is_metric(one)}
         found = (pair for name, root in roots.items() for pair in root.named_modules(prefix=name))
         return dict({id(one): (name, one) for name, one in reversed(list(found))}.values())
@@ -56,12 +57,14 @@ class MetricStates:
     @contextmanager
     def recording(self) -> Generator[None]:
         """Start all metrics from their initial states, record their changes, and undo them."""
-        saved = [(one, dict(vars(one))) for one in (*self.by_name.values(), *self._collections)]
+        saved = [
+            (one, dict(attributes_of(one))) for one in (*self.by_name.values(), *self._collections)
+        ]
         try:
             for name, metric in self.by_name.items():
-                vars(metric).update(_initial_state(metric), **self._methods(name, metric))
+                attributes_of(metric).update(_initial_state(metric), **self._methods(name, metric))
             for collection in self._collections:  # a few samples would group unrelated metrics
-                vars(collection).update(
+                attributes_of(collection).update(
                     _groups={}, _groups_checked=False, _enable_compute_groups=False
                 )
             yield
@@ -71,8 +74,8 @@ class MetricStates:
         finally:
             self.results.clear()
             for one, attributes in saved:
-                vars(one).clear()
-                vars(one).update(attributes)
+                attributes_of(one).clear()
+                attributes_of(one).update(attributes)
 
     def checked(self, column: Column) -> Column:
         """Return a state's column, given the way in which the state accumulates over batches."""
@@ -118,7 +121,7 @@ class MetricStates:
                     update["_forward_cache"] = metric.compute()
             updates.append((metric, update))
         for metric, update in updates:
-            vars(metric).update(update)
+            attributes_of(metric).update(update)
 
     def _changes(self, name: str, batch: BatchValues) -> dict[str, Tensor] | None:
         if batch.numbers(f"{name}\t{_UPDATES}") is None:
@@ -198,6 +201,11 @@ class MetricStates:
 def is_metric(value: object) -> bool:
     """Return whether a value is a ``torchmetrics.Metric``."""
     return hasattr(type(value), "is_differentiable") and hasattr(value, "_defaults")
+
+
+def is_small_dict(value: object) -> bool:
+    """Return whether an attribute may hold a step's lists or metrics, and is no table of data."""
+    return isinstance(value, dict) and len(cast("Any", value)) <= _KEYS_MAX
 
 
 def _initial_state(metric: Any) -> dict[str, Any]:  # noqa: ANN401

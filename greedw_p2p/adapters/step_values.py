@@ -31,8 +31,8 @@ _SAMPLES, _PREVIOUS_NORM, _OWN_NORM, _HEADER = 0, 1, 3, 5
 """Positions in a row. Each norm is followed by its weight. A data-parallel step's norm is known
 only after its row is complete, so the next row carries it."""
 
-Value = Tensor | float | None
-"""None stands for a value that cannot return."""
+Value = Any
+"""A tensor or a number. None stands for a value that cannot return."""
 
 _RECORDED: Final = ContextVar[dict[str, Value] | None]("recorded", default=None)
 

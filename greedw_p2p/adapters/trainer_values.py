@@ -79,7 +79,8 @@ class TrainerValues(StepValues):
             ("labels", 1, _IGNORED_LABEL),
             ("completion_mask", 1, 0),
         ):
-            if isinstance(field := fields.get(name), torch.Tensor) and field.ndim == 2:
+            field: Any = fields.get(name)
+            if torch.is_tensor(field) and field.ndim == 2:
                 return (field[:, first:] != ignored).sum()
         return None
 

@@ -200,7 +200,7 @@ def _column_of(key: str, trials: Sequence[Trial], *, is_state: bool) -> Column:
     if _TOKEN_NAME.search(key) or any(part.is_weighted for one in split for part in one.parts):
         order.insert(0, Combination.TOKEN_MEAN)
     if not any(numbers_of(value).any() for value in values):
-        is_float = first.is_floating_point() if torch.is_tensor(first) else type(first) is float  # type: ignore[union-attr]
+        is_float = first.is_floating_point() if torch.is_tensor(first) else type(first) is float
         if is_state or not is_float:
             order = [Combination.SUM]
         elif _COUNT_NAME.search(key):

@@ -273,6 +273,29 @@ def test_job_with_a_later_offset_never_sees_the_results_of_an_earlier_one(tmp_pa
     asyncio.run(check())
 
 
+def test_values_of_a_round_are_its_steps_means_and_are_fetched_until_their_release(tmp_path):
+    spec = spec_of(ScriptSettings(4000, 4000, batch_size=4), round_steps=4)
+    rounds = spec.rounds_for(1024)
+    last, before = spec.steps_before(rounds), spec.steps_before(rounds - 1)
+
+    async def check():
+        member = Member(tmp_path / "a")
+        user = Member(tmp_path / "b", member)
+        row = struct.pack("<2f", last - before, 3 * (last - before))
+        member.results.record_values(spec, rounds, [row, row])
+        await member.results.flush()
+        for step in (1021, last):
+            await user.results.fetch_values(spec.id, step)
+            assert user.files.values_of(step) == struct.pack("<2f", 1, 3)
+        with pytest.raises(PeerError):
+            await user.results.fetch_values(spec.id, last + 1)
+        user.results.release(spec.id, 1024)
+        await user.results.flush()
+        assert [user.files.values_of(step) is None for step in (1021, last)] == [True, False]
+
+    asyncio.run(check())
+
+
 def test_reservation_includes_the_low_rank_bases():
     plain, compressed = (
         SimpleNamespace(state_bytes=GB, compressed_bytes={4: 1000}, mode=SimpleNamespace(rank=rank))

@@ -68,23 +68,28 @@ def test_local_sgd_delivers_the_state_of_a_round_whose_steps_are_all_skipped(gre
     done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
 
     assert done.code == 0, done
-    first, second, third = done.out.split()
+    first, second, third, samples = done.out.split()
     assert first == second != third
+    assert float(samples) == 32
 
 
 IDLE_EPOCH = """
-import lightning, torch
+import lightning, torch, torchmetrics
 class Module(lightning.LightningModule):
     def training_step(self, batch):
-        return None if self.current_epoch == 1 else self.net(batch).mean()
+        if self.current_epoch == 1:
+            return None
+        self.samples.update(batch)
+        return self.net(batch).mean()
     def on_train_epoch_end(self):
         print(self.net.bias.item())
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.1)
 module = Module()
-module.net = torch.nn.Linear(1, 1)
+module.net, module.samples = torch.nn.Linear(1, 1), torchmetrics.SumMetric()
 trainer = lightning.Trainer(max_epochs=3, barebones=True, accelerator="cpu")
 trainer.fit(module, torch.utils.data.DataLoader(torch.ones(16, 1), 4))
+print(module.samples.compute().item())
 """
 
 DAMAGED_SAMPLE = """

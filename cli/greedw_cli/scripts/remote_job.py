@@ -148,7 +148,6 @@ class RemoteJob:
         """Return the norm of a data-parallel step, which the next row and the state have."""
         if self._files.loss_of(step + 1) is None and self.settings.keeps(step):
             return gradient_norm_in(self.state_after(step)[0], step)
-        self.clock.pause()
         next_status_s = time.monotonic() + _STATUS_INTERVAL_S
         while self._files.loss_of(step + 1) is None:
             if time.monotonic() > next_status_s:
@@ -156,9 +155,7 @@ class RemoteJob:
                     break
                 next_status_s = time.monotonic() + _STATUS_INTERVAL_S
             time.sleep(_POLL_S)
-        norm = RowLayout.previous_norm(self._row_of(step + 1))
-        self.clock.resume()
-        return norm
+        return RowLayout.previous_norm(self._row_of(step + 1))
 
     def _is_computing(self, step: int) -> bool:
         """Return whether the job is about to finish a step. Any other wait is left to the loss."""

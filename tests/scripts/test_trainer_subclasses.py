@@ -1,0 +1,46 @@
+"""The trainers of TRL and sentence-transformers under ``greedw run``, compared with python."""
+
+from importlib.util import find_spec
+
+import pytest
+
+from tests.conftest import forking
+from tests.scripts.conftest import WAIT_S, Reference, assert_same_output, assert_same_values
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _fork():
+    with forking("transformers.trainer"):
+        yield
+
+
+def compare(greedw, pair, options, *arguments):
+    reference = Reference.start("trainer_subclasses.py", "alone", *arguments)
+    words = *options, "trainer_subclasses.py", "out", *arguments
+    done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
+
+    assert done.code == 0, done
+    assert "cannot return" not in done.err
+    assert_same_output(done.out, reference.output())
+    assert_same_values("out", "alone")
+    return done
+
+
+@pytest.mark.skipif(not find_spec("trl"), reason="pip install trl")
+def test_sft_trainer_logs_the_metrics_of_python_from_parts_of_batches(greedw, pair):
+    done = compare(greedw, pair, ["--together", "--micro-batch", "2"], "--trl")
+
+    assert all(name in done.out for name in ("grad_norm", "mean_token_accuracy", "num_tokens"))
+
+
+@pytest.mark.skipif(
+    not find_spec("sentence_transformers"), reason="pip install sentence-transformers"
+)
+def test_sentence_transformer_with_negatives_from_its_batch_trains_as_with_python(greedw, pair):
+    done = compare(greedw, pair, [])
+
+    assert "grad_norm" in done.out
+    assert "batches stay whole" in done.err
