@@ -18,9 +18,9 @@ from greedw_p2p.adapters.recipe import BatchPosition, Recipe
 from greedw_p2p.adapters.side_effects import assigned
 from greedw_p2p.adapters.step_values import (
     BatchValues,
-    Column,
     Combination,
     StepValues,
+    ValueColumn,
     names_of,
     numbers_of,
     record,
@@ -28,7 +28,7 @@ from greedw_p2p.adapters.step_values import (
 )
 from greedw_p2p.adapters.value_trials import (
     MISSING_CAUSE,
-    Trial,
+    ValueTrial,
     columns_of,
     run_trials,
     scalar_or_none,
@@ -80,7 +80,7 @@ class LightningValues(StepValues):
         self._module, self._own_step = module, own_step
         self._metrics = MetricStates(module)
         self._sites: dict[str, _Site] = {}
-        self._columns: dict[str, Column] = {}
+        self._columns: dict[str, ValueColumn] = {}
         self._is_discovering = self._returns_mapping = False
         self._accumulate = 1
         self._filled: list[str] = []
@@ -185,7 +185,7 @@ class LightningValues(StepValues):
         self._columns = {c.key: self._final(c, needed, unknown, trials) for c in columns}
         self.names = names_of(list(self._columns.values()))
 
-    def _run_trials(self, recipe: Recipe) -> list[Trial]:
+    def _run_trials(self, recipe: Recipe) -> list[ValueTrial]:
         def loss(batch: Batch, position: BatchPosition) -> Tensor | None:
             with self.recording():
                 output = self._own_step(batch, position)
@@ -213,8 +213,8 @@ class LightningValues(StepValues):
             )
         return again
 
-    def _columns_of(self, trials: Sequence[Trial], hidden: set[str]) -> list[Column]:
-        metrics, columns = self._metrics, list[Column]()
+    def _columns_of(self, trials: Sequence[ValueTrial], hidden: set[str]) -> list[ValueColumn]:
+        metrics, columns = self._metrics, list[ValueColumn]()
         leaves = {leaf.key: leaf for site in self._sites.values() for leaf in site.leaves}
         for column in columns_of(trials, lambda key: subject_of(key) in metrics.by_name):
             values = (t.whole.values[column.key] for t in trials if column.key in t.whole.values)
@@ -225,9 +225,9 @@ class LightningValues(StepValues):
                 self._forget_metric(leaf)  # the step resets the metric, so this is a batch's value
                 columns.append(column)
             elif leaf and _needs_state(leaf):
-                columns.append(Column(Combination.MEAN, 0, column.key))
+                columns.append(ValueColumn(Combination.MEAN, 0, column.key))
             elif hidden and any(_is_nan(value) for value in values):
-                columns.append(Column(Combination.UNKNOWN, 0, column.key))
+                columns.append(ValueColumn(Combination.UNKNOWN, 0, column.key))
             else:
                 columns.append(column)
         return columns
@@ -261,18 +261,18 @@ class LightningValues(StepValues):
         return needed | {leaf.metric for leaf in sources if _needs_state(leaf)}
 
     def _final(
-        self, column: Column, needed: set[str], unknown: set[str], trials: Sequence[Trial]
-    ) -> Column:
+        self, column: ValueColumn, needed: set[str], unknown: set[str], trials: Sequence[ValueTrial]
+    ) -> ValueColumn:
         """Return a column as the members get it."""
         subject = subject_of(column.key)
         if subject in unknown:
-            return Column(Combination.UNKNOWN, 0, column.key)
+            return ValueColumn(Combination.UNKNOWN, 0, column.key)
         leaves = (leaf for site in self._sites.values() for leaf in site.leaves)
         metric = next((leaf.metric for leaf in leaves if leaf.key == column.key), "")
         calls = [trial.whole.values for trial in trials if column.key in trial.whole.values]
         is_derived = metric in self._filled and column.combination is not Combination.LOSS
         if is_derived and all(self._metrics.is_updated_once(metric, one) for one in calls):
-            return Column(Combination.MEAN, 0, column.key)  # the batch's states give the value
+            return ValueColumn(Combination.MEAN, 0, column.key)  # the batch's states give the value
         if subject in needed and column.combination is Combination.WHOLE:
             return column._replace(combination=Combination.NEEDED_WHOLE)
         return column

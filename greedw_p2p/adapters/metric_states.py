@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 
 from greedw_p2p.adapters.recipe import class_names
 from greedw_p2p.adapters.side_effects import assigned
-from greedw_p2p.adapters.step_values import BatchValues, Column, Combination, record
+from greedw_p2p.adapters.step_values import BatchValues, Combination, ValueColumn, record
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 
@@ -77,7 +77,7 @@ class MetricStates:
                 attributes_of(one).clear()
                 attributes_of(one).update(attributes)
 
-    def checked(self, column: Column) -> Column:
+    def checked(self, column: ValueColumn) -> ValueColumn:
         """Return a state's column, given the way in which the state accumulates over batches."""
         name, _, state = column.key.partition("\t")
         reduction = _reduction_of(self.by_name[name], state)
@@ -86,7 +86,7 @@ class MetricStates:
         if reduction in _EXTREMES:
             return column._replace(combination=Combination.WHOLE)
         is_added = reduction == "dim_zero_sum" or column.combination is Combination.SUM
-        return column if is_added else Column(Combination.UNKNOWN, 0, column.key)
+        return column if is_added else ValueColumn(Combination.UNKNOWN, 0, column.key)
 
     def is_reset(self, name: str, values: Mapping[str, object]) -> bool:
         """Return whether the call that has recorded some values has reset a metric."""

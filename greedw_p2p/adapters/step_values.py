@@ -2,7 +2,7 @@
 
 An adapter reports each value of a call of the loss with ``record``. A member adds them to its
 step's *row*, a float32 vector that the job sums over all parts of the step. For each batch of the
-step and each ``Column``, the row has the weighted sums and then their total weight. A weight of 0
+step and each ``ValueColumn``, the row has the weighted sums and then their total weight. A weight of 0
 means that the batch did not record the value, and NaN that the value cannot be known.
 """
 
@@ -55,7 +55,7 @@ class Combination(StrEnum):
     UNKNOWN = "unknown"
 
 
-class Column(NamedTuple):
+class ValueColumn(NamedTuple):
     """A value of ``size`` numbers. Its key is a name for messages, a tab, and any details."""
 
     combination: Combination
@@ -63,10 +63,10 @@ class Column(NamedTuple):
     key: str
 
     @staticmethod
-    def parse(name: str) -> "Column":
+    def parse(name: str) -> "ValueColumn":
         """Return the column that has a ``name``."""
         combination, size, key = name.split(" ", 2)
-        return Column(Combination(combination), int(size), key)
+        return ValueColumn(Combination(combination), int(size), key)
 
     @property
     def name(self) -> str:
@@ -145,12 +145,12 @@ def numbers_of(value: Value) -> Any:  # noqa: ANN401
     return np.array([math.nan if value is None else value], np.float64)
 
 
-def is_within_limit(columns: Sequence[Column], accumulate: int) -> bool:
+def is_within_limit(columns: Sequence[ValueColumn], accumulate: int) -> bool:
     """Return whether a row has room for these columns."""
     return RowLayout(names_of(columns), accumulate).width <= STEP_VALUES_MAX
 
 
-def names_of(columns: Sequence[Column]) -> tuple[str, ...]:
+def names_of(columns: Sequence[ValueColumn]) -> tuple[str, ...]:
     """Return ``StepValues.names`` for the gradient norm and some columns."""
     return GRADIENT_NORM, *(column.name for column in columns)
 
@@ -159,8 +159,8 @@ class RowLayout:
     """Encodes and decodes the rows of one job."""
 
     def __init__(self, names: Sequence[str], accumulate: int) -> None:
-        columns = [Column.parse(name) for name in names if name != GRADIENT_NORM]
-        self._columns: dict[str, tuple[Column, int]] = {}
+        columns = [ValueColumn.parse(name) for name in names if name != GRADIENT_NORM]
+        self._columns: dict[str, tuple[ValueColumn, int]] = {}
         self._batch_width = 0
         for column in columns:
             self._columns[column.key] = column, self._batch_width

@@ -9,9 +9,9 @@ import numpy as np
 
 from greedw_p2p.adapters.recipe import BatchPosition, Loss, Recipe
 from greedw_p2p.adapters.step_values import (
-    Column,
     Combination,
     Value,
+    ValueColumn,
     collecting,
     is_within_limit,
     numbers_of,
@@ -52,16 +52,16 @@ class _Call(NamedTuple):
     tolerance: float
 
 
-class Trial(NamedTuple):
+class ValueTrial(NamedTuple):
     """A call on some samples, and those on their parts unless they failed."""
 
     whole: _Call
     parts: Sequence[_Call]
 
 
-def run_trials(recipe: Recipe, loss: LossFunction) -> list[Trial]:
+def run_trials(recipe: Recipe, loss: LossFunction) -> list[ValueTrial]:
     """Call the loss at the start and at the end of the training, without side effects."""
-    trials: list[Trial] = []
+    trials: list[ValueTrial] = []
     with uncompiled():
         for number, position in enumerate(_positions(recipe)):
             # The loss may need a whole batch, or a later hook. Other checks report real errors.
@@ -73,11 +73,11 @@ def run_trials(recipe: Recipe, loss: LossFunction) -> list[Trial]:
                     _call(recipe, loss, *batch, recipe.orders.batch_size, DrawRecording(), None)[0]
                     for batch in recipe.dry_run_batches()
                 )
-                trials.append(Trial(next(filter(None, calls)), ()))
+                trials.append(ValueTrial(next(filter(None, calls)), ()))
     return trials
 
 
-def columns_of(trials: Sequence[Trial], is_state: Callable[[str], bool]) -> list[Column]:
+def columns_of(trials: Sequence[ValueTrial], is_state: Callable[[str], bool]) -> list[ValueColumn]:
     """Return the column of each recorded value. Metric states that stay 0 count as sums."""
     keys = dict.fromkeys(key for trial in trials for key in trial.whole.values)
     return [
@@ -86,13 +86,13 @@ def columns_of(trials: Sequence[Trial], is_state: Callable[[str], bool]) -> list
     ]
 
 
-def within_limit(columns: Sequence[Column], accumulate: int) -> list[Column]:
+def within_limit(columns: Sequence[ValueColumn], accumulate: int) -> list[ValueColumn]:
     """Make the largest values unknown, and then omit some, until a row has room for them."""
     kept = list(columns)
     while not is_within_limit(kept, accumulate):
         largest = max(reversed(kept), key=lambda column: column.size)
         if largest.size > 1:
-            kept[kept.index(largest)] = Column(Combination.UNKNOWN, 0, largest.key)
+            kept[kept.index(largest)] = ValueColumn(Combination.UNKNOWN, 0, largest.key)
         else:
             kept = [one for one in kept if subject_of(one.key) != subject_of(largest.key)]
     return kept
@@ -130,7 +130,7 @@ def _positions(recipe: Recipe) -> list[BatchPosition]:
 
 def _try(
     recipe: Recipe, loss: LossFunction, number: int, position: BatchPosition
-) -> Iterator[Trial]:
+) -> Iterator[ValueTrial]:
     data, recording = recipe.dataset, DrawRecording()
     count = recording.samples = min(_SAMPLES, recipe.orders.batch_size, len(data))
     recipe.seed(number)
@@ -158,7 +158,7 @@ def _try(
                     tokens = float(label_weight(weighted, found, len(rows)))
                     part = part._replace(tokens=tokens, is_weighted=True)
                 parts += [part] if part else []
-    yield Trial(whole, parts if len(parts) == 2 and recording.is_usable else ())
+    yield ValueTrial(whole, parts if len(parts) == 2 and recording.is_usable else ())
 
 
 def _call(
@@ -187,14 +187,14 @@ def _is_loss(value: Value, call: _Call) -> bool:
     return bool(call.loss) and numbers_of(value).tolist() == [call.loss]
 
 
-def _column_of(key: str, trials: Sequence[Trial], *, is_state: bool) -> Column:
+def _column_of(key: str, trials: Sequence[ValueTrial], *, is_state: bool) -> ValueColumn:
     values = [trial.whole.values[key] for trial in trials]
     sizes = {len(numbers_of(value)) for value in values}
     if len(sizes) > 1 or any(value is None for value in values):
-        return Column(Combination.UNKNOWN, 0, key)
+        return ValueColumn(Combination.UNKNOWN, 0, key)
     (size,), first = sizes, values[0]
     if all(_is_loss(trial.whole.values[key], trial.whole) for trial in trials):
-        return Column(Combination.LOSS, size, key)
+        return ValueColumn(Combination.LOSS, size, key)
     split = [trial for trial in trials if trial.parts]
     order = [Combination.MEAN, Combination.TOKEN_MEAN, Combination.SUM]
     if _TOKEN_NAME.search(key) or any(part.is_weighted for one in split for part in one.parts):
@@ -206,10 +206,10 @@ def _column_of(key: str, trials: Sequence[Trial], *, is_state: bool) -> Column:
         elif _COUNT_NAME.search(key):
             order = []
     fitting = (one for one in order if split and all(_fits(key, one, trial) for trial in split))
-    return Column(next(fitting, Combination.WHOLE), size, key)
+    return ValueColumn(next(fitting, Combination.WHOLE), size, key)
 
 
-def _fits(key: str, combination: Combination, trial: Trial) -> bool:
+def _fits(key: str, combination: Combination, trial: ValueTrial) -> bool:
     whole, total, weights = numbers_of(trial.whole.values[key]), 0.0, 0.0
     scale = np.abs(whole)
     for part in trial.parts:
