@@ -2,7 +2,7 @@
 
 An adapter reports each value of a call of the loss with ``record``. A member adds them to its
 step's *row*, a float32 vector that the job sums over all parts of the step. For each batch of the
-step and each ``ValueColumn``, the row has the weighted sums and then their total weight. A weight of 0
+step and each column, the row has the weighted sums and then their total weight. A weight of 0
 means that the batch did not record the value, and NaN that the value cannot be known.
 """
 
