@@ -11,7 +11,6 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 from greedw_p2p.adapters.recipe import BatchPosition, Optimizer, Recipe
-from greedw_p2p.adapters.side_effects import preserved
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch
@@ -45,7 +44,7 @@ def check_first_step(
     def record_norm(parameter: Tensor) -> None:  # clipping would hide a wrong scale
         norms[id(parameter)] = _norm([parameter.grad])
 
-    with _enlarged_gradients(recipe), preserved(recipe.module, recipe.owners), ExitStack() as hooks:
+    with _enlarged_gradients(recipe), recipe.undoing(), ExitStack() as hooks:
         for parameter in recipe.trained:
             hooks.enter_context(parameter.register_post_accumulate_grad_hook(record_norm))
         batches = compute(recipe.optimizer)
@@ -56,7 +55,7 @@ def check_first_step(
             hint="initialize the model before the training call; or use greedw train, which "
             "supports a loss that writes to parameters",
         )
-    with _enlarged_gradients(recipe), preserved(recipe.module, recipe.owners):
+    with _enlarged_gradients(recipe), recipe.undoing():
         _backward(recipe, batches, observe)
     norm = _norm([parameter.grad for parameter in recipe.trained])
     recipe.clip()

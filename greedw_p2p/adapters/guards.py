@@ -1,16 +1,17 @@
-"""Checks in the user's process that a script does nothing that the members do not repeat.
+"""Checks in the user's process that the script's next step is the one that the members compute.
 
-Callbacks and the body of a loop run only in the user's process. If they change the training, or use
-weights that this process does not have, the script ends with an error instead of a wrong result.
+Hooks and the body of a loop run only in the user's process. Each check returns a phrase that says
+what the script has changed, or "".
 """
 
 import copy
-import math
+import time
 import warnings
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from greedw_p2p.adapters.contents import MISSING
 from greedw_p2p.adapters.recipe import (
     Optimizer,
     PeriodicScheduler,
@@ -18,76 +19,19 @@ from greedw_p2p.adapters.recipe import (
     Scheduler,
     step_schedulers,
 )
-from greedw_p2p.adapters.recipe_summary import (
-    are_close,
-    hyperparameters_in,
-    hyperparameters_of,
-    is_same_loss,
-)
-from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.adapters.recipe_summary import are_close
+from greedw_p2p.adapters.step_inputs import Change, Path, StepInputs
+from greedw_p2p.adapters.step_probe import StepProbe
+from greedw_p2p.adapters.weight_averages import tensors_of
+from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple
-from greedw_p2p.pytorch.tensors import flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Tensor, torch
 
-_METADATA: Final = frozenset({
-    "__hash__", "__len__", "device", "dim", "dtype", "element_size", "get_device", "grad",
-    "grad_fn", "is_complex", "is_cpu", "is_cuda", "is_floating_point", "is_leaf", "is_meta",
-    "is_sparse", "layout", "ndim", "nelement", "numel", "requires_grad", "requires_grad_", "shape",
-    "size",
-})  # fmt: skip
-"""The attributes and methods of a parameter that neither read nor write its values."""
+_THOROUGH_INTERVAL_FACTOR: Final = 50
+"""Between kept steps, the comparison of all data takes at most a fiftieth of the time."""
 
-_LOSS_TOLERANCE: Final = 1e-4
-
-
-class OutdatedParameters:
-    """Makes every use of the trained parameters' values an error while they are locked."""
-
-    def __init__(self, recipe: Recipe, current_step: Callable[[], int]) -> None:
-        self._recipe, self._current_step = recipe, current_step
-        self._classes: Final[list[type]] = [type(parameter) for parameter in recipe.trained]
-
-        def intercept(_kind: type, *call: Any) -> object:  # noqa: ANN401
-            return self._intercept(*call)
-
-        members: dict[str, object] = {"__torch_function__": classmethod(intercept)}
-        self._locked_classes: Final = {
-            kind: type(kind.__name__, (kind,), members) for kind in set(self._classes)
-        }
-        self._is_locked = False
-
-    def lock(self) -> None:
-        """Forbid access to the values."""
-        if not self._is_locked:
-            for parameter, kind in zip(self._recipe.trained, self._classes, strict=True):
-                parameter.__class__ = self._locked_classes[kind]
-        self._is_locked = True
-
-    def unlock(self) -> None:
-        """Allow access to the values."""
-        if self._is_locked:
-            for parameter, kind in zip(self._recipe.trained, self._classes, strict=True):
-                parameter.__class__ = kind
-        self._is_locked = False
-
-    def _intercept(
-        self,
-        function: Any,  # noqa: ANN401
-        types: object,
-        args: tuple[Any, ...] = (),
-        kwargs: dict[str, Any] | None = None,
-    ) -> object:
-        is_property = function.__name__ in {"__get__", "__set__"}
-        if (function.__self__ if is_property else function).__name__ in _METADATA:
-            return torch.nn.Parameter.__torch_function__(function, types, args, kwargs or {})
-        used = set(map(id, flatten_arguments((args, kwargs))))
-        name = next(n for n, p in self._recipe.module.named_parameters() if id(p) in used)
-        step = self._current_step()
-        raise ProgramError(
-            f"the script uses {name} after step {step:,}, but the job has not kept the weights of "
-            "that step",
-            hint=f"name the interval at which it needs them: greedw run --keep-every {step}. An "
-            "average of the weights that is updated in every step belongs in the optimizer",
-        )
+_HARMLESS_CHANGES_MAX: Final = 2
+"""A variable that has changed this often without an effect is left to the probes at kept steps."""
 
 
 class ScheduleGuard:
@@ -105,40 +49,40 @@ class ScheduleGuard:
             PeriodicScheduler(_copy_scheduler(scheduler, self._planned), period)
             for scheduler, period in recipe.schedulers
         ]
-        self._trainable = self._trainable_flags()
+        self._parameters: Final = [*recipe.model.parameters(), *recipe.optimized]
+        self.trainable: Final = [(one, one.requires_grad) for one in self._parameters]
+        self._optimized: Final = list(map(id, recipe.optimized))
 
-    def check_step(self, step: int) -> None:
-        """Check the settings with which the script has taken a step, and plan the next one.
+    def check(self) -> str:
+        """Check the settings for the current step."""
+        if any(parameter.requires_grad != flag for parameter, flag in self.trainable):
+            return "frozen or unfrozen a parameter"
+        if list(map(id, self._recipe.optimized)) != self._optimized:
+            return "changed the optimizer's parameters"
+        if not self.is_planned(self._recipe.optimizer.param_groups):
+            return "set the learning rate or another optimizer setting"
+        return ""
 
-        Raises:
-            ProgramError: the script has changed the settings, or frozen or unfrozen a parameter.
-        """
-        optimizer = self._recipe.optimizer
-        if not are_close(hyperparameters_of(optimizer), hyperparameters_of(self._planned)):
-            raise ProgramError(
-                f"in step {step:,} the script has set the learning rate or another optimizer "
-                "setting itself, which the members do not repeat",
-                hint="express the change as a scheduler, such as LambdaLR",
-            )
-        if self._trainable_flags() != self._trainable:
-            raise ProgramError(
-                f"in step {step:,} the script has frozen or unfrozen a parameter, which the "
-                "members do not repeat",
-                hint="run each phase of the training as its own job",
-            )
+    def is_planned(self, groups: Sequence[dict[str, Any]]) -> bool:
+        """Return whether parameter groups have the planned numbers."""
+        planned = self._planned.param_groups
+        return len(groups) == len(planned) and all(
+            are_close(_numbers(group.get(name, value)), _numbers(value))
+            for group, own in zip(groups, planned, strict=True)
+            for name, value in own.items()
+            if name not in {"params", "fused", "foreach", "capturable"}
+        )
+
+    def advance(self, steps_done: int) -> None:
+        """Plan the step after this many."""
         with warnings.catch_warnings(action="ignore"):  # this optimizer never takes a step
-            step_schedulers(self._schedulers, step)
+            step_schedulers(self._schedulers, steps_done)
 
-    def check_job(self, step: int, groups: Sequence[dict[str, Any]]) -> None:
-        """Raise ProgramError unless the job's settings after a step are the planned ones."""
-        if not are_close(hyperparameters_in(groups), hyperparameters_of(self._planned)):
-            raise ProgramError(
-                f"after step {step:,} the members have another learning rate than the script",
-                hint="a scheduler must depend only on the number of its own steps",
-            )
 
-    def _trainable_flags(self) -> list[bool]:
-        return [parameter.requires_grad for parameter in self._recipe.optimized]
+def _numbers(value: Any) -> list[float]:  # noqa: ANN401
+    parts: Any = value if is_list_or_tuple(value) else [value]
+    scalars = (one for one in parts if not torch.is_tensor(one) or one.numel() == 1)
+    return [float(one) for one in scalars if hasattr(one, "__float__")]
 
 
 def _copy_scheduler(scheduler: Scheduler, optimizer: Optimizer) -> Scheduler:
@@ -152,32 +96,104 @@ def _copy_scheduler(scheduler: Scheduler, optimizer: Optimizer) -> Scheduler:
     return result
 
 
-class LossGuard:
-    """Detects any change to the loss, the data or the weights between two kept steps.
+def _followed_tensors(recipe: Recipe) -> list[Tensor]:
+    """Return the tensors that change in steps, which ``JobFollower`` checks."""
+    averages = (one for _, average, _ in recipe.weight_averages() for one in tensors_of(average))
+    return [*(tensor for _, tensor in recipe.state_tensors()), *averages]
 
-    The weights in this process stay constant from one kept step to the next. ``Recipe.probe`` must
-    therefore return the same loss at both ends of that interval. Both probes use the position of
-    the interval's first step, because a loss may have terms that apply only in some epochs.
+
+class InputGuard:
+    """Compares a step's inputs with those that the members have.
+
+    The weights in this process stay constant from one kept step to the next, and so must the result
+    of a probe. It decides about indirect inputs, and finds changes that no variable shows.
     """
 
-    def __init__(self, recipe: Recipe, step: int) -> None:
-        self._recipe, self._step = recipe, min(step, recipe.settings.steps - 1)
-        self._recorded = self._probe_or_nan()
+    def __init__(self, recipe: Recipe, step: int, ignored: set[Path]) -> None:
+        """Record the inputs. The paths of those without an effect are added to ``ignored``."""
+        self._recipe, self._ignored = recipe, ignored
+        self.inputs: Final = StepInputs(recipe.roots, recipe.writes.names)
+        self.inputs.omit(_followed_tensors(recipe))
+        self._probe: Final = StepProbe(recipe, step)
+        # What reading and computing change themselves, such as a cache, changes on members too.
+        for change in (*self._probe.calibrate(self.inputs), *recipe.writes.variables):
+            ignored.add(change.path)
+        self._harmless: Final = Counter[Path]()
+        self._next_thorough_s = 0.0
+        self.own_tensors: Final = set[int]()
+        """The ids of the tensors that the script updates and the step does not use."""
 
-    def _probe_or_nan(self) -> float:
-        # If the next step fails too, the job reports that after the script has saved this one.
-        with suppress(Exception):
-            return self._recipe.probe(self._step)
-        return math.nan
+    def changes(self, *, is_thorough: bool = True) -> list[Change]:
+        """Return the changed inputs."""
+        changes: list[Change] = []
+        for change in self.inputs.changes(is_thorough=is_thorough):
+            if change.path in self._ignored:
+                self.inputs.accept(change, forever=True)
+            else:
+                changes.append(change)
+        return changes
 
-    def check(self, first: int, last: int) -> None:
-        """Raise ProgramError if the loss has changed between two steps."""
-        has_failed = math.isnan(self._recorded)
-        loss = self._probe_or_nan() if has_failed else self._recipe.probe(self._step)
-        if not is_same_loss(loss, self._recorded, _LOSS_TOLERANCE):
-            raise ProgramError(
-                f"between the steps {first:,} and {last:,} the script has changed the weights, the "
-                "data or a variable of its loss, which the members do not repeat",
-                hint="compute such a value inside the loss, from the trainer's step or epoch, or "
-                "from a buffer of the model that counts the steps",
-            )
+    def thorough_changes(self, *, is_required: bool) -> list[Change] | None:
+        """Return ``changes``; None unless comparing all data is required or affordable."""
+        if (started_s := time.monotonic()) < self._next_thorough_s and not is_required:
+            return None
+        changes = self.changes()
+        elapsed_s = time.monotonic() - started_s
+        self._next_thorough_s = started_s + _THOROUGH_INTERVAL_FACTOR * elapsed_s
+        return changes
+
+    def check(self, changes: Sequence[Change], *, probes: bool = False) -> str:
+        """Judge some changes, and accept them if they have no effect. This needs the weights."""
+        direct = [change for change in changes if change.is_direct]
+        if direct or ((changes or probes) and self._probe.differs()):
+            names = list(dict.fromkeys(change.name for change in direct or changes))
+            return f"changed {format_names(names) if names else 'the samples or the loss'}"
+        for change in changes:
+            self._harmless[change.path] += 1
+            if self._harmless[change.path] >= _HARMLESS_CHANGES_MAX and change.key != "training":
+                self._ignored.add(change.path)
+            if change.key is MISSING and torch.is_tensor(change.input.value):
+                self.own_tensors.add(id(change.input.value))
+            self.inputs.accept(change)
+        return ""
+
+    def accept_state(self, step: int, loaded: Iterable[Tensor]) -> None:
+        """Take the tensors that have come from the job as the expected ones."""
+        known = set(map(id, loaded))
+        for found in self.inputs.inputs:
+            if id(found.value) in known:
+                found.record()
+        self._probe.record(step)
+
+
+class OwnStepWatch:
+    """Times the script's own steps, and finds the changes between them that a job would miss."""
+
+    def __init__(self, recipe: Recipe, ignored: set[Path]) -> None:
+        self._recipe, self._ignored = recipe, ignored
+        self._guards: tuple[ScheduleGuard, StepInputs] | None = None
+        self._began_s = self.step_s = 0.0
+        """The duration of the newest step; 0 if it is unknown."""
+
+    def has_changed(self) -> bool:
+        """Return whether the script has changed its training since the previous step began."""
+        recipe, has_changed = self._recipe, False
+        if self._guards is None:
+            inputs = StepInputs(recipe.roots, recipe.writes.names)
+            inputs.omit((*recipe.optimized, *_followed_tensors(recipe)))
+            self._guards = ScheduleGuard(recipe), inputs
+        schedule, inputs = self._guards
+        for change in inputs.changes(is_thorough=False):
+            is_relevant = change.is_direct and change.path not in self._ignored
+            inputs.accept(change, forever=not is_relevant)
+            has_changed |= is_relevant
+        if schedule.check():
+            self._guards, has_changed = (ScheduleGuard(recipe), inputs), True
+        self._began_s = time.monotonic()
+        return has_changed
+
+    def end_step(self, steps_done: int) -> None:
+        """Note the end of an optimizer step."""
+        if self._guards is not None:
+            self._guards[0].advance(steps_done)
+            self.step_s = time.monotonic() - self._began_s

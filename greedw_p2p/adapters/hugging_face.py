@@ -8,7 +8,7 @@ import math
 import os
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final
 
 from greedw_p2p.adapters.debugging import without_breakpoints
@@ -22,10 +22,11 @@ from greedw_p2p.adapters.recipe import (
     check_release,
     class_names,
     reinforcement_error,
+    repeatable_schedulers,
 )
 from greedw_p2p.adapters.remote_training import RemoteTraining
 from greedw_p2p.adapters.sample_orders import SamplerOrders
-from greedw_p2p.adapters.session import ScriptSession
+from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.side_effects import assigned, preserved, seeded
 from greedw_p2p.adapters.trainer_values import TrainerValues
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
@@ -67,7 +68,11 @@ def install(session: ScriptSession, module: Package) -> None:
         *args: object,
         **kwargs: object,
     ) -> object:
-        session.claim("Trainer.train()")
+        role = session.claim("Trainer.train()")
+        if role is TrainingRole.OWN:
+            return train(trainer, resume_from_checkpoint, *args, **kwargs)
+        if role is TrainingRole.SKIPPED:
+            return module.TrainOutput(0, 0.0, {})
         check_release("transformers", OLDEST_RELEASE)
         _check_supported(trainer)
         if session.is_member:  # it gets the checkpoint's state with the job
@@ -85,6 +90,8 @@ def install(session: ScriptSession, module: Package) -> None:
             trainer.remove_callback(adapter.callback)
             if adapter.remote_training is not None:
                 adapter.remote_training.finish()
+            adapter.use_own_scalers(are_used=True)
+            session.release()
 
     module.Trainer.train = train_as_job
 
@@ -120,6 +127,10 @@ class _TrainerAdapter:
         self.replacements: Final = ExitStack()
         self._restarts: Final = TrainerRestarts(trainer, session.restart_checkpoint)
         self._has_begun = self._has_read_step = False
+        self._scalers: list[tuple[Any, object]] = []
+        self._batches_done = 0
+        """The number of batches of the current step."""
+
         self._divides_by_items = self._divides_by_batches = False
 
     def replace_methods(self) -> None:
@@ -128,7 +139,13 @@ class _TrainerAdapter:
         self.replacements.enter_context(methods)
         self._restarts.prepare(self.replacements)
 
+    def use_own_scalers(self, *, are_used: bool) -> None:
+        """Enable the script's loss scaling, or disable it because the members scale the loss."""
+        for owner, scaler in self._scalers:
+            owner.scaler = scaler if are_used else torch.amp.GradScaler(enabled=False)
+
     def _follow(self, recipe: Recipe) -> None:
+        recipe.model.train()
         self.remote_training = self._session.follow(recipe)
         if self.remote_training is not None:
             self._restarts.follow(recipe, self.remote_training, self.replacements)
@@ -155,22 +172,34 @@ class _TrainerAdapter:
             self._session.record_batch(inputs)
             return self._own_step(model, inputs, num_items_in_batch)
         model.train()
-        batches = self._recipe.settings.batches_in(self.remote_training.step)
-        loss = self.remote_training.loss() / batches + self._restarts.pop_unlogged_loss()
-        self._values.replay(self.remote_training.values())
-        return torch.tensor(loss, device=self._trainer.args.device)
+        settings, remote_training = self._recipe.settings, self.remote_training
+        step, arguments = remote_training.step, self._trainer.args
+        if arguments.gradient_accumulation_steps != settings.accumulate or (
+            max(arguments.max_grad_norm or 0, 0) != settings.clip_norm
+        ):
+            remote_training.diverge("changed the gradient accumulation or the clipping")
+        index = step % settings.steps_per_epoch * settings.accumulate + self._batches_done
+        loss, batches = remote_training.begin_batch(index), settings.batches_in(step)
+        if self._scalers and not self._batches_done:
+            self.use_own_scalers(are_used=loss is None)
+        self._batches_done += 1
+        own_step = partial(self._own_step, model, inputs, num_items_in_batch)
+        if loss is None:
+            self._values.note_own_step()
+            return own_step() + self._restarts.pop_unlogged_loss()
+        self._values.replay(remote_training.values())
+        remote_training.skip_backward(own_step)
+        if self._batches_done == batches:  # no hook runs before the trainer clips
+            remote_training.skip_backward(self._recipe.clip)
+        loss = loss / batches + self._restarts.pop_unlogged_loss()
+        return torch.tensor(loss, device=arguments.device)
 
     def _on_train_begin(self, *_: object, train_dataloader: Loader, **__: object) -> None:
         trainer = self._trainer
         check_loader(train_dataloader)
-        if hasattr(train_dataloader.dataset, "set_epoch"):
-            raise ProgramError(
-                "a data set with set_epoch() is not supported: any sample may be read at any time",
-                hint="draw random transformations in __getitem__",
-            )
-        for owner in (trainer.accelerator, trainer.optimizer):  # the members scale the loss
-            if getattr(owner, "scaler", None) is not None:
-                owner.scaler = torch.amp.GradScaler(enabled=False)
+        owners = trainer.accelerator, trainer.optimizer
+        self._scalers = [(one, one.scaler) for one in owners if getattr(one, "scaler", None)]
+        self.use_own_scalers(are_used=False)
         optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         settings = self._settings(len(train_dataloader))
         self._recipe = Recipe(
@@ -178,10 +207,12 @@ class _TrainerAdapter:
             train_dataloader,
             SamplerOrders(train_dataloader, settings.batches_read),
             optimizer,
-            [PeriodicScheduler(trainer.lr_scheduler)],
+            repeatable_schedulers([PeriodicScheduler(trainer.lr_scheduler)]),
             settings,
             self._loss,
             self._batch_factor,
+            {"the trainer": trainer},
+            is_ending=lambda: trainer.control.should_training_stop,
             values=self._values,
             owners=[trainer],
             clips_model_only=True,
@@ -198,15 +229,13 @@ class _TrainerAdapter:
             self._follow(self._recipe)
 
     def _on_epoch_begin(self, *_: object, **__: object) -> None:
-        recipe, remote_training = self._recipe, self.remote_training if self._has_begun else None
-        if recipe and remote_training and remote_training.step % recipe.settings.steps_per_epoch:
-            raise ProgramError(
-                f"the script has ended an epoch early, after step {remote_training.step:,}, "
-                "which the members do not repeat",
-                hint="shorten the data set instead",
-            )
+        self._batches_done = 0
+        if self._recipe and self.remote_training and self._has_begun:
+            step = self.remote_training.step
+            self.remote_training.begin_epoch(-(-step // self._recipe.settings.steps_per_epoch))
 
     def _on_step_end(self, *_: object, **__: object) -> None:
+        self._batches_done = 0
         if self.remote_training is not None and self.remote_training.requested_checkpoint():
             self._trainer.control.should_save = True  # among the script's other checkpoints
 

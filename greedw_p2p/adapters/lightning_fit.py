@@ -1,20 +1,19 @@
 """The adapter for Lightning's ``Trainer.fit`` with automatic optimization.
 
-It wraps ``fit``, adds a callback, and replaces the module's ``training_step``. In the user's
-process, that method repeats the calls of ``log`` and ``append`` that the original makes with its
-loss. Other values of ``training_step`` are not available there.
+It wraps ``fit``, adds a callback, and replaces the module's ``training_step``. While a job computes
+the steps, that method returns the job's loss and repeats what the original logs.
 """
 
 import inspect
 import math
 import signal
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from importlib import import_module
-from itertools import zip_longest
-from typing import Final
+from typing import Any, Final
 
+from greedw_p2p.adapters.contents import version_of
 from greedw_p2p.adapters.lightning_restart import (
     FitRestarts,
     LightningTrainer,
@@ -32,26 +31,25 @@ from greedw_p2p.adapters.recipe import (
     adversarial_error,
     check_release,
     class_names,
+    repeatable_schedulers,
 )
 from greedw_p2p.adapters.remote_training import RemoteTraining
 from greedw_p2p.adapters.sample_orders import SamplerOrders
-from greedw_p2p.adapters.session import ScriptSession
+from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.side_effects import assigned, followed_by
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
-from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, torch
 
 OLDEST_RELEASE: Final = (2, 4)
 
-_UNSUPPORTED_CALLBACKS: Final = frozenset({
-    "BaseFinetuning", "BatchSizeFinder", "GradientAccumulationScheduler", "LearningRateFinder",
-    "ModelPruning", "StochasticWeightAveraging", "Timer", "WeightAveraging",
-})  # fmt: skip
-"""Callbacks that change the training while it runs, or that need the weights at unknown steps."""
+_UNSUPPORTED_CALLBACKS: Final = frozenset(
+    {"BatchSizeFinder", "GradientAccumulationScheduler", "LearningRateFinder"}
+)
+"""Callbacks that change the length of the training."""
 
 
 def install(session: ScriptSession, package: Package) -> None:
@@ -62,7 +60,10 @@ def install(session: ScriptSession, package: Package) -> None:
 
     @wraps(fit)
     def fit_as_job(*args: object, **kwargs: object) -> None:
-        session.claim("Trainer.fit()")
+        if (role := session.claim("Trainer.fit()")) is not TrainingRole.JOB:
+            if role is TrainingRole.OWN:
+                fit(*args, **kwargs)
+            return
         check_release(package.__name__, OLDEST_RELEASE)
         call = inspect.signature(fit).bind(*args, **kwargs)
         trainer, model = call.arguments["self"], call.arguments["model"]
@@ -84,6 +85,7 @@ def install(session: ScriptSession, package: Package) -> None:
             trainer.callbacks.remove(adapter.callback)
             if adapter.remote_training is not None:
                 adapter.remote_training.finish()
+            session.release()
 
     package.Trainer.fit = fit_as_job
 
@@ -93,9 +95,8 @@ def _check_supported(trainer: LightningTrainer, module: Module) -> None:
         raise adversarial_error("the module uses manual optimization")
     for callback in trainer.callbacks:
         if _UNSUPPORTED_CALLBACKS & class_names(callback):
-            name = "max_time" if "Timer" in class_names(callback) else type(callback).__name__
             raise ProgramError(
-                f"{name} is not supported, because callbacks run only in the user's process",
+                f"{type(callback).__name__} is not supported: it changes the number of steps",
                 hint="remove it, or run this script with python",
             )
     if trainer.world_size > 1:
@@ -137,7 +138,8 @@ class _FitAdapter:
         self.remote_training: RemoteTraining | None = None
         self._recipe: Recipe | None = None
         self._no_loggers, self._has_begun = dummy_loggers(package), False
-        self._first_batch: Batch = None
+        self._batch_stamp: object = None
+        self._scaler: object = None
         self._position, self._has_read_step = BatchPosition(0, 0), False
         self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
         self._values: Final = LightningValues(module, self._step_at)
@@ -155,25 +157,31 @@ class _FitAdapter:
         loader, (optimizer,) = trainer.train_dataloader, trainer.optimizers
         check_loader(loader)
         settings = self._settings()
-        if getattr(trainer.precision_plugin, "scaler", None) is not None:
-            trainer.precision_plugin.scaler = None  # the members scale the loss
+        self._scaler = getattr(trainer.precision_plugin, "scaler", None)
+        if self._scaler is not None:  # the members scale the loss
+            self.replacements.enter_context(assigned(trainer.precision_plugin, scaler=None))
         epoch = settings.steps_per_epoch
         self._recipe = Recipe(
             self._module,
             loader,
             SamplerOrders(loader, settings.batches_read, is_started=True),
             optimizer,
-            [
+            repeatable_schedulers(
                 PeriodicScheduler(
                     c.scheduler, c.frequency * (epoch if c.interval == "epoch" else 1)
                 )
                 for c in trainer.lr_scheduler_configs
-            ],
+                if not c.reduce_on_plateau
+            ),
             settings,
             self._loss,
             lambda _: 1 / settings.accumulate,
+            {"the data module": trainer.datamodule},
             self._prepare,
+            is_ending=lambda: trainer.should_stop and not (trainer.min_epochs or trainer.min_steps),
+            framework_averages=self._averaging_rules,
             values=self._values,
+            repeats_lists=True,
             find_obstacle=self._find_obstacle,
             has_read_step=lambda: self._has_read_step,
         )
@@ -193,9 +201,24 @@ class _FitAdapter:
         self.remote_training = self._session.follow(recipe)
         if self.remote_training is not None:
             self.restarts.follow(recipe, self.remote_training, self.replacements)
+            loop, begin_epoch = self._trainer.fit_loop, self.remote_training.begin_epoch
+            after_hooks = followed_by(
+                loop, "on_advance_start", lambda: begin_epoch(loop.trainer.current_epoch)
+            )
+            self.replacements.enter_context(after_hooks)
 
-    def _on_batch_start(self, _trainer: object, _module: object, batch: Batch, _index: int) -> None:
-        self._first_batch = None if self._has_begun else copy_batch(batch)
+    def _averaging_rules(self) -> dict[int, Callable[[int], bool]]:
+        return {
+            id(one._average_model): partial(_is_update_due, one)  # noqa: SLF001 - it has no property
+            for one in _averaging_callbacks(self._trainer)
+        }
+
+    def _on_batch_start(self, _trainer: object, _module: object, batch: Batch, index: int) -> None:
+        self._batch_stamp = _stamp_of(batch)
+        if self._scaler is not None and self.remote_training is not None:
+            is_following = self.remote_training.is_following
+            if not index % self._trainer.accumulate_grad_batches:
+                self._trainer.precision_plugin.scaler = None if is_following else self._scaler
 
     def _on_batch_end(self, *_: object) -> None:
         self.restarts.complete_epoch_means()
@@ -217,7 +240,7 @@ class _FitAdapter:
         assert self._recipe is not None, "on_train_start precedes the first step"
         if not self._has_begun:
             self._has_begun = True
-            if not _are_equal(batch, self._first_batch):
+            if _stamp_of(batch) != self._batch_stamp:
                 raise ProgramError(
                     "on_train_batch_start changes the batch, which the members do not repeat",
                     hint="move that code to on_after_batch_transfer or training_step",
@@ -232,18 +255,34 @@ class _FitAdapter:
             self._session.record_batch(batch)
             output = self._call_own_step(batch, batch_idx)
             return self._recipe.substitute_loss() if output is None else output
-        settings, step = self._recipe.settings, self.remote_training.step
-        if batch_idx // settings.accumulate != step % settings.steps_per_epoch:
-            raise ProgramError(
-                f"the script has skipped batches before step {step + 1:,}, which the members do "
-                "not repeat",
-                hint="shorten the data set instead, or resume from the end of an epoch",
-            )
-        mean = self.remote_training.loss() * settings.accumulate / settings.batches_in(step)
-        if self.remote_training.is_skipped:
+        return self._followed_step(self._recipe, self.remote_training, batch, batch_idx)
+
+    def _followed_step(
+        self, recipe: Recipe, remote_training: RemoteTraining, batch: Batch, index: int
+    ) -> object:
+        trainer, settings, step = self._trainer, recipe.settings, remote_training.step
+        if _stamp_of(batch) != self._batch_stamp:
+            remote_training.diverge("changed a batch in on_train_batch_start")
+        if (
+            trainer.accumulate_grad_batches != settings.accumulate
+            or max(trainer.gradient_clip_val or 0, 0) != settings.clip_norm
+            or trainer.optimizers != [recipe.optimizer]
+        ):
+            remote_training.diverge("changed the optimizer, the accumulation or the clipping")
+        if (total := remote_training.begin_batch(index)) is None:
+            return self._call_own_step(batch, index)
+        if remote_training.is_skipped:
             return None
+
+        def backward() -> None:
+            with torch.enable_grad():
+                if (own := self._loss(batch, BatchPosition(step, index))) is not None:
+                    (own / settings.accumulate).backward()
+
+        mean = total * settings.accumulate / settings.batches_in(step)
         loss = torch.tensor(mean, device=self._module.device, requires_grad=True)
-        return self._values.replay(loss, self.remote_training.values())
+        loss.register_hook(lambda _: remote_training.skip_backward(backward))  # pyright: ignore[reportUnknownLambdaType]
+        return self._values.replay(loss, remote_training.values())
 
     def _save_checkpoint(
         self, filepath: object, weights_only: object = None, **more: object
@@ -346,9 +385,15 @@ class _FitAdapter:
         return type(own_class.__name__, (own_class,), members)
 
 
-def _are_equal(batch: Batch, other: Batch) -> bool:
-    tensors = ([t for t in flatten_arguments(one) if torch.is_tensor(t)] for one in (batch, other))
-    return all(
-        one is not None and two is not None and are_same(one, two)
-        for one, two in zip_longest(*tensors)
-    )
+def _stamp_of(batch: Batch) -> list[tuple[int, int]]:
+    """Return a value that changes when a part of a batch is replaced or modified."""
+    parts: Any = flatten_arguments(batch)
+    return [(id(one), version_of(one) if torch.is_tensor(one) else 0) for one in parts]
+
+
+def _averaging_callbacks(trainer: LightningTrainer) -> list[Any]:
+    return [one for one in trainer.callbacks if "WeightAveraging" in class_names(one)]
+
+
+def _is_update_due(callback: Any, steps_done: int) -> bool:  # noqa: ANN401
+    return bool(callback.should_update(step_idx=steps_done - 1))

@@ -87,9 +87,6 @@ class FitRestarts:
                 replacements.enter_context(assigned(callback, file_exists=exists))
         if not state:
             return
-        for writer in self._csv_writers():
-            if stored := state["csv"].get(writer.metrics_file_path):
-                _restore_csv(writer, *stored)
         restore_optimizer_settings(recipe, state["optimizer"])
         trainer.callback_metrics.update(state["callback_metrics"])
         trainer.logged_metrics.update(state["logged_metrics"])
@@ -103,6 +100,10 @@ class FitRestarts:
     ) -> None:
         """Write a checkpoint whenever the script has evaluated and saved a kept step."""
         loop = self._trainer.fit_loop
+        # Until now, a restart's set-up could not overwrite files.
+        for writer in self._csv_writers() if self._state else ():
+            if stored := self._state["csv"].get(writer.metrics_file_path):
+                _restore_csv(writer, *stored)
 
         def after_batch(*_: object) -> None:
             # With accumulation, a validation may follow any batch of the next step.

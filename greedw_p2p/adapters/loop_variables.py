@@ -12,7 +12,7 @@ from itertools import islice
 from types import FrameType
 from typing import Any, Final
 
-from greedw_p2p.adapters.recipe_summary import named_tensors
+from greedw_p2p.adapters.recipe import named_tensors
 from greedw_p2p.adapters.restart import ChangedAttributes, contents_of
 from greedw_p2p.pytorch.tensors import Module, torch
 

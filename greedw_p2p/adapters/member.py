@@ -11,7 +11,7 @@ import sys
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -24,15 +24,12 @@ from greedw_p2p.adapters.recipe import (
     Recipe,
     step_schedulers,
 )
-from greedw_p2p.adapters.recipe_summary import (
-    ScriptLaunch,
-    load_start,
-    optimizer_state_of,
-    set_optimizer_state,
-)
+from greedw_p2p.adapters.recipe_summary import ScriptLaunch
 from greedw_p2p.adapters.script_thread import ScriptThread
+from greedw_p2p.adapters.start_state import load_start, optimizer_state_of, set_optimizer_state
 from greedw_p2p.adapters.step_values import GRADIENT_NORM, PartValues, RowLayout, collecting
 from greedw_p2p.adapters.value_trials import label_weight
+from greedw_p2p.adapters.weight_averages import AverageUpdates
 from greedw_p2p.description.program_settings import (
     ZERO_LOSS,
     BatchSlicing,
@@ -42,7 +39,7 @@ from greedw_p2p.description.program_settings import (
 )
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.program_errors import ProgramError, format_names
-from greedw_p2p.programs.batches import BatchSlice, SlicingError, rows_of
+from greedw_p2p.programs.batches import BatchSlice, SlicingError, WeightedBatches, rows_of
 from greedw_p2p.programs.observations import Inspection
 from greedw_p2p.programs.program import Batch, Functions, Program, SampleOrders
 from greedw_p2p.programs.type_guards import is_pair
@@ -82,6 +79,7 @@ class ScriptProgram(Program):
 
         with self.wrap_errors("the set-up"):
             recipe = self._recipe = self._thread.start()
+            recipe.average_rules[:] = self._recipe_summary.average_rules
             if launch.start_file:
                 load_start(recipe, self._start_file, with_model=True)
             else:
@@ -260,14 +258,25 @@ class ScriptProgram(Program):
 
     def _loss(self, _model: Module, batch: Batch) -> Loss:
         try:
-            return (
-                self._slice_loss(batch)
-                if isinstance(batch, BatchSlice)
-                else self._scaled_loss(batch)
-            )
+            if isinstance(batch, WeightedBatches):
+                return self._weighted_sum(batch)
+            if isinstance(batch, BatchSlice):
+                return self._slice_loss(batch)
+            loss = self._scaled_loss(batch)
+            is_whole_mean = self._is_whole_batch and not self._is_dry_run and not is_pair(loss)
+            return label_means.without_empty_mean(loss) if is_whole_mean else loss
         except SlicingError as error:
             error.hint = f"to keep batches whole, use --micro-batch {self.batch_size}"
             raise
+
+    def _weighted_sum(self, batches: WeightedBatches) -> Loss:
+        total = torch.zeros((), device=self._recipe.trained[0].device)
+        for batch, weight in batches.terms:
+            total = total + weight * label_means.without_empty_mean(self._scaled_loss(batch))
+        if batches.terms and (part := self._parts.get(self._part.start)):
+            # The last call has recorded the values of other samples than the part's.
+            self._parts[self._part.start] = part._replace(values=dict.fromkeys(part.values))
+        return total
 
     def _slice_loss(self, part: BatchSlice) -> Loss:
         field = part.slicing.labels
@@ -323,8 +332,16 @@ class ScriptProgram(Program):
             set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
         schedule = _Schedule(self._recipe, self._recipe_summary.settings)
         is_measured = GRADIENT_NORM in self._recipe_summary.value_names
-        self._clipping = _Clipping(self._recipe, schedule, is_measured=is_measured)
-        return self._clipping, self._recipe.optimizer, schedule, *self._recipe.averages
+        recipe = self._recipe
+        averages = [
+            AverageUpdates(
+                *recipe.average_of(rule), partial(recipe.is_average_due, rule), self.first_step
+            )
+            for rule in recipe.average_rules
+        ]
+        self._clipping = _Clipping(recipe, schedule, is_measured=is_measured)
+        self._clipping.averages = averages
+        return self._clipping, recipe.optimizer, schedule, *averages
 
 
 def gradient_norm_in(snapshot: Snapshot, step: int) -> float | None:
@@ -340,11 +357,15 @@ class _Clipping:
         self._recipe, self._schedule, self._is_measured = recipe, schedule, is_measured
         self.norm: Tensor | None = None
         self._step = 0
+        self.averages: Sequence[AverageUpdates] = ()
+        """Their pending updates need the weights from before the optimizer's step."""
 
     def norm_of(self, step: int) -> Tensor | None:
         return self.norm if step == self._step else None
 
     def step(self) -> None:
+        for average in self.averages:
+            average.apply_pending()
         recipe, limit = self._recipe, self._recipe.settings.clip_norm
         if not self._is_measured:
             recipe.clip()

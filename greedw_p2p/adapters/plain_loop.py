@@ -3,27 +3,27 @@
 import dis
 import inspect
 import warnings
-from collections.abc import Iterator, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import Any, Final
 
 import msgspec
 
-from greedw_p2p.adapters.loaders import Loader, read_batches
+from greedw_p2p.adapters.loaders import Loader
 from greedw_p2p.adapters.loop_variables import LoopVariables
+from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
     Loss,
     Optimizer,
     PeriodicScheduler,
     Recipe,
+    repeatable_schedulers,
     step_schedulers,
 )
 from greedw_p2p.adapters.remote_training import RemoteTraining
-from greedw_p2p.adapters.restart import RestartCheckpoint
 from greedw_p2p.adapters.sample_orders import SamplerOrders
-from greedw_p2p.adapters.session import SESSIONS, ScriptSession
+from greedw_p2p.adapters.session import SESSIONS, ScriptSession, TrainingRole
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import to_device
@@ -53,17 +53,28 @@ def step_losses(
     ``step_type`` is the class in which the script gets them.
     """
     session = SESSIONS[0] if SESSIONS else None
-    if session is not None:
-        session.claim("greedw.train()")
+    role = TrainingRole.OWN if session is None else session.claim("greedw.train()")
+    if role is TrainingRole.SKIPPED:
+        return iter(())
+    if schedulers != repeatable_schedulers(schedulers):
+        name = type(schedulers[0].scheduler).__name__
+        raise ProgramError(
+            f"greedw.train cannot step {name}",
+            hint="omit the argument, and call scheduler.step() in the loop when step.ends_epoch",
+        )
+    if session is not None and role is TrainingRole.JOB:
         settings = _resumed(session, settings, schedulers)
     if not any(module.training for module in model.modules()):
         model.train()
     modes = [(module, module.training) for module in model.modules()]
 
-    def loss(batch: Batch, _: BatchPosition) -> Loss:
-        for module, is_training in modes:  # the loop's body may have evaluated the model
+    def restore_modes() -> None:  # the loop's body may have evaluated the model
+        for module, is_training in modes:
             if module.training != is_training:
                 module.training = is_training
+
+    def loss(batch: Batch, _: BatchPosition) -> Loss:
+        restore_modes()
         return _checked(loss_function(model, batch))
 
     recipe = Recipe(
@@ -75,16 +86,52 @@ def step_losses(
         settings,
         loss,
         lambda batches: 1 / batches,
+        {"the loss function": loss_function},
         lambda batch, _: to_device(batch, next(model.parameters()).device),
     )
     optimizer.zero_grad()
-    if session is None:
-        return _train_locally(recipe, None)
+    if session is None or role is TrainingRole.OWN:
+        recipe.orders.of(0)  # a sampler that no job could use is refused under python too
+        return _steps(recipe)
     session.watch_optimizer(optimizer)
     remote_training = session.follow(recipe)
     if remote_training is None:  # the member suspends this step, so no more of the script runs
-        return iter([next(_train_locally(recipe, session))])
-    return _follow(recipe, remote_training, session.restart_checkpoint, step_type)
+        batches = StepBatches(recipe, recipe.orders.batches).of(0)
+        compute_gradient(recipe, 0, batches, observe=session.record_batch)
+        optimizer.step()
+        raise AssertionError("the member's thread stays suspended")
+    steps = _steps(recipe, remote_training, restore_modes)
+    return _follow(recipe, steps, remote_training, session, step_type)
+
+
+def _steps(
+    recipe: Recipe,
+    remote_training: RemoteTraining | None = None,
+    restore_modes: Callable[[], None] = lambda: None,
+) -> Iterator[tuple[int, float]]:
+    """Take the steps. Those that the job does not compute are computed here."""
+    settings, order = recipe.settings, list[list[int]]()
+    batches = StepBatches(recipe, lambda _: order)
+    for epoch in range(settings.first_step // settings.steps_per_epoch):
+        recipe.orders.draw_original(epoch)  # a sampler may have a state
+    for step in range(settings.first_step, settings.steps):
+        epoch, offset = divmod(step, settings.steps_per_epoch)
+        is_new_epoch, loss = step == settings.first_step or not offset, None
+        if remote_training is not None:
+            restore_modes()
+            if is_new_epoch:
+                remote_training.begin_epoch(epoch, is_exact=True)
+            loss = remote_training.begin_batch()
+        if is_new_epoch:
+            order = recipe.orders.draw_original(epoch)
+        if loss is None:
+            loss = compute_gradient(recipe, step, batches.of(step))
+        elif is_new_epoch:  # a loader draws a seed, and later random numbers depend on that
+            torch.empty((), dtype=torch.int64).random_()
+        recipe.optimizer.step()
+        recipe.optimizer.zero_grad()
+        step_schedulers(recipe.schedulers, step + 1)
+        yield step + 1, loss
 
 
 def _resumed(
@@ -118,23 +165,21 @@ def _checked(loss: Any) -> Loss:  # noqa: ANN401
 
 def _follow(
     recipe: Recipe,
+    steps: Iterator[tuple[int, float]],
     remote_training: RemoteTraining,
-    restart: RestartCheckpoint | None,
+    session: ScriptSession,
     step_type: type[Any],
 ) -> Iterator[tuple[int, float]]:
     frame = _loop_frame()
     assert frame is not None, "the script advances the loop"
     variables = LoopVariables(frame, recipe.module, step_type)
     try:
-        if restart is not None:
+        if (restart := session.restart_checkpoint) is not None:
             variables.restore(restart.read(_VARIABLES))
             if restart.has(_LEFT):
                 return
-        while remote_training.step < recipe.settings.steps:
-            loss = remote_training.loss()
-            recipe.optimizer.step()
-            step_schedulers(recipe.schedulers, remote_training.step)
-            yield remote_training.step, loss
+        for result in steps:
+            yield result
             if remote_training.save_restart(lambda: {_VARIABLES: variables.state()}) is None:
                 remote_training.record_resume_point()
     except GeneratorExit:
@@ -143,6 +188,7 @@ def _follow(
         raise
     finally:
         remote_training.finish()
+        session.release()
 
 
 def _is_left_on_purpose() -> bool:
@@ -162,43 +208,3 @@ def _loop_frame() -> FrameType | None:
     ):
         frame = frame.f_back
     return frame
-
-
-def _train_locally(recipe: Recipe, session: ScriptSession | None) -> Iterator[tuple[int, float]]:
-    settings = recipe.settings
-    batches: Iterator[Batch] = iter(())
-    for step in range(settings.first_step, settings.steps):
-        epoch, offset = divmod(step, settings.steps_per_epoch)
-        first = offset * settings.accumulate
-        if step == settings.first_step or not offset:
-            batches = _read_epoch(recipe, epoch, first)
-        count, total, weight = settings.batches_in(step), 0.0, 0.0
-        for index, loaded in enumerate(islice(batches, count), first):
-            batch = recipe.prepare(loaded, position := BatchPosition(step, index))
-            if session is not None:
-                session.record_batch(batch)
-            found: Any = recipe.loss(batch, position)
-            if is_pair(found):  # keep the gradient equal to the weighted mean so far
-                factor = weight / ((weight := weight + found[1]) or 1.0)
-                _scale_gradients(recipe, factor)
-                loss, total = found[0] / (weight or 1.0), total * factor
-            else:
-                loss = found / count
-            loss.backward()
-            total += float(loss.detach())
-        recipe.clip()
-        recipe.optimizer.step()
-        recipe.optimizer.zero_grad()
-        step_schedulers(recipe.schedulers, step + 1)
-        yield step + 1, total
-
-
-def _scale_gradients(recipe: Recipe, factor: float) -> None:
-    for parameter in recipe.optimized:
-        if parameter.grad is not None:
-            parameter.grad *= factor
-
-
-def _read_epoch(recipe: Recipe, epoch: int, first: int) -> Iterator[Batch]:
-    """Read an epoch's batches with the loader's settings, in the order that a job would use."""
-    return read_batches(recipe.loader, list(recipe.orders.batches(epoch, first)))

@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -10,16 +10,20 @@ from itertools import starmap
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.debugging import without_breakpoints
+from greedw_p2p.adapters.loader_layers import base_of
 from greedw_p2p.adapters.loaders import Loader, collate_of, dataset_of
 from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.side_effects import preserved, seeded
+from greedw_p2p.adapters.step_inputs import COLLATE_ROOT, DATA_ROOT, MODEL_ROOT, StepInputs
 from greedw_p2p.adapters.step_values import StepValues
+from greedw_p2p.adapters.step_writes import StepWrites
+from greedw_p2p.adapters.weight_averages import AverageRule, averages_of
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.seeding import seed_global_generators
-from greedw_p2p.programs.type_guards import is_pair
+from greedw_p2p.programs.type_guards import attributes_of, is_pair
 from greedw_p2p.pytorch.state.program_optimizer import averaging_obstacle
 from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
 
@@ -34,7 +38,7 @@ _TRIED_BATCHES_MAX: Final = 64
 _READING_TOLERANCE: Final = 1e-5
 _PLATEAU_SCHEDULERS: Final = frozenset({"ReduceLROnPlateau", "GreedyLR"})
 
-_NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
+NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
 
 
 class BatchPosition(NamedTuple):
@@ -74,6 +78,9 @@ class Recipe:
     batch_factor: Callable[[int], float]
     """Returns the factor on each batch's loss in a step of that many batches."""
 
+    sources: Mapping[str, object] = field(default_factory=dict[str, object])
+    """The objects of the script that compute the loss, besides the model."""
+
     prepare: Callable[[Batch, BatchPosition], Batch] = lambda batch, _: batch
     """Converts a batch of the loader to the argument of ``loss``."""
 
@@ -90,20 +97,83 @@ class Recipe:
     has_read_step: Callable[[], bool] = lambda: False
     """Returns whether any call of ``prepare`` or ``loss`` has used its position's step."""
 
-    def __post_init__(self) -> None:
-        for scheduler, _ in self.schedulers:
-            name = type(scheduler).__name__
-            if _PLATEAU_SCHEDULERS & class_names(scheduler):
-                raise ProgramError(
-                    f"{name} is not supported: the members do not wait for the script's evaluation",
-                    hint="use a schedule that depends only on the step, such as CosineAnnealingLR; "
-                    "or use greedw train, which supports ReduceLROnPlateau",
-                )
-            if not isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler):
-                raise ProgramError(
-                    f"the scheduler {name} is not supported: it is not a PyTorch LRScheduler",
-                    hint="express the schedule as torch.optim.lr_scheduler.LambdaLR",
-                )
+    repeats_lists: bool = False
+    """Whether ``values`` handles what a step appends to the lists of the model."""
+
+    is_ending: Callable[[], bool] = lambda: False
+    """Returns whether the script has decided to end its training early."""
+
+    average_rules: list[AverageRule] = field(default_factory=list[AverageRule])
+    """The weight averages that members update. The user's process chooses them."""
+
+    framework_averages: Callable[[], Mapping[int, Callable[[int], bool]]] = dict
+    """Returns, by the id of an average, whether the framework updates it after a step."""
+
+    @cached_property
+    def writes(self) -> StepWrites:
+        """What a step writes, and the names that its own code reads."""
+        roots = {name: root for name, root in self.roots.items() if name != DATA_ROOT}
+        with self._seeded(), preserved(self.model, self.owners):
+            return StepWrites(roots, self.optimized, lambda: self.small_loss(0))
+
+    @property
+    def roots(self) -> dict[str, object]:
+        """The objects from which a step reaches its inputs, by their names in messages."""
+        loader = base_of(self.loader)
+        own = {DATA_ROOT: loader.dataset, MODEL_ROOT: self.model, COLLATE_ROOT: loader.collate_fn}
+        return own | dict(self.sources)
+
+    def state_tensors(self) -> list[tuple[str, Tensor]]:
+        """Return the tensors that a step changes, with their names."""
+        changed = set(map(id, (*self.trained, *self.writes.current_tensors())))
+        return [
+            (name, tensor)
+            for name, tensor in named_tensors(self.module).items()
+            if id(tensor) in changed or name.endswith(NORMALIZATION_BUFFERS)
+        ]
+
+    def forget_objects(self) -> None:
+        """Examine the script's objects again, because they have changed."""
+        for name in (
+            "trained",
+            "module",
+            "writes",
+            "first_probe",
+            "generators",
+            "dataset",
+            "collate",
+        ):
+            vars(self).pop(name, None)
+
+    def weight_averages(self) -> list[tuple[int, Module, Module]]:
+        """Return the number, the average and the model of those that a step does not use."""
+        if not (found := list(averages_of(self.optimized))):
+            return []
+        inputs = StepInputs(self.roots, self.writes.names, with_data=False).inputs
+        used = {id(one.value) for one in inputs if one.is_direct}
+        return [one for one in found if id(one[1]) not in used]
+
+    def expected_average_rules(self) -> list[AverageRule]:
+        """Guess the rules before the training. Equal weights usually mean updates by epoch."""
+        decided = self.framework_averages()
+        return [
+            AverageRule(number, 0 if id(average) in decided else 1)
+            for number, average, _ in self.weight_averages()
+            if id(average) in decided or average.avg_fn or average.multi_avg_fn
+        ]
+
+    def is_average_due(self, rule: AverageRule, steps_done: int) -> bool:
+        """Return whether an average is updated after this number of steps."""
+        if rule.period:
+            return steps_done % rule.period == rule.phase
+        return self.framework_averages()[id(self.average_of(rule)[0])](steps_done)
+
+    def average_of(self, rule: AverageRule) -> tuple[Module, Module]:
+        """Return a rule's average and its model; raises ProgramError."""
+        for number, average, model in averages_of(self.optimized):
+            if number == rule.number:
+                return average, model
+        raise ProgramError("the script has not created the same AveragedModel on this machine")
 
     @cached_property
     def dataset(self) -> Any:  # noqa: ANN401
@@ -116,11 +186,6 @@ class Recipe:
         return collate_of(self.loader)
 
     @cached_property
-    def averages(self) -> list[Any]:
-        """The weight averages that members update after each step."""
-        return []
-
-    @cached_property
     def trained(self) -> list[Tensor]:
         """The parameters that the optimizer updates."""
         return [parameter for parameter in self.optimized if parameter.requires_grad]
@@ -129,7 +194,7 @@ class Recipe:
     def generators(self) -> ProgramGenerators:
         """The script's own random number generators."""
         generators, script = ProgramGenerators(), vars(sys.modules["__main__"]).values()
-        generators.search([self.module, self.loss, self.loader.dataset, self.loader.collate_fn])
+        generators.search([self.model, self.loss, self.dataset, self.collate])
         generators.search(script)
         return generators
 
@@ -176,7 +241,7 @@ class Recipe:
     def first_probe(self) -> FirstProbe:
         """The result of ``probe`` before the training, which several checks share."""
         buffers = self.module.named_buffers
-        before = {n: b.clone() for n, b in buffers() if not n.endswith(_NORMALIZATION_BUFFERS)}
+        before = {n: b.clone() for n, b in buffers() if not n.endswith(NORMALIZATION_BUFFERS)}
         changed: list[str] = []
 
         def is_changed(name: str, now: Tensor) -> bool:
@@ -191,16 +256,37 @@ class Recipe:
     @contextmanager
     def dry_run(self) -> Generator[None]:
         """Return a seeded context for greedw's own calls of the loss, and undo their effects."""
-        with (
-            without_breakpoints(),
-            seeded(0),
-            self.generators.restoring(),
-            preserved(self.module, self.owners),
-        ):
+        with self._seeded(), self.undoing():
             yield
 
+    @contextmanager
+    def undoing(self) -> Generator[None]:
+        """Return a context that undoes the effects of calls of the loss, but not its draws."""
+        with self.writes.undoing(), preserved(self.model, self.owners):
+            yield
+
+    @contextmanager
+    def _seeded(self) -> Generator[None]:
+        with without_breakpoints(), seeded(0), self.generators.restoring():
+            yield
+
+    def small_loss(self, step: int, data_seed: int = 0, first: int = 0) -> Tensor:
+        """Return the loss of two samples, or of a whole batch if it needs that, in a dry run."""
+        found: Any = None
+        with suppress(Exception):
+            found = self._first_loss(self.dry_run_batches(step, data_seed, size=2, first=first))
+        if found is None or not (found[0] if is_pair(found) else found).isfinite().all():
+            found = self._first_loss(self.dry_run_batches(step, data_seed, first=first))
+        return found[0] if is_pair(found) else found
+
     def dry_run_batches(
-        self, step: int = 0, data_seed: int = 0, *, batched: bool = False
+        self,
+        step: int = 0,
+        data_seed: int = 0,
+        *,
+        batched: bool = False,
+        size: int = 0,
+        first: int = 0,
     ) -> Iterator[tuple[Batch, BatchPosition]]:
         """Yield the first samples, and then other batches for as long as the script skips them.
 
@@ -208,9 +294,9 @@ class Recipe:
             ProgramError: the caller has found no batch with a loss.
         """
         data, settings = self.dataset, self.settings
-        size = min(self.orders.batch_size, len(data))
+        size = min(size or len(data), self.orders.batch_size, len(data))
         for index in range(_TRIED_BATCHES_MAX):
-            numbers = [(index * size + offset) % len(data) for offset in range(size)]
+            numbers = [(first + index * size + offset) % len(data) for offset in range(size)]
             later = index if 2 * index < _TRIED_BATCHES_MAX else settings.steps_per_epoch + index
             position = BatchPosition((step + later) % settings.steps, index % settings.batches)
             self.seed(data_seed)
@@ -258,6 +344,8 @@ class Recipe:
         """Return why the script cannot train with local SGD, or else ""."""
         if obstacle := averaging_obstacle([self.optimizer]):
             return obstacle
+        if self.average_rules:
+            return "the script keeps an average of the weights"
         changed = self.first_probe.changed_buffers
         # A buffer that counts steps would advance by one machine's steps only.
         return f"each step changes the buffer {changed[0]}" if changed else ""
@@ -269,7 +357,7 @@ class Recipe:
 
     @cached_property
     def module(self) -> Module:
-        """The model, together with the optimizer's other parameters, such as those of a loss."""
+        """The model, with the optimizer's other parameters and all tensors that a step writes."""
         known = set(map(id, self.model.parameters()))
         others = [parameter for parameter in self.trained if id(parameter) not in known]
         if not all(isinstance(parameter, torch.nn.Parameter) for parameter in others):
@@ -277,9 +365,45 @@ class Recipe:
                 "the optimizer updates a tensor that is not a parameter",
                 hint="wrap it in torch.nn.Parameter",
             )
-        if not others:
-            return self.model
-        return torch.nn.ModuleDict({"model": self.model, "loss": torch.nn.ParameterList(others)})
+        parts = {"loss": torch.nn.ParameterList(others)} if others else {}
+        if (outside := self.writes.outside_of(self.model)) is not None:
+            parts["outside"] = outside
+        return torch.nn.ModuleDict({"model": self.model, **parts}) if parts else self.model
+
+
+def named_tensors(module: Module) -> dict[str, Tensor]:
+    """Return a model's parameters, buffers and other tensors under all their names."""
+    tensors = dict(module.named_parameters(remove_duplicate=False))
+    for path, part in module.named_modules():
+        plain = ((k, v) for k, v in attributes_of(part).items() if isinstance(v, torch.Tensor))
+        tensors |= {f"{path}.{key}".lstrip("."): value for key, value in plain}
+    return tensors | dict(module.named_buffers(remove_duplicate=False))
+
+
+def repeatable_schedulers(schedulers: Iterable[PeriodicScheduler]) -> list[PeriodicScheduler]:
+    """Return the schedulers that members step. The others count as changes by the script.
+
+    Raises:
+        ProgramError: one of the others would change the training in every step.
+    """
+    repeatable: list[PeriodicScheduler] = []
+    for one in schedulers:
+        if is_plateau_scheduler(one.scheduler):
+            continue
+        if isinstance(one.scheduler, torch.optim.lr_scheduler.LRScheduler):
+            repeatable.append(one)
+        elif one.period == 1:
+            raise ProgramError(
+                f"the scheduler {type(one.scheduler).__name__} is not supported: it is not a "
+                "PyTorch LRScheduler",
+                hint="express the schedule as torch.optim.lr_scheduler.LambdaLR",
+            )
+    return repeatable
+
+
+def is_plateau_scheduler(scheduler: Scheduler) -> bool:
+    """Return whether a scheduler is stepped with a metric."""
+    return bool(_PLATEAU_SCHEDULERS & class_names(scheduler))
 
 
 def _count_nones(batch: Batch) -> int:

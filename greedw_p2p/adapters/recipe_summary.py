@@ -13,16 +13,18 @@ import msgspec
 from greedw_p2p.adapters.invocation import EntryPointKind, Invocation
 from greedw_p2p.adapters.recipe import Optimizer, Recipe
 from greedw_p2p.adapters.side_effects import seeded
+from greedw_p2p.adapters.step_probe import probe_step
+from greedw_p2p.adapters.weight_averages import AverageRule
 from greedw_p2p.analysis import fingerprint
 from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.type_guards import is_list_or_tuple
-from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
-from greedw_p2p.pytorch.tensors import Module, Tensor, projection, torch
+from greedw_p2p.pytorch.tensors import projection
 from greedw_p2p.record import Record
 
 _HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
 _WEIGHTS_TOLERANCE: Final = 1e-3
+_NORM_TOLERANCE: Final = 0.05
 _LOSS_TOLERANCE: Final = 3e-3
 """Relative difference of a loss in bfloat16 between processes with unequal numbers of threads."""
 
@@ -37,7 +39,8 @@ class RecipeSummary(Record, frozen=True):
 
     ``names`` is a checksum of the trained parameters' names and shapes, and ``weights`` a scalar
     projection of all parameters. ``loss`` is the result of ``Recipe.probe``, and ``seed`` the
-    script's PyTorch seed.
+    script's PyTorch seed. ``gradient`` is that of ``probe_step``, if the script has taken steps
+    whose hooks a member has not run.
     """
 
     settings: ScriptSettings
@@ -50,6 +53,8 @@ class RecipeSummary(Record, frozen=True):
     data: Fingerprint
     seed: int
     value_names: tuple[str, ...] = ()
+    average_rules: tuple[AverageRule, ...] = ()
+    gradient: float = math.nan
 
     @classmethod
     def of(cls, recipe: Recipe) -> Self:
@@ -78,6 +83,8 @@ class RecipeSummary(Record, frozen=True):
             data_fingerprint,
             recipe.orders.seed,
             recipe.values.names,
+            tuple(recipe.average_rules),
+            probe_step(recipe, 0).gradient if recipe.settings.first_step else math.nan,
         )
 
     def check_structure(self, recipe: Recipe) -> None:
@@ -117,12 +124,16 @@ class RecipeSummary(Record, frozen=True):
             raise _difference_error("its initial weights differ")
         if not is_same_loss(loss := recipe.probe(), self.loss, _LOSS_TOLERANCE):
             raise _difference_error(f"the loss of a batch is {loss:.5g} instead of {self.loss:.5g}")
+        norm = math.nan if math.isnan(self.gradient) else probe_step(recipe, 0).gradient
+        if not math.isnan(norm) and not math.isclose(norm, self.gradient, rel_tol=_NORM_TOLERANCE):
+            raise _difference_error(f"a gradient has the norm {norm:.4g}, not {self.gradient:.4g}")
 
 
 class ScriptLaunch(Record, frozen=True):
     """The main file of a script's job. Its paths are relative to the job's directory.
 
-    ``start_file`` is the file of ``save_start`` if the script has resumed from a checkpoint.
+    ``start_file`` is the file of ``save_start`` unless the job starts from the set-up's state.
+    ``earlier_trainings`` is that of ``ScriptSession``.
     ``seed`` initializes the global generators, so that a script that sets no seed still splits its
     data and initializes its model in the same way everywhere.
 
@@ -140,6 +151,7 @@ class ScriptLaunch(Record, frozen=True):
     entry_name: bytes = b""
     search_path: tuple[bytes, ...] | None = None
     python_path: bytes = b""
+    earlier_trainings: tuple[bytes, ...] = ()
 
     @classmethod
     def of(
@@ -150,6 +162,7 @@ class ScriptLaunch(Record, frozen=True):
         seed: int,
         recipe_summary: RecipeSummary,
         start_file: bytes = b"",
+        earlier_trainings: Sequence[bytes] = (),
     ) -> Self:
         """Describe this process. The job's directory is a copy of ``root``, and has ``main``."""
         kind, target = invocation.portable_entry()
@@ -164,6 +177,7 @@ class ScriptLaunch(Record, frozen=True):
             os.fsencode(invocation.name),
             tuple(map(os.fsencode, invocation.search_path)),
             os.fsencode(invocation.python_path),
+            tuple(earlier_trainings),
         )
 
     @property
@@ -193,45 +207,6 @@ def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
 def is_same_loss(one: float, other: float, tolerance: float) -> bool:
     """Return whether two losses are equal within a relative tolerance, or both undefined."""
     return math.isclose(one, other, rel_tol=tolerance) or (math.isnan(one) and math.isnan(other))
-
-
-def named_tensors(module: Module) -> dict[str, Tensor]:
-    """Return a model's parameters and buffers under all their names."""
-    parameters = module.named_parameters(remove_duplicate=False)
-    return dict(parameters) | dict(module.named_buffers(remove_duplicate=False))
-
-
-def optimizer_state_of(recipe: Recipe) -> dict[str, Any]:
-    """Return the states of the optimizer and the schedulers, without copying their tensors."""
-    schedulers = [scheduler.state_dict() for scheduler, _ in recipe.schedulers]
-    return {"optimizer": recipe.optimizer.state_dict(), "schedulers": schedulers}
-
-
-def set_optimizer_state(recipe: Recipe, state: dict[str, Any]) -> None:
-    """Load the result of ``optimizer_state_of``. The optimizer takes over its tensors."""
-    recipe.optimizer.state.clear()
-    load_optimizer(recipe.optimizer, state["optimizer"], keeps_rates=False)
-    for (scheduler, _), stored in zip(recipe.schedulers, state["schedulers"], strict=True):
-        scheduler.load_state_dict(stored)
-
-
-def save_start(recipe: Recipe, path: Path) -> None:
-    """Write the state of a script that has resumed from a checkpoint of its own."""
-    trained = set(map(id, recipe.trained))
-    tensors = {n: p.detach() for n, p in recipe.module.named_parameters() if id(p) in trained}
-    tensors |= dict(recipe.module.named_buffers())
-    torch.save({"tensors": tensors, **optimizer_state_of(recipe)}, path)
-
-
-def load_start(recipe: Recipe, path: Path, *, with_model: bool) -> None:
-    """Load the file of ``save_start``."""
-    state = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
-    tensors = named_tensors(recipe.module)
-    for name, values in state["tensors"].items() if with_model else ():
-        tensors[name].detach().copy_(values)
-    set_optimizer_state(recipe, state)
-    # PyTorch moves the moments to their parameters' devices.
-    recipe.optimizer.load_state_dict(recipe.optimizer.state_dict())
 
 
 def with_kept_steps(settings: ScriptSettings, period: int) -> ScriptSettings:

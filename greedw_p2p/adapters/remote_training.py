@@ -1,147 +1,193 @@
-"""The script's own loop in the user's process, which computes no gradients.
+"""The script's own loop in the user's process: greedw distributes only what it has verified.
 
-Each step takes its loss from the job. After a *kept step* (``ScriptSettings.keeps``), the weights
-and the optimizer state are loaded from the job's snapshot of exactly that step. After any other
-step the weights are outdated, and using them raises an error. The job never waits for this process.
-
-With local SGD, a kept step ends a round, and its snapshot has no moments of the optimizer.
+While the script follows a job, it computes no gradients, and takes each step's loss from the job.
+Guards check each step (``job_follower.py``). If the script diverges, the job is stopped, and the
+script's own code computes the further steps from the exact state. Once its training has stayed the
+same for long enough, a further job takes it over, with the script's changes.
 """
 
 import math
 import shutil
+import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final
 
-from greedw_p2p.adapters.guards import LossGuard, OutdatedParameters, ScheduleGuard
+import msgspec
+
+from greedw_p2p.adapters.guards import OwnStepWatch
+from greedw_p2p.adapters.job_follower import Divergence, JobFollower
+from greedw_p2p.adapters.loader_layers import base_of
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.recipe_summary import named_tensors
+from greedw_p2p.adapters.recipe_summary import with_kept_steps
 from greedw_p2p.adapters.restart import RestartCheckpoint
-from greedw_p2p.description.program_settings import ZERO_LOSS, Precision, ScriptSettings
-from greedw_p2p.errors import CheckpointError
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.buffers import decode_buffer
-from greedw_p2p.programs.flat_layout import PARAMETERS
+from greedw_p2p.adapters.script_changes import ScriptChanges
+from greedw_p2p.adapters.script_job import ScriptJob, ScriptRun
+from greedw_p2p.adapters.weight_averages import INTERCEPTORS, AverageRule
+from greedw_p2p.description.program_settings import ZERO_LOSS, Precision
+from greedw_p2p.errors import CheckpointError, GreedwError
 from greedw_p2p.programs.host import print_warning
-from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.pytorch.state.program_optimizer import OPTIMIZER, load_optimizer
-from greedw_p2p.pytorch.state.state_tree import decode_tree
-from greedw_p2p.pytorch.tensor_io import read_into, read_tensor
-from greedw_p2p.pytorch.tensors import torch
-from greedw_p2p.snapshot import Snapshot, no_progress
+from greedw_p2p.reduction.faults import NOT_FINITE
 
 _ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20
 """Upper bound on the sum of ``ZERO_LOSS`` over the samples of a step."""
 
+_START_FACTOR: Final = 2
+"""A further job must be expected to take over this many times the work that its start costs."""
 
-class ScriptJob(Protocol):
-    """The job that trains a script. The methods wait for it, and raise GreedwError if it ends."""
+_KEPT_BYTES_PER_S: Final = 10**7
+"""The most weights that a further job keeps per second of the script's own steps."""
 
-    @property
-    def settings(self) -> ScriptSettings:
-        """The settings with which the job was submitted."""
-        ...
-
-    @property
-    def allows_local_sgd(self) -> bool:
-        """Whether the job was submitted with ``--fastest``."""
-        ...
-
-    def loss_of(self, step: int) -> float:
-        """Return the loss of a step, counted from 1. With local SGD, the mean of its round."""
-        ...
-
-    def values_of(self, step: int) -> Mapping[str, float]:
-        """Return the other values of a step whose loss has been read, as far as they are known."""
-        ...
-
-    def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
-        """Return the verified snapshot of a kept step, and the locations of its tensors."""
-        ...
-
-    def restart_path(self, step: int) -> str:
-        """Return an unused path for a restart checkpoint; "" if a restart needs a full one."""
-        ...
-
-    def record_resume_point(self, step: int, path: str) -> None:
-        """Record that a restarted script can continue after a step, and release earlier states."""
-        ...
-
-    def requested_checkpoint(self, step: int) -> str:
-        """Return a path for a checkpoint if the script is interrupted after a step, or else ""."""
-        ...
-
-    def end(self) -> None:
-        """Stop the job if it is still running."""
-        ...
+_RECOMPUTED_S_MAX: Final = 30.0
+"""A script that has left its training gets the job's later weights if its own step is further than
+this from the last kept one."""
 
 
 class RemoteTraining:
-    """Advances a script's model with its job."""
+    """One training call. Adapters report its epochs and batches, and ask who computes them."""
 
-    def __init__(self, recipe: Recipe, job: ScriptJob) -> None:
-        """Follow from the recipe's first step, which may be later than the job's."""
-        self._recipe, self._job = recipe, job
+    def __init__(
+        self, recipe: Recipe, run: ScriptRun, job: ScriptJob | None, changes: ScriptChanges
+    ) -> None:
+        """Start at the recipe's first step, which may be later than the job's."""
+        self._recipe, self._run, self._changes = recipe, run, changes
         self.step = recipe.settings.first_step
         """The number of optimizer steps that the script has taken."""
 
-        self._outdated: Final = OutdatedParameters(recipe, lambda: self.step)
-        self._schedule: Final = ScheduleGuard(recipe)
-        self._loaded_step = self.step
-        if self.step != job.settings.first_step:
-            self._load()
-        self._loss_guard = LossGuard(recipe, self.step)
+        self._has_exact_orders: Final = not self.step and not base_of(recipe.loader).num_workers
+        self._orders = recipe.orders
+        self._job: ScriptJob | None = None
+        self._follower: JobFollower | None = None
+        self._watch: OwnStepWatch | None = None
+        """Set while the script computes steps that a further job may take over."""
+
+        self._pending: list[Callable[[], object]] = []
+        """Functions that compute the gradients of the current step's batches so far."""
+
+        self._changed_step, self._interval = self.step, 0
+        """The step of the script's newest change, and its distance from the one before."""
+
+        self._kept_period = 0
+        self._update_steps: Final[dict[int, list[int]]] = {}
+        self._is_catching_up = self._is_finished = False
         self.is_skipped = False
         """Whether the script has skipped all batches of the step that ``loss`` last waited for."""
 
-        if job.settings.precision is Precision.FLOAT16:
-            print_warning(
-                "a step whose float16 gradient overflows is repeated with a smaller loss scale, "
-                "whereas python would skip it"
-            )
-        self._hook = recipe.optimizer.register_step_post_hook(self._after_step)
+        if job is not None:
+            self._follow(job)
+            if job.settings.precision is Precision.FLOAT16:
+                print_warning(
+                    "a step whose float16 gradient overflows is repeated with a smaller loss "
+                    "scale, whereas python would skip it"
+                )
+        self._hook: Final = recipe.optimizer.register_step_post_hook(self._after_step)
+        self._averages: Final = {id(one): number for number, one, _ in recipe.weight_averages()}
+        for key, number in self._averages.items():
+            INTERCEPTORS[key] = partial(self._defers_update, number)
+
+    @property
+    def is_following(self) -> bool:
+        """Whether a job computes the steps."""
+        return self._follower is not None
 
     @property
     def is_outdated(self) -> bool:
         """Whether the weights in this process are those of an earlier step."""
-        return self._loaded_step != self.step
+        return self._follower is not None and self._follower.is_outdated
 
     @property
     def is_at_kept_step(self) -> bool:
         """Whether the weights in this process are current, and a restart could load them."""
-        return not self.is_outdated and self.step != self._job.settings.first_step
+        job = self._job
+        return job is not None and not self.is_outdated and self.step != job.settings.first_step
 
     def accept_set_up(self) -> None:
         """Accept the changes to the loss that a restarted script makes before its first batch."""
-        self._loss_guard = LossGuard(self._recipe, self.step)
+        if self._follower is not None:
+            self._follower.accept_set_up()
 
-    def loss(self) -> float:
-        """Wait for the loss of the current step, which is the total over its batches.
+    # -- the adapter's reports --------------------------------------------------------------------
+
+    def begin_epoch(self, epoch: int, *, is_exact: bool = False) -> None:
+        """Check the sampler before it draws an epoch's order.
+
+        With ``is_exact``, it is known to have drawn each earlier epoch once.
+        """
+        if self._follower is None and self._watch is None:
+            return
+        if self.step != epoch * self._recipe.settings.steps_per_epoch:
+            if self.step != self._recipe.settings.first_step:
+                self.diverge("ended an epoch early")
+        elif epoch > self._orders.first_epoch:
+            current = self._orders.at_epoch(epoch)
+            if not self._orders.agrees_with(current, is_exact=is_exact or self._has_exact_orders):
+                self._diverge(Divergence("changed the order of the samples"))
+                self._orders = current
+
+    def begin_batch(self, index: int | None = None) -> float | None:
+        """Return the loss of the current step if the job computes it, and otherwise None.
+
+        The loss is the total over the step's batches. ``index`` is the batch's position in its
+        epoch; None stands for all batches of the step.
 
         Raises:
-            GreedwError: the job has ended before this step, or the script has diverged from it.
+            GreedwError: the job has ended before this step.
         """
-        if self.step >= self._job.settings.steps:
-            raise ProgramError(
-                f"the script continues after its {self.step:,} planned steps",
-                hint="set the number of steps or epochs before the training call",
-            )
-        loss = self._job.loss_of(self.step + 1)
+        settings = self._recipe.settings
+        first = self.step % settings.steps_per_epoch * settings.accumulate
+        batches = range(first, first + settings.batches_in(self.step))
+        if self.step >= settings.steps:
+            self.diverge(f"continued after its {settings.steps:,} planned steps")
+        elif index is not None and index not in batches:
+            self.diverge("skipped batches")
+        elif self._follower is not None:
+            self._diverge(self._follower.check(is_quick=index not in {None, first, batches[-1]}))
+        elif self._watch is not None and index in {None, first}:
+            self._consider_further_job(self._watch)
+        if self._follower is None or self._job is None:
+            return None
+        try:
+            loss = self._job.loss_of(self.step + 1)
+        except GreedwError as error:
+            if NOT_FINITE not in str(error):
+                raise
+            self.diverge("reached a loss or a gradient that is not finite")
+            return None
+        if index in {None, batches[-1]}:
+            self._follower.begin_update()
         self.is_skipped = not loss
-        return loss if abs(loss) > _ZERO_LOSS_MAX else 0.0
+        if abs(loss) > _ZERO_LOSS_MAX:
+            return loss
+        return math.nan if loss < 0 else 0.0  # a mean over no labels is NaN, as under python
 
     def values(self) -> Mapping[str, float]:
-        """Return the other values of the step that ``loss`` last waited for."""
-        return self._job.values_of(self.step + 1)
+        """Return the other values of the step whose loss ``begin_batch`` has returned."""
+        return {} if self._job is None else self._job.values_of(self.step + 1)
+
+    def skip_backward(self, compute: Callable[[], object]) -> None:
+        """Note the time of a batch's backward pass. ``compute`` adds its gradient, if needed."""
+        if self._follower is None:
+            compute()
+        else:
+            self._pending.append(compute)
+            self._follower.note_backward()
+
+    def diverge(self, text: str) -> None:
+        """Let the script compute all further steps, because of something that it has done."""
+        self._diverge(Divergence(text, is_lasting=True))
+
+    # -- restarts ---------------------------------------------------------------------------------
 
     def record_resume_point(self) -> None:
         """Record that a restart needs only the job's state after the current step."""
-        if not self.is_outdated:
-            self._job.record_resume_point(self.step, "")
+        if self._resumable_job() is not None:
+            self._run.record_resume_point(self.step, "")
 
     def save_restart(self, parts: Callable[[], Mapping[str, object]]) -> RestartCheckpoint | None:
         """Write a restart checkpoint of the current step, and make it the resume point."""
-        if self.is_outdated or not (path := self._job.restart_path(self.step)):
+        if (job := self._resumable_job()) is None or not (path := job.restart_path(self.step)):
             return None
         checkpoint = RestartCheckpoint(Path(path))
         try:
@@ -152,69 +198,153 @@ class RemoteTraining:
                 f"{path} cannot be written, so the job's earlier states stay on disk: {error}"
             )
             return None
-        self._job.record_resume_point(self.step, path)
+        self._run.record_resume_point(self.step, path)
         return checkpoint
 
     def record_full_checkpoint(self, path: str) -> None:
         """Make the framework's checkpoint the resume point, if a restart needs a full one."""
-        if not self.is_outdated and not self._job.restart_path(self.step):
-            self._job.record_resume_point(self.step, path)
+        job = self._job
+        if job is not None and not self.is_outdated and not job.restart_path(self.step):
+            self._run.record_resume_point(self.step, path)
 
     def requested_checkpoint(self) -> str:
         """Return a path for a checkpoint if the script must save the current step, or else ""."""
-        return self._job.requested_checkpoint(self.step)
+        return "" if self._job is None else self._job.requested_checkpoint(self.step)
+
+    def _resumable_job(self) -> ScriptJob | None:
+        """Return the job if a restart from the current step would continue the same training."""
+        if self._follower is None or self.is_outdated:
+            return None
+        settings = self._recipe.settings
+        # The training may end here, so a change is reported only before the next step.
+        is_checked = settings.first_step < self.step < settings.steps
+        return None if is_checked and self._follower.check(is_paused=True) else self._job
+
+    # -- the end ----------------------------------------------------------------------------------
 
     def allow_cleanup(self) -> None:
         """Let a framework move the outdated parameters while it handles an exception."""
-        self._outdated.unlock()
+        if self._follower is not None:
+            self._follower.unlock()
 
     def finish(self) -> None:
-        """End the training. Outdated parameters stay locked."""
+        """End the training. Outdated weights are brought up to date if the script uses them."""
+        self._is_finished = True
         self._hook.remove()
-        self._job.end()
-        if self.is_outdated:
-            self._outdated.lock()
-        else:  # PyTorch moves the moments to their parameters' devices
-            self._recipe.optimizer.load_state_dict(self._recipe.optimizer.state_dict())
+        for key in self._averages:
+            INTERCEPTORS.pop(key, None)
+        self._run.end_job()
+        if self._follower is not None and self.is_outdated:
+            self._follower.lock()
+        elif self._follower is not None:
+            self._follower.catch_up()
+
+    # -- changing between the job and the script's own steps ---------------------------------------
+
+    def _follow(self, job: ScriptJob) -> None:
+        self._follower = JobFollower(self._recipe, job, self._changes.ignored, self._diverge)
+        self._job, self._watch = job, None
 
     def _after_step(self, *_: object) -> None:
-        self.step += 1
-        self._schedule.check_step(self.step)
-        if not self._job.settings.keeps(self.step):
-            self._outdated.lock()
+        if self._is_catching_up:
             return
-        self._outdated.unlock()
-        self._loss_guard.check(self._loaded_step, self.step)
-        self._load()
-        self._loss_guard = LossGuard(self._recipe, self.step)
+        self.step += 1
+        self._pending = []
+        if self._follower is not None:
+            self._diverge(self._follower.end_step())
+        if self._watch is not None:
+            self._watch.end_step(self.step)
 
-    def _load(self) -> None:
-        snapshot, model_file = self._job.state_after(self.step)
-        tensors = named_tensors(self._recipe.module)
-        for stored in model_file.tensors:
-            if stored.start is not None and stored.name in tensors:
-                values = torch.empty(math.prod(stored.shape), dtype=torch.float32, device="cpu")
-                read_into(snapshot, PARAMETERS, no_progress, stored.start, values)
-                if not stored.is_trained:
-                    values = torch.from_numpy(decode_buffer(values.numpy()))
-                target = tensors[stored.name].detach()
-                values = values if target.is_floating_point() else values.round()
-                target.copy_(values.view(stored.shape))
-        optimizer = self._recipe.optimizer
-        optimizer.state.clear()
+    def _defers_update(self, number: int, model: object) -> bool:
+        self._update_steps[number] = [*self._update_steps.get(number, [0])[-1:], self.step]
+        return self._follower is not None and self._follower.defers_update(number, model)
 
-        def read(name: str) -> Any:  # noqa: ANN401
-            # The moments stay on the host, because the job's worker may use the same GPU.
-            return read_tensor(snapshot, name, no_progress, "cpu")
+    def _diverge(self, divergence: Divergence | None) -> None:
+        if divergence is None:
+            return
+        self._interval, self._changed_step = self.step - self._changed_step, self.step
+        if divergence.needs_weights:
+            self._kept_period = math.gcd(self._kept_period, self.step)
+        is_ending = self._is_finished or self._recipe.is_ending()
+        may_return = not (divergence.is_lasting or is_ending) and math.isfinite(
+            self._run.start_seconds()
+        )
+        if (follower := self._follower) is not None:
+            self._follower = self._job = None
+            with self._run.leaving_job():
+                if is_ending:
+                    self._prefer_later_state(follower)
+                else:
+                    self._announce(follower, divergence, may_return=may_return)
+                self._catch_up(follower)
+            self._watch = OwnStepWatch(self._recipe, self._changes.ignored)
+        if not may_return:
+            self._watch = None
 
-        parts = decode_tree(snapshot.metadata[OPTIMIZER], read)  # those of member.py
-        # A member's schedulers, unlike the agreed weights, may have advanced into the next round.
-        # Skipped rounds leave the weights as they are, so the job may reuse an earlier snapshot.
-        if (found := parts[2]["steps_done"]) == self.step:
-            self._schedule.check_job(self.step, parts[1]["param_groups"])
-        elif not self._job.allows_local_sgd or any(
-            map(self._job.loss_of, range(found + 1, self.step + 1))
+    def _announce(self, follower: JobFollower, why: Divergence, *, may_return: bool) -> None:
+        text = (
+            f"after step {self.step:,} the script has {why.text}, which the members do not repeat. "
+            "It continues on this machine"
+        )
+        text += ", until a further job is worth its start" if may_return else ""
+        if follower.is_outdated:
+            text += (
+                f". The steps after {follower.loaded_step:,} are computed again for their weights"
+            )
+        print_warning(text)
+
+    def _prefer_later_state(self, follower: JobFollower) -> None:
+        is_far = time.monotonic() - follower.loaded_s > _RECOMPUTED_S_MAX
+        if is_far and (later := self._run.last_step()) >= self.step:
+            if later > self.step:
+                print_warning(
+                    f"the script has ended its training after step {self.step:,}, and gets the "
+                    f"weights of step {later:,}, which the job had reached"
+                )
+            follower.load_later_state(later)
+
+    def _catch_up(self, follower: JobFollower) -> None:
+        self._is_catching_up = True
+        try:
+            follower.catch_up(self._pending)
+        finally:
+            self._is_catching_up, self._pending = False, []
+
+    def _consider_further_job(self, watch: OwnStepWatch) -> None:
+        recipe, settings = self._recipe, self._recipe.settings
+        if watch.has_changed():
+            self._diverge(Divergence("changed its training again"))
+            return
+        steps = min(max(self.step - self._changed_step, self._interval), settings.steps - self.step)
+        kept_s = self._kept_period * watch.step_s or math.inf
+        if (
+            not watch.step_s
+            or steps * watch.step_s < _START_FACTOR * self._run.start_seconds()
+            or sum(one.numel() * 4 for one in recipe.optimized) > _KEPT_BYTES_PER_S * kept_s
         ):
-            raise CheckpointError(f"the state of step {self.step:,} has {found:,} optimizer steps")
-        load_optimizer(optimizer, parts[1], keeps_rates=True)
-        self._loaded_step = self.step
+            return
+        settings = with_kept_steps(settings, self._kept_period)
+        further = replace(
+            recipe,
+            settings=msgspec.structs.replace(settings, first_step=self.step),
+            orders=self._orders,
+            average_rules=self._learned_rules(),
+        )
+        try:
+            job = self._run.submit(further, self._changes.encode(further))
+        except GreedwError as error:
+            print_warning(f"no further job can start, so the script stays on this machine: {error}")
+            self._watch = None
+            return
+        self._recipe = further
+        self._follow(job)
+
+    def _learned_rules(self) -> list[AverageRule]:
+        """Return rules that continue the script's recent updates of its weight averages."""
+        rules = [rule for rule in self._recipe.average_rules if not rule.period]
+        for number, (before, last) in sorted(self._update_steps.items()):
+            period = last - before
+            is_regular = self.step - last <= period and number not in {r.number for r in rules}
+            if is_regular and not all(map(self._recipe.settings.keeps, (last, last + period))):
+                rules.append(AverageRule(number, period, last % period))
+        return rules

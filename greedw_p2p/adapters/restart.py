@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 import numpy as np
 
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.recipe_summary import optimizer_state_of, set_optimizer_state
+from greedw_p2p.adapters.start_state import optimizer_state_of, set_optimizer_state
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, wait_for_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.program_errors import format_names

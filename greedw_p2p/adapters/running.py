@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from greedw_p2p.adapters.recipe_summary import ScriptLaunch
 
 _ADAPTERS: Final = {
+    "torch.optim.swa_utils": ("greedw_p2p.adapters.weight_averages", "track_averages"),
     "huggingface_hub.hf_api": ("greedw_p2p.adapters.member_uploads", "install_hub"),
     "transformers.utils.hub": ("greedw_p2p.adapters.member_uploads", "install_transformers"),
     "transformers.training_args": ("greedw_p2p.adapters.member_outputs", "install_arguments"),
@@ -106,6 +107,7 @@ def run_on_member(session: ScriptSession, launch: "ScriptLaunch", directory: Pat
         entries = (relocation.copy_of(one) if os.path.isabs(one) else one for one in given)
         inherited = filter(None, [os.environ.get("PYTHONPATH")])
         os.environ["PYTHONPATH"] = os.pathsep.join([*entries, *inherited])
+    session.earlier_trainings[:] = launch.earlier_trainings
     install_adapters(session)
     seed_script(launch.seed)
     if launch.search_path is None:  # version 0.3 also counted the generators of libraries

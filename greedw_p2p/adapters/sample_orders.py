@@ -2,18 +2,19 @@
 
 import copy
 import zlib
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
+from greedw_p2p.adapters.loader_layers import base_of
 from greedw_p2p.adapters.loaders import Loader, check_loader
 from greedw_p2p.adapters.side_effects import seeded
 from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.pytorch.tensors import torch
 
@@ -51,10 +52,14 @@ class SamplerOrders:
             ProgramError: the loader is not supported.
         """
         check_loader(loader)
-        self.seed: Final[int] = torch.initial_seed() % 2**62
-        self._dataset, self._batches, self._is_started = loader.dataset, batches, is_started
+        self.seed: int = torch.initial_seed() % 2**62
+        self.first_epoch = 0
+        """Earlier epochs have the order of this one, as only dry runs read them."""
+
+        self._loader: Final = base_of(loader)
+        self._dataset, self._batches, self._is_started = self._loader.dataset, batches, is_started
         self._is_exhausted: bool = batches == len(loader) and not is_started
-        self._initial = self._copy(_SamplerState(loader.batch_sampler, loader.generator))
+        self._initial = self._copy(self._original())
         self._state, self._next_epoch = self._copy(self._initial), 0
         self._orders: dict[int, NDArray[np.int64]] = {}
         self._sizes: list[int] = []
@@ -79,11 +84,53 @@ class SamplerOrders:
         """Return the samples at the given positions of an epoch."""
         return list(self.of(epoch)[positions.start : positions.stop].tolist())
 
-    def batches(self, epoch: int, first: int) -> Iterator[list[int]]:
-        """Yield the samples of an epoch's batches, from the batch ``first`` on."""
-        size = self.batch_size
-        for start in range(first * size, self.samples, size):
-            yield self.at(epoch, range(start, start + size))
+    def batches(self, epoch: int) -> list[list[int]]:
+        """Return the samples of an epoch's batches."""
+        order, size = self.of(epoch), self.batch_size
+        return [order[start : start + size].tolist() for start in range(0, len(order), size)]
+
+    def draw_original(self, epoch: int) -> list[list[int]]:
+        """Return ``batches``, drawn from the script's own sampler in its current state."""
+        with seeded(seed_of(self.seed, epoch)):
+            return [batch.tolist() for batch in self._draw(self._original(), epoch)]
+
+    def at_epoch(self, epoch: int) -> Self:
+        """Return the orders from the script's own sampler, which is about to draw an epoch."""
+        orders = copy.copy(self)
+        orders.restore((self.seed, epoch, *self._parts_of(self._copy(self._original()))))
+        return orders
+
+    def agrees_with(self, other: Self, *, is_exact: bool) -> bool:
+        """Return whether ``other`` has the same order in its first epoch.
+
+        Unless ``is_exact``, the states of the samplers' generators do not count. They also advance
+        when a loader prefetches, and are not restored when a script resumes.
+        """
+        epoch = other.first_epoch
+        if self._next_epoch > epoch:
+            self._orders.clear()
+        self.of(epoch - 1)
+        orders: list[list[NDArray[Any]]] = []
+        for state in map(self._copy, (self._state, other._initial)):
+            generators = ProgramGenerators()
+            generators.search([] if is_exact else self._parts_of(state))
+            with generators.restoring(), seeded(seed_of(self.seed, epoch)):
+                generators.seed(0)
+                orders.append(self._draw(state, epoch))
+        sizes = [list(map(len, batches)) for batches in orders]
+        return sizes[0] == sizes[1] and all(map(np.array_equal, orders[0], orders[1]))
+
+    def state(self) -> tuple[int, int, Any, Any]:
+        """Return the seed, the first epoch, and the sampler and its generator before it."""
+        return self.seed, self.first_epoch, *self._parts_of(self._initial)
+
+    def restore(self, state: tuple[int, int, Any, Any]) -> None:
+        """Load the result of ``state``."""
+        self.seed, self.first_epoch, self._initial = state[0], state[1], _SamplerState(*state[2:])
+        self._state, self._next_epoch = self._copy(self._initial), self.first_epoch
+        self._orders, self._sizes = {}, []
+        for name in ("batch_size", "samples", "checksum"):
+            vars(self).pop(name, None)
 
     def of(self, epoch: int) -> NDArray[np.int64]:
         """Return an epoch's order. Earlier epochs are drawn first, as a sampler may have a state.
@@ -91,18 +138,21 @@ class SamplerOrders:
         Raises:
             ProgramError: the batches differ in size, or their indices are not integers.
         """
+        epoch = max(epoch, self.first_epoch)
         if epoch not in self._orders and epoch < self._next_epoch:
-            self._state, self._next_epoch = self._copy(self._initial), 0
+            self._state, self._next_epoch = self._copy(self._initial), self.first_epoch
             self._orders.clear()
         while epoch not in self._orders:
             with seeded(seed_of(self.seed, self._next_epoch)):
-                self._orders[self._next_epoch] = self._draw(self._next_epoch)
+                self._orders[self._next_epoch] = self._checked(
+                    self._draw(self._state, self._next_epoch)
+                )
             self._orders.pop(self._next_epoch - _CACHED_EPOCHS, None)
             self._next_epoch += 1
         return self._orders[epoch]
 
-    def _draw(self, epoch: int) -> NDArray[np.int64]:
-        sampler, generator = self._state.sampler, self._state.generator
+    def _draw(self, state: _SamplerState, epoch: int) -> list[NDArray[Any]]:
+        sampler, generator = state.sampler, state.generator
         for part in (sampler, getattr(sampler, "sampler", None)):
             if set_epoch := getattr(part, "set_epoch", None):
                 set_epoch(epoch)
@@ -112,7 +162,10 @@ class SamplerOrders:
         batches = [np.asarray(batch) for batch in islice(iterator, self._batches)]
         if self._is_exhausted:  # RandomSampler advances its generator once more at its end
             next(iterator, None)
-        sizes, name = list(map(len, batches)), type(sampler).__name__
+        return batches
+
+    def _checked(self, batches: list[NDArray[Any]]) -> NDArray[np.int64]:
+        sizes, name = list(map(len, batches)), type(self._state.sampler).__name__
         is_regular = len(set(sizes[:-1])) <= 1 and 0 < sizes[-1] <= sizes[0]
         if len(sizes) < self._batches or not is_regular or sizes != (self._sizes or sizes):
             raise ProgramError(
@@ -127,6 +180,13 @@ class SamplerOrders:
                 hint="index the data set by the number of a sample",
             )
         return order.astype(np.int64)
+
+    def _original(self) -> _SamplerState:
+        return _SamplerState(self._loader.batch_sampler, self._loader.generator)
+
+    @staticmethod
+    def _parts_of(state: _SamplerState) -> tuple[Any, Any]:
+        return state.sampler, state.generator
 
     def _copy(self, state: _SamplerState) -> _SamplerState:
         return copy.deepcopy(state, {id(self._dataset): self._dataset})

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
-
-from greedw_p2p.program_errors import ProgramError
 
 if TYPE_CHECKING:  # these import PyTorch, which a launcher may not need
     from greedw_p2p.adapters.recipe import Optimizer, Recipe
@@ -23,6 +22,16 @@ class ResumePoint(NamedTuple):
 
     step: int
     path: str
+
+
+class TrainingRole(Enum):
+    """What becomes of a training call in this process."""
+
+    JOB = auto()
+    OWN = auto()
+    """The call runs as under ``python``."""
+
+    SKIPPED = auto()
 
 
 @dataclass(slots=True)
@@ -43,10 +52,16 @@ class ScriptSession:
     resume_point: ResumePoint | None = None
     """Set if the script is run again for a job that has already started."""
 
-    on_claim: Callable[[str], None] = lambda _: None
-    """Is called with the name of the training call. It may refuse it with a ProgramError."""
+    on_claim: Callable[[str], bool] = lambda _: True
+    """Is called with the name of a training call, and returns whether a job may compute it. It may
+    refuse the call with a ProgramError."""
 
-    is_claimed: bool = False
+    on_release: Callable[[], None] = lambda: None
+    earlier_trainings: list[bytes] = field(default_factory=list[bytes])
+    """The states of the global generators after each earlier training call. A member skips these
+    calls."""
+
+    is_training: bool = False
 
     @property
     def restart_checkpoint(self) -> RestartCheckpoint | None:
@@ -62,24 +77,25 @@ class ScriptSession:
         with without_breakpoints():
             return self.begin(recipe)
 
-    def claim(self, call: str) -> None:
-        """Record that the script has made its training call.
+    def claim(self, call: str) -> TrainingRole:
+        """Begin a training call of the script; raises ProgramError."""
+        from greedw_p2p.adapters import side_effects  # noqa: PLC0415
 
-        Raises:
-            ProgramError: the script has trained before.
-        """
-        if self.is_claimed:
-            raise second_call_error(call)
-        self.on_claim(call)
-        self.is_claimed = True
+        if self.is_training:  # a callback trains another model
+            return TrainingRole.OWN
+        if self.is_member and self.earlier_trainings:
+            side_effects.set_generator_states(self.earlier_trainings.pop(0))
+            return TrainingRole.SKIPPED
+        self.is_training = self.on_claim(call)
+        return TrainingRole.JOB if self.is_training else TrainingRole.OWN
 
+    def release(self) -> None:
+        """End a training call that had the role ``JOB``."""
+        from greedw_p2p.adapters import side_effects  # noqa: PLC0415
 
-def second_call_error(call: str) -> ProgramError:
-    """Return the refusal of a training call that follows another."""
-    return ProgramError(
-        f"the script calls {call} a second time, but a job has one training run",
-        hint="train all epochs in one call, and give each further run its own greedw run",
-    )
+        self.is_training, self.resume_point = False, None
+        self.earlier_trainings.append(side_effects.generator_states())
+        self.on_release()
 
 
 SESSIONS: Final[list[ScriptSession]] = []

@@ -1,5 +1,6 @@
 """Contexts that undo the side effects of greedw's own calls into a script."""
 
+import json
 import operator
 import random
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -35,6 +36,22 @@ def seeded(seed: int) -> Generator[None]:
     finally:
         random.setstate(states[0])
         np.random.set_state(states[1])  # noqa: NPY002
+
+
+def generator_states() -> bytes:
+    """Return the states of the host's global generators."""
+    numpy_state: Any = np.random.get_state()  # noqa: NPY002
+    arrays = [numpy_state[0], numpy_state[1].tolist(), *numpy_state[2:]]
+    states = random.getstate(), arrays, torch.get_rng_state().tolist()
+    return json.dumps(states).encode()
+
+
+def set_generator_states(encoded: bytes) -> None:
+    """Load the result of ``generator_states``."""
+    (version, words, gauss), numpy_state, torch_state = json.loads(encoded)
+    random.setstate((version, tuple(words), gauss))
+    np.random.set_state(tuple(numpy_state))  # noqa: NPY002
+    torch.set_rng_state(torch.tensor(torch_state, dtype=torch.uint8, device="cpu"))
 
 
 @contextmanager

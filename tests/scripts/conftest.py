@@ -1,5 +1,6 @@
 """Fixtures that run the sample scripts with python and with greedw run."""
 
+import json
 import random
 import re
 import shutil
@@ -78,6 +79,35 @@ def assert_same_values(found, expected, ignored=()):
     loaded = [torch.load(Path(directory) / "final.pt") for directory in (found, expected)]
     kept = [{k: v for k, v in one.items() if not k.endswith(ignored)} for one in loaded]
     torch.testing.assert_close(*kept, rtol=1e-3, atol=1e-4)
+
+
+def assert_same_files(found, expected, tolerance=1e-5):
+    """Check that two runs of ``composed.py`` have written the same files, within rounding."""
+    torch = sys.modules["torch"]
+    names = sorted(path.relative_to(expected) for path in expected.rglob("*.*"))
+    assert sorted(path.relative_to(found) for path in found.rglob("*.*")) == names
+    assert Path("0/final.pt") in names
+    for name in names:
+        if name.suffix == ".json":
+            logs = [json.loads((one / name).read_text()) for one in (found, expected)]
+            assert logs[0] == pytest.approx(logs[1], abs=tolerance), name
+        else:
+            states = [torch.load(one / name, weights_only=False) for one in (found, expected)]
+            tensors = [state.get("state_dict", state) for state in states]
+            torch.testing.assert_close(*tensors, atol=tolerance, rtol=0, msg=f"{name}: {{}}".format)
+
+
+def assert_further_job_takes_over(run_command, cluster, framework, *features):
+    """Compare a training that changes once with python. Each fold needs two jobs."""
+    reference = Reference.start("composed.py", "alone", framework, *features)
+    command = "run", "--state-dir", cluster.first.state_dir, "--together", "composed.py"
+    done = run_command(*command, "out", framework, *features, limit_s=WAIT_S)
+
+    assert done.code == 0, done
+    assert done.err.count("The job continues the training") == 1 + ("folds" in features), done
+    assert "this machine only" not in done.err, done
+    reference.output()
+    assert_same_files(Path("out"), Path("alone"), tolerance=1e-4)
 
 
 def newest_job(daemon):

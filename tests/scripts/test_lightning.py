@@ -7,7 +7,13 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import forking
-from tests.scripts.conftest import WAIT_S, Reference, assert_same_output, assert_same_values
+from tests.scripts.conftest import (
+    WAIT_S,
+    Reference,
+    assert_further_job_takes_over,
+    assert_same_output,
+    assert_same_values,
+)
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = [
@@ -113,3 +119,8 @@ def test_sample_that_raises_ends_the_script_at_its_step(greedw, pair):
     assert (done.code, done.out.split()) == (1, ["1", "2", "3", "4"]), done
     assert "step 5 has failed" in done.err
     assert "OSError: picture 301 is truncated" in done.err
+
+
+def test_further_job_takes_over_after_a_plateau_with_the_weight_average(greedw, pair):
+    features = "plateau", "average", "normalization"
+    assert_further_job_takes_over(greedw, pair, "lightning", *features)

@@ -1,7 +1,6 @@
 """Lightning's loop in the user's process, with a stub in place of the job."""
 
 import signal
-from unittest.mock import Mock
 
 import pytest
 
@@ -17,9 +16,9 @@ def lightning():
 @pytest.fixture
 def fit(lightning, monkeypatch):
     """Return a function that follows 3 epochs of 4 steps, with the given hooks of the module."""
-    from greedw_p2p.adapters import lightning_fit  # noqa: PLC0415
-    from greedw_p2p.adapters.remote_training import RemoteTraining  # noqa: PLC0415
+    from greedw_p2p.adapters import job_follower, lightning_fit  # noqa: PLC0415
     from greedw_p2p.adapters.session import ScriptSession  # noqa: PLC0415
+    from tests.scripts.forked_jobs import ForkedRun, ForkedState  # noqa: PLC0415
 
     class Regression(lightning.LightningModule):
         def __init__(self):
@@ -31,11 +30,6 @@ def fit(lightning, monkeypatch):
 
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1)
-
-    def begin(recipe):
-        job = Mock(settings=recipe.settings, loss_of=lambda _: 1.0, values_of=lambda _: {})
-        job.requested_checkpoint.return_value = job.restart_path.return_value = ""
-        return RemoteTraining(recipe, job)
 
     def run(callbacks=(), **hooks):
         trainer = lightning.Trainer(
@@ -49,11 +43,9 @@ def fit(lightning, monkeypatch):
         module = type("Module", (Regression,), hooks)()
         trainer.fit(module, torch.utils.data.DataLoader(torch.ones(4, 1)))
 
-    monkeypatch.setattr(
-        RemoteTraining, "_load", lambda self: vars(self).update(_loaded_step=self.step)
-    )
+    monkeypatch.setattr(job_follower, "KeptState", ForkedState)
     monkeypatch.setattr(lightning.Trainer, "fit", lightning.Trainer.fit)
-    lightning_fit.install(ScriptSession(is_member=False, begin=begin), lightning)
+    lightning_fit.install(ScriptSession(is_member=False, begin=ForkedRun().begin), lightning)
     return run
 
 
@@ -79,11 +71,10 @@ def test_lightning_does_not_turn_sigterm_into_a_normal_exit(fit):
     assert handlers == {signal.getsignal(signal.SIGTERM)}
 
 
-def test_a_changed_variable_that_the_loss_uses_only_in_later_epochs_is_an_error(fit):
-    from greedw_p2p.program_errors import ProgramError  # noqa: PLC0415
-
+def test_a_changed_variable_counts_although_the_loss_uses_it_only_in_later_epochs(fit, capsys):
     def anneal(module):
         module.penalty /= 2
 
-    with pytest.raises(ProgramError, match="between the steps 4 and 8 the script has changed"):
-        fit(on_train_epoch_start=anneal)
+    fit(on_train_epoch_start=anneal)
+
+    assert "after step 4 the script has changed penalty of the model" in capsys.readouterr().err

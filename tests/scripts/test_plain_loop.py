@@ -113,7 +113,7 @@ def test_scheduler_that_needs_a_metric_is_refused():
     model = torch.nn.Linear(3, 1)
     optimizer, _ = parts_of(model)
     plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
-    with pytest.raises(GreedwError, match="ReduceLROnPlateau is not supported"):
+    with pytest.raises(GreedwError, match="cannot step ReduceLROnPlateau"):
         greedw.train(model, loader_of(), optimizer, mean_loss, epochs=1, scheduler=plateau)
 
 

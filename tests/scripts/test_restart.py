@@ -1,11 +1,13 @@
 """A script that is killed and restarted ends like one that is not, with a stub as its job."""
 
+import copy
 import io
 import shutil
 import tempfile
 from collections import defaultdict
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -24,6 +26,14 @@ def scripts(name):
 
 class Killed(BaseException):
     pass
+
+
+def planned_optimizer(recipe, step):
+    """Return the state that members have, whose schedulers have already taken this step."""
+    optimizer, schedulers = copy.deepcopy((recipe.optimizer, recipe.schedulers))
+    vars(optimizer).pop("step", None)
+    scripts("recipe").step_schedulers(schedulers, step)
+    return optimizer.state_dict() | {"state": {}}
 
 
 class Job:
@@ -52,7 +62,7 @@ class Job:
     def requested_checkpoint(self, _step):
         return ""
 
-    def end(self):
+    def end_job(self):
         pass
 
     def reach(self, place):
@@ -65,24 +75,29 @@ class Job:
         self.settings = self.settings or scripts("recipe_summary").with_kept_steps(
             recipe.settings, 5
         )
-        return scripts("remote_training").RemoteTraining(recipe, self)
+        changes = scripts("script_changes").ScriptChanges(recipe)
+        return scripts("remote_training").RemoteTraining(recipe, self, self, changes)
 
     def run(self, script):
         """Run a script until it ends; return its result and its files."""
 
-        def load(remote_training):
-            assert remote_training.step >= max((point.step for point in self.points), default=0)
-            self.loaded.add(remote_training.step)
-            remote_training._loaded_step = remote_training.step
-            for parameter in remote_training._recipe.trained:
-                parameter.detach().fill_(remote_training.step)
+        def load(recipe, _job, step):
+            assert step >= max((point.step for point in self.points), default=0)
+            self.loaded.add(step)
+            return SimpleNamespace(
+                steps_done=step,
+                optimizer=planned_optimizer(recipe, step),
+                averages=[],
+                lost_tensor=str,
+                load_tensors=lambda _: [one.detach().fill_(step) for one in recipe.trained],
+            )
 
         shutil.rmtree(out := self.directory / "out", ignore_errors=True)
         while True:
             point = self.points[-1] if self.points else None
             session = scripts("session").ScriptSession(False, self.begin, resume_point=point)
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(scripts("remote_training").RemoteTraining, "_load", load)
+                patch.setattr(scripts("job_follower"), "KeptState", load)
                 try:
                     result = script(session, patch, out)
                     self.reach("end")

@@ -14,6 +14,7 @@ from tests.scripts.conftest import (
     ENVIRONMENT,
     WAIT_S,
     Reference,
+    assert_further_job_takes_over,
     assert_same_output,
     assert_same_values,
     newest_job,
@@ -69,18 +70,15 @@ def test_script_that_stops_early_has_that_steps_weights_and_ends_its_job(run, pa
     assert newest_job(pair.first)["state"] == "stopped"
 
 
-@pytest.mark.parametrize(
-    ("option", "message"),
-    [
-        ("--evaluate-always", "uses 0.weight after step 1, but the job has not kept"),
-        ("--set-rate", "in step 2 the script has set the learning rate"),
-        ("--change-loss", "between the steps 0 and 4 the script has changed"),
-    ],
-)
-def test_change_that_the_members_do_not_repeat_ends_the_script(run, option, message):
-    done = run("own_loop.py", "out", option)
-    assert (done.code, message in done.err) == (1, True), done
-    assert not Path("out/final.pt").exists()
+def test_script_that_changes_each_step_computes_them_itself_with_pythons_result(run):
+    options = "--evaluate-always", "--set-rate", "--change-loss"
+    reference = Reference.start("own_loop.py", "alone", *options)
+    done = run("own_loop.py", "out", *options)
+
+    assert done.code == 0, done
+    assert done.err.count("which the members do not repeat. It continues on this machine") == 1
+    assert_same_output(done.out, reference.output())
+    assert_same_values("out", "alone")
 
 
 def test_fastest_reports_its_mode_and_trains_to_the_end(run, pair):
@@ -247,3 +245,11 @@ def test_local_sgd_continues_with_equal_replicas_when_a_machine_dies(form, greed
     assert ended[user.name]["rounds"] < ended[user.name]["steps_done"] == 160
     assert greedw("jobs", "audit", job.id, *state).code == 0
     assert [int(number) for number in re.findall(r"step (\d+)", out)] == list(range(9, 161))
+
+
+def test_further_jobs_take_over_changed_and_later_trainings(project, greedw, pair):
+    features = (
+        "average", "average-in-step", "flag", "new-group", "library-attribute", "buffer",
+        "clamping", "data-attribute", "one-label", "sampler", "folds",
+    )  # fmt: skip
+    assert_further_job_takes_over(greedw, pair, "loop", *features)

@@ -8,7 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import forking
-from tests.scripts.conftest import WAIT_S, Reference, assert_same_output, assert_same_values
+from tests.scripts.conftest import (
+    WAIT_S,
+    Reference,
+    assert_further_job_takes_over,
+    assert_same_output,
+    assert_same_values,
+)
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytest.importorskip("accelerate", reason="pip install transformers accelerate")
@@ -54,3 +60,8 @@ def test_callback_that_changes_the_gradient_is_refused_before_training(greedw, p
     done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
     assert (done.code, done.out) == (1, ""), done
     assert "first gradient differs from the script's own" in done.err
+
+
+def test_further_job_takes_over_a_training_that_a_callback_has_changed(greedw, pair):
+    features = "accumulation", "unfreezing", "data-attribute", "moments-reset"
+    assert_further_job_takes_over(greedw, pair, "trainer", *features)

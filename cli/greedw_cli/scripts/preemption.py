@@ -25,7 +25,8 @@ from greedw_daemon.runs.directory import (
     RunDirectory,
 )
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.recipe_summary import RecipeSummary, save_start, with_kept_steps
+from greedw_p2p.adapters.recipe_summary import RecipeSummary, with_kept_steps
+from greedw_p2p.adapters.start_state import save_start
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import DaemonError, StateDirError
 from greedw_p2p.programs.model_file import ModelFile

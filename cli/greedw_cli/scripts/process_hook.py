@@ -11,8 +11,9 @@ import sys
 import warnings
 from collections.abc import Callable, Generator
 from functools import partial, reduce, wraps
+from importlib import import_module
 from pathlib import Path
-from types import TracebackType
+from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from greedw_cli.scripts.execution import CommandExecution, stdin_identity
@@ -22,7 +23,7 @@ from greedw_p2p.adapters import running
 from greedw_p2p.adapters.invocation import EntryPointKind, Invocation, is_installed
 from greedw_p2p.adapters.library_imports import ImportWatcher
 from greedw_p2p.adapters.local_training import LocalTrainingDetector
-from greedw_p2p.adapters.session import ResumePoint, ScriptSession, second_call_error
+from greedw_p2p.adapters.session import ResumePoint, ScriptSession
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.import_hooks import after_import
@@ -96,6 +97,9 @@ class _CommandProcess:
 
         self._seed = settings.seed if self._is_expected else int.from_bytes(os.urandom(4)) >> 1
         self._is_spawned = invocation.target.startswith("from multiprocessing.")
+        self._session = ScriptSession(
+            False, self._begin, on_claim=self._claim, on_release=self._release
+        )
         self._recorder: FileRecorder | None = None
         self._submitted: SubmittedFiles | None = None
         self._training: TrainingProcess | None = None
@@ -111,9 +115,11 @@ class _CommandProcess:
             self._attach_input()
         warnings.filterwarnings("ignore", "The `srun` command is available")  # from Lightning
         point = ResumePoint(settings.resume_step, settings.resume_path)
-        session = ScriptSession(False, self._begin, on_claim=self._claim)
+        session = self._session
         running.install_adapters(session)
         self._report_errors()
+        if settings.resume_step:
+            _submitted_files().keep_earlier_files(self._execution.path)
         source = self._use_submitted_files() if settings.submitted else None
         if not self._is_spawned and not self._execution.is_claimed():
             self._check_single_process()
@@ -123,7 +129,7 @@ class _CommandProcess:
             running.seed_script(self._seed)
             if not settings.is_restart:
                 self._imports.start()
-                self._recorder = start_recording()
+            self._recorder = start_recording()
         if source is not None:  # the interpreter would read the edited file
             sys.call_tracing(running.run_source, (source, invocation.target))
             raise SystemExit
@@ -158,10 +164,15 @@ class _CommandProcess:
                 )
             )
 
-    def _claim(self, call: str) -> None:
-        """Become the training process; raises ProgramError."""
+    def _claim(self, call: str) -> bool:
+        """Become the training process, unless another one has; raises ProgramError."""
         from greedw_cli.scripts.training_process import TrainingProcess  # noqa: PLC0415
 
+        if self._training is not None and os.getpid() == self._id:
+            return True
+        if self._execution.is_claimed():
+            self._warn_of_second_process(call)
+            return False
         if self._is_spawned or os.getpid() != self._id:
             raise ProgramError(
                 f"{call} is called in a process of multiprocessing or os.fork, which the members "
@@ -178,17 +189,36 @@ class _CommandProcess:
                 f"the command has ended before {self._invocation.name} called {call}",
                 hint="let it wait for the training. greedw run continues in the background anyway",
             )
-        if not self._execution.claim():
-            raise second_call_error(call)
+        if self._recorder is None or not self._execution.claim():
+            self._warn_of_second_process(call)
+            return False
         self._detector.stop()
         self._attach_input()
+        if self._settings.resume_step and self._session.restart_checkpoint is None:
+            _submitted_files().release_earlier_files()  # the framework loads one of them
         self._training = TrainingProcess(
-            self._execution, self._invocation, self._seed, self._recorder
+            self._execution, self._invocation, self._seed, self._recorder, self._session
         )
+        return True
+
+    def _warn_of_second_process(self, call: str) -> None:
+        from greedw_cli.console import print_stderr  # noqa: PLC0415
+
+        with self._run_stderr():
+            print_stderr(
+                f"warning: {call} in {self._invocation.name} runs on this machine only, because "
+                "another process of the command has trained. Give each process its own greedw run"
+            )
+
+    def _release(self) -> None:
+        if self._training is not None:
+            self._training.note_end()
 
     def _begin(self, recipe: "Recipe") -> "RemoteTraining":
         assert self._training is not None, "an adapter claims the session first"
         self._imports.stop()
+        if self._settings.resume_step and not self._training.has_begun:
+            _submitted_files().release_earlier_files()
         remote_training = self._training.begin(recipe)
         if self._submitted is not None:
             self._submitted.end_setup()
@@ -276,6 +306,11 @@ class _CommandProcess:
             contextlib.redirect_stderr(file),
         ):
             yield
+
+
+def _submitted_files() -> ModuleType:
+    """Import a module that only restarts need."""
+    return import_module("greedw_cli.scripts.submitted_files")
 
 
 def _keep_forks_random(module: Any) -> None:  # noqa: ANN401

@@ -8,7 +8,7 @@ import contextlib
 import math
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple, NoReturn, TypeVar
 
@@ -213,13 +213,20 @@ class RemoteJob:
         self._stop_early()
         self.clock.resume()
 
-    def times(self, *, is_restart: bool) -> RunTimes | None:
-        """Return the result of ``ScriptClock.times``; None if the daemon cannot tell."""
+    def last_step(self) -> int:
+        """Return the step at which the job has ended; 0 if it is running or unknown."""
+        with contextlib.suppress(DaemonError):
+            if (job := self._status()) is not None and job.state.has_ended:
+                return job.steps_done
+        return 0
+
+    def times(self, followed: Sequence["RemoteJob"], *, is_restart: bool) -> RunTimes | None:
+        """Return ``ScriptClock.times`` for the jobs of this process; None if it is unknown."""
         try:
             jobs = [job for job in read_status(self._client).jobs if job.run == self._run]
         except DaemonError:
             return None
-        steps = self._steps_taken - self.settings.first_step
+        steps = [(one._job, one._steps_taken - one.settings.first_step) for one in followed]  # noqa: SLF001
         return self.clock.times(jobs, steps, is_restart=is_restart)
 
     def _stop_early(self) -> None:

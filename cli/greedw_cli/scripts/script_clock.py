@@ -7,8 +7,8 @@ includes, and the script's waits for a CPU core, which it shares with the worker
 """
 
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from greedw_cli.console import print_stderr
 from greedw_cli.jobs.time_text import comparison_text
 from greedw_daemon.runs.run_times import read_times, write_times
 from greedw_daemon.worker.run_queue import RunQueueWait
+from greedw_p2p.ids import JobId
 from greedw_p2p.log.history import RunTimes
 from greedw_p2p.node.status import JobStatus, TimeComparison
 
@@ -42,9 +43,21 @@ class ScriptClock:
             self._excluded_ns += self._now_ns() - self._paused_ns
         self._paused_ns = None
 
-    def times(self, jobs: Sequence[JobStatus], steps: int, *, is_restart: bool) -> RunTimes | None:
+    @contextmanager
+    def excluding(self) -> Generator[None]:
+        """Return a context whose time is not the script's own."""
+        self.pause()
+        try:
+            yield
+        finally:
+            self.resume()
+
+    def times(
+        self, jobs: Sequence[JobStatus], steps: Sequence[tuple[str, int]], *, is_restart: bool
+    ) -> RunTimes | None:
         """Return the times without the script's own part, which ``finish_times`` adds.
 
+        ``steps`` has each job that the script has followed, with the number of its steps.
         A restarted script has not run beside all of its ``jobs``, so only their times are compared.
         """
         known = [job.timing for job in jobs if job.timing is not None and job.timing.best]
@@ -56,7 +69,11 @@ class ScriptClock:
         total_s = (self._excluded_ns + self._run_queue_ns()) / 1e9 - queued_s
         if is_restart:
             total_s = sum(timing.seconds for timing in known)
-        alone_s = steps * fastest.alone_step_ms / 1e3
+        step_ms = {job.id: job.timing.alone_step_ms for job in jobs if job.timing is not None}
+        alone_s = (
+            sum(count * step_ms.get(JobId(job), fastest.alone_step_ms) for job, count in steps)
+            / 1e3
+        )
         total_us, alone_us, queued_us = (max(int(1e6 * s), 0) for s in (total_s, alone_s, queued_s))
         return RunTimes(total_us, alone_us, queued_us, fastest.best, is_training_only=is_restart)
 

@@ -5,10 +5,10 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Container, Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from greedw_cli.console import print_stderr
 from greedw_cli.isolation import daemon_environment
@@ -23,8 +23,9 @@ from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.adapters.invocation import Invocation
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.recipe_summary import RecipeSummary, ScriptLaunch, save_start
+from greedw_p2p.adapters.recipe_summary import RecipeSummary, ScriptLaunch
 from greedw_p2p.adapters.side_effects import seeded
+from greedw_p2p.adapters.start_state import save_start
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
 from greedw_p2p.plan.mode_records import ModeName
@@ -43,6 +44,13 @@ _QUEUE_WAIT: Final = "a place in the queue, which is full"
 _QUEUE_POLL_S: Final = 2.0
 
 
+class EarlierTrainings(NamedTuple):
+    """``ScriptSession.earlier_trainings``, and the ids of the parameters that they have trained."""
+
+    generator_states: Sequence[bytes]
+    parameters: Container[int]
+
+
 class ScriptSubmission:
     """Sends a script's job, with the files that ``recorder`` has seen it use."""
 
@@ -52,26 +60,36 @@ class ScriptSubmission:
         invocation: Invocation,
         recorder: FileRecorder,
         clock: ScriptClock,
+        earlier: EarlierTrainings,
+        is_inherited: Callable[[str], bool],
     ) -> None:
+        self._earlier, self._is_inherited = earlier, is_inherited
         self._directory, self._record = directory, directory.read()
         self._invocation, self._recorder, self._clock = invocation, recorder, clock
 
-    def submit(self, recipe: Recipe, recipe_summary: RecipeSummary) -> str:
-        """Send the files, start the job, and return its id.
+    def submit(
+        self, recipe: Recipe, recipe_summary: RecipeSummary, changes: bytes
+    ) -> tuple[str, str]:
+        """Send the files, start the job, and return its id and the digest of its program.
 
         Raises:
             GreedwError: the job has been refused.
         """
+        is_further = bool(recipe_summary.settings.result_offset)
+        self._recorder.start()
         self._read_samples(recipe)
         self._recorder.stop()
         client = WaitingClient(self._directory.state_dir, PREPARE_TIMEOUT_S)
-        with self._start_file(recipe) as start:
+        with self._start_file(recipe, changes) as start:
             program = self._pack(recipe_summary, start)
             uploaded = upload_program(client, program)
+        # A restart repeats the command's own assignments.
         names = *program.launch.inherited_variables(os.environ), *program.launch.variables
-        present = os.environb.keys() & map(os.fsencode, names)
+        present = map(os.fsencode, filter(self._is_inherited, names))
         self._directory.update(environment={name: os.environb[name] for name in present})
-        if note := program.shell_note(daemon_environment(self._directory.state_dir)):
+        if not is_further and (
+            note := program.shell_note(daemon_environment(self._directory.state_dir))
+        ):
             print_stderr(f"note: {note}")
         settings, orders = recipe_summary.settings, recipe.orders
         options = self._record.job_options
@@ -85,15 +103,14 @@ class ScriptSubmission:
             "batch": min(orders.batch_size * settings.accumulate, orders.samples),
             "precision": settings.precision,
             "seed": recipe_summary.seed,
+            "is_repeated": is_further,
         }
         request = JobRequest.parse({**options, **uploaded, **training})
         call = SubmitTraining(request)
         # The record names the submission first, in case this process dies before the response.
-        self._directory.update(
-            recipe_summary=pack(recipe_summary),
-            request=json.dumps(call.arguments()).encode(),
-            program=request.program,
-        )
+        self._directory.update(request=json.dumps(call.arguments()).encode())
+        if not is_further:
+            self._directory.update(recipe_summary=pack(recipe_summary), program=request.program)
         response = self._send(client, call)
         job, choice = response.job, response.mode_choice
         self._directory.update(job=job, waits_for="")
@@ -103,7 +120,7 @@ class ScriptSubmission:
                 "state."
             )
         print_stderr(f"Job {job}: {settings.steps:,} steps of {request.batch:,} samples.")
-        return job
+        return job, request.program
 
     def _send(self, client: WaitingClient, call: SubmitTraining) -> SubmissionReply:
         """Submit the job, as soon as the queue has a free place."""
@@ -113,7 +130,7 @@ class ScriptSubmission:
             except DaemonError as error:
                 if QUEUE_FULL not in str(error):
                     if error.exit_code not in {Exit.NOT_RUNNING, Exit.UNREACHABLE}:
-                        self._directory.update(request=b"")  # no job has started
+                        self._directory.update(request=self._record.request)  # no job has started
                     raise
             if not self._directory.read().waits_for:
                 print_stderr(f"Waiting for {_QUEUE_WAIT} ...")
@@ -131,14 +148,14 @@ class ScriptSubmission:
                     recipe.collate([data[number]])
 
     @contextmanager
-    def _start_file(self, recipe: Recipe) -> Generator[Path | None]:
-        """Write the state of a resumed script to a temporary file among the job's files."""
-        if not recipe.settings.first_step:
+    def _start_file(self, recipe: Recipe, changes: bytes) -> Generator[Path | None]:
+        """Write a trained script's state to a temporary file among the job's files."""
+        if not changes:
             yield None
             return
         path = self._invocation.working_directory / f"{START_PREFIX}{secrets.token_hex(4)}.pt"
         try:
-            save_start(recipe, path)
+            save_start(recipe, path, changes, self._earlier.parameters)
             yield path
         finally:
             path.unlink(missing_ok=True)
@@ -164,7 +181,13 @@ class ScriptSubmission:
         bundle, data = bundle_small_files(files.bundle, files.data, files.layout)
         start_file = b"" if start is None else os.fsencode(start.relative_to(root))
         launch = ScriptLaunch.of(
-            invocation, root, bundle.main, record.seed, recipe_summary, start_file
+            invocation,
+            root,
+            bundle.main,
+            record.seed,
+            recipe_summary,
+            start_file,
+            self._earlier.generator_states,
         )
         return PackedProgram(bundle, settings, data, packages, files.layout, script=pack(launch))
 

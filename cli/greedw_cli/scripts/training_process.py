@@ -9,44 +9,53 @@ import threading
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-
-import msgspec
+from weakref import WeakValueDictionary
 
 from greedw_cli.console import print_stderr
 from greedw_cli.scripts.execution import CommandExecution, TrainingOutcome, stdin_identity
-from greedw_cli.scripts.preemption import PLAIN_SUFFIX, PreemptibleJob
+from greedw_cli.scripts.preemption import PLAIN_SUFFIX
 from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_cli.scripts.script_clock import ScriptClock
-from greedw_cli.scripts.submission import ScriptSubmission
+from greedw_cli.scripts.submission import EarlierTrainings, ScriptSubmission
+from greedw_cli.scripts.training_call import RunJobs, TrainingCall, changes_path
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_daemon.runs.run_times import write_times
 from greedw_p2p.adapters.invocation import Invocation
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.recipe_summary import RecipeSummary, load_start, with_kept_steps
+from greedw_p2p.adapters.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.remote_training import RemoteTraining
+from greedw_p2p.adapters.script_changes import ScriptChanges, apply_changes
+from greedw_p2p.adapters.session import ScriptSession
+from greedw_p2p.adapters.start_state import load_start
+from greedw_p2p.adapters.write_checks import check_step_writes
+from greedw_p2p.errors import GreedwError, StateDirError
 from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.record import pack, unpack
+from greedw_p2p.pytorch.tensors import Tensor
+from greedw_p2p.record import unpack
 from greedw_p2p.shipping.file_access import FileRecorder
 from greedw_p2p.shipping.launch import portable_variables
 
 
 class TrainingProcess:
-    """This process from its training call on, in the first execution or in a restart."""
+    """This process from its first training call on, in the first execution or in a restart."""
 
     def __init__(
         self,
         execution: CommandExecution,
         invocation: Invocation,
         seed: int,
-        recorder: FileRecorder | None,
+        recorder: FileRecorder,
+        session: ScriptSession,
     ) -> None:
-        """Tie this process to its run. A restart has no ``recorder``."""
+        """Tie this process to its run."""
         self._execution, self._directory = execution, RunDirectory(execution.path.parent)
         self._invocation, self._seed, self._recorder = invocation, seed, recorder
-        self._record, self._id = self._directory.read(), os.getpid()
-        self._job: RemoteJob | None = None
-        self._clock = ScriptClock()
-        self.has_begun = self._is_terminated = self._has_exited = False
+        self._session, self._record, self._id = session, self._directory.read(), os.getpid()
+        submission = None if execution.settings.submitted else self._submission
+        self._run = RunJobs(self._directory, ScriptClock(), submission)
+        self._is_restart = execution.settings.is_restart and not self._record.has_trained_again
+        self._trained: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+        self.has_begun = self._has_exited = False
         atexit.register(self._exit)
         sys.addaudithook(lambda event, _: self._exit() if event == "os.exec" else None)
         threading.Thread(target=self._die_with_supervisor, name="greedw", daemon=True).start()
@@ -58,48 +67,88 @@ class TrainingProcess:
             )
 
     def begin(self, recipe: Recipe) -> RemoteTraining:
-        """Submit the job or find it again; raises GreedwError."""
-        self._clock.pause()
-        if self._recorder is None:
-            job = RemoteJob.of_restart(self._directory)
-            self._check_restart(job.recipe_summary, recipe)
-            self._job = job
-        else:
-            self._job = self._start_job(recipe, self._recorder)
+        """Submit a training call's job, or find it again; raises GreedwError."""
+        is_first = not (self.has_begun or self._record.has_trained_again)
+        call = TrainingCall(self._run, is_restartable=is_first)
+        with self._run.clock.excluding():
+            if is_first and self._record.resume_step and not self._is_restart:
+                self._load_checkpoint(recipe)  # a new job continues a run of an earlier Slurm job
+            changes = ScriptChanges(recipe)
+            recipe.average_rules[:] = recipe.expected_average_rules()
+            if not is_first:
+                job = self._start_later_training(call, recipe, changes)
+            elif self._is_restart:
+                call.adopt(job := self._find_job(recipe))
+            else:
+                job = self._start_job(call, recipe, changes)
         # The script may now outlive the command, so only ``sys.stdin`` may read the terminal.
         if self._execution.settings.stdin == stdin_identity():
             os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        self.has_begun, self._job.clock = True, self._clock
-        self._clock.resume()
-        return RemoteTraining(recipe, self._job)
+        self.has_begun = True
+        self._trained.update({id(parameter): parameter for parameter in recipe.optimized})
+        with self._run.clock.excluding():
+            return RemoteTraining(recipe, call, job, changes)
 
-    def _start_job(self, recipe: Recipe, recorder: FileRecorder) -> RemoteJob:
-        if self._record.resume_step:  # a new job continues a run of an earlier Slurm job
-            self._load_checkpoint(recipe)
+    def note_end(self) -> None:
+        """Note the end of a training call. A further one needs the files that are read from now."""
+        self._recorder.start()
+
+    def _start_job(self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges) -> RemoteJob:
         recipe.check_batched_reading()
-        recipe_summary = RecipeSummary.of(recipe)
-        settings = with_kept_steps(recipe_summary.settings, self._record.keep_every)
-        recipe_summary = msgspec.structs.replace(recipe_summary, settings=settings)
-        is_trained = 0 < self._record.resume_step == settings.steps
+        check_step_writes(recipe)
         self._directory.update(seed=self._seed, entry=os.fsencode(self._invocation.name))
-        job = "" if is_trained else self._submission(recorder).submit(recipe, recipe_summary)
-        # A restart repeats the command's own assignments.
-        read, is_inherited = (
-            self._directory.read().environment,
-            self._execution.settings.is_inherited,
-        )
-        inherited = {name: value for name, value in read.items() if is_inherited(os.fsdecode(name))}
-        self._directory.update(job=job, recipe_summary=pack(recipe_summary), environment=inherited)
-        if self._record.shared:
-            return PreemptibleJob(self._directory, job, recipe_summary, recipe)
-        return RemoteJob(self._directory, job, recipe_summary)
-
-    def _submission(self, recorder: FileRecorder) -> ScriptSubmission:
-        if variables := portable_variables(self._invocation.variables):
+        if not self.has_begun and (variables := portable_variables(self._invocation.variables)):
             names = ", ".join(sorted(variables))
             print_stderr(f"note: the members also get variables that the command has set: {names}")
-        invocation = replace(self._invocation, variables=variables)
-        return ScriptSubmission(self._directory, invocation, recorder, self._clock)
+        has_trained = recipe.settings.first_step or self.has_begun
+        return call.submit(recipe, changes.encode(recipe) if has_trained else b"")
+
+    def _start_later_training(
+        self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges
+    ) -> RemoteJob | None:
+        """Submit a job for a training that has no resume points; None if it is refused."""
+        self._directory.update(has_trained_again=True, resume_step=0, resume_path=b"")
+        self._directory.remove_restart_files()
+        if self._record.shared:
+            with contextlib.suppress(StateDirError):
+                RunDirectory(Path(os.fsdecode(self._record.shared))).update(
+                    resume_step=0, resume_path=b""
+                )
+        earlier = self._run.jobs[-1:] or (
+            [RemoteJob.of_restart(self._directory)] if self._record.job else []
+        )
+        for job in earlier:
+            job.keeps_job = False
+            job.end()
+        try:
+            if self._run.submission is None:
+                raise ProgramError("the script's files have changed since its start")
+            return self._start_job(call, recipe, changes)
+        except GreedwError as error:
+            print_stderr(f"warning: this training runs on this machine only: {error}")
+            return None
+
+    def _find_job(self, recipe: Recipe) -> RemoteJob:
+        job = RemoteJob.of_restart(self._directory)
+        if offset := job.settings.result_offset:
+            apply_changes(recipe, changes_path(self._directory, offset).read_bytes())
+        recipe.average_rules[:] = job.recipe_summary.average_rules
+        self._check_restart(job.recipe_summary, recipe)
+        self._recorder.stop()
+        if not self._record.results_end:  # version 0.3
+            self._directory.update(results_end=job.settings.steps + 1)
+        return job
+
+    def _submission(self) -> ScriptSubmission:
+        variables = portable_variables(self._invocation.variables)
+        return ScriptSubmission(
+            self._directory,
+            replace(self._invocation, variables=variables),
+            self._recorder,
+            self._run.clock,
+            EarlierTrainings(self._session.earlier_trainings, self._trained),
+            self._execution.settings.is_inherited,
+        )
 
     def _check_restart(self, recipe_summary: RecipeSummary, recipe: Recipe) -> None:
         try:
@@ -127,11 +176,11 @@ class TrainingProcess:
 
     def _terminate(self, number: int, _frame: object) -> None:
         """Exit without ending the job: the machine may be shutting down."""
-        if self._is_terminated:  # a launcher has forwarded the signal too
+        if self._run.is_terminated:  # a launcher has forwarded the signal too
             return
-        self._is_terminated = True
-        if self._job is not None:
-            self._job.keeps_job = True
+        self._run.is_terminated = True
+        for job in self._run.jobs[-1:]:
+            job.keeps_job = True
         raise SystemExit(128 + number)
 
     def _die_with_supervisor(self) -> None:
@@ -143,8 +192,12 @@ class TrainingProcess:
         """Record the outcome for the supervisor, and end the job unless a restart may need it."""
         if os.getpid() != self._id or self._has_exited:
             return
-        self._has_exited, job, outcome = True, self._job, TrainingOutcome.EXITED
-        is_ended = self._is_terminated or self._execution.is_marked("terminated")
+        self._has_exited, job, outcome = (
+            True,
+            next(reversed(self._run.jobs), None),
+            TrainingOutcome.EXITED,
+        )
+        is_ended = self._run.is_terminated or self._execution.is_marked("terminated")
         if is_ended or self._directory.is_stopped or (job is not None and job.is_abandoned):
             outcome |= TrainingOutcome.INTERRUPTED
         elif job is not None:
@@ -155,7 +208,9 @@ class TrainingProcess:
                 outcome |= TrainingOutcome.TRAINED
             if job.is_trained or job.has_failed or not job.keeps_job:
                 job.close()
-            if not job.has_failed and (times := job.times(is_restart=self._recorder is None)):
+            if not job.has_failed and (
+                times := job.times(self._run.jobs, is_restart=self._is_restart)
+            ):
                 write_times(self._execution.path, times)
         # Python stores an uncaught exception here. A launcher may ignore the exit code.
         if hasattr(sys, "last_value") and os.getppid() != self._execution.settings.supervisor:

@@ -72,6 +72,9 @@ class RunRecord(Record, frozen=True):
     ``python_arguments`` is ``command`` as arguments of the interpreter, and is empty for another
     program. Version 0.3 ran only files, and recorded none. ``search_paths`` has ``PATH`` and
     ``PYTHONPATH``. ``entry`` names the script or module that has made the training call.
+
+    ``results_end`` is the ``result_offset`` for a further job. A script that ``has_trained_again``
+    has made a second training call, and a restart repeats it from its beginning.
     """
 
     directory: bytes
@@ -104,6 +107,8 @@ class RunRecord(Record, frozen=True):
     search_paths: dict[bytes, bytes] = msgspec.field(default_factory=dict[bytes, bytes])
     entry: bytes = b""
     options: bytes = b""
+    results_end: int = 0
+    has_trained_again: bool = False
 
     @property
     def job_options(self) -> dict[str, Any]:

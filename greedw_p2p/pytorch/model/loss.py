@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from greedw_p2p.description.program_settings import LossKind, Precision
 from greedw_p2p.program_errors import LossError, ProgramError
-from greedw_p2p.programs.batches import WeightedBatches, copy_batch
+from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.named_metrics import named_metrics
 from greedw_p2p.programs.observations import TracedBatch
 from greedw_p2p.programs.program import Batch, Program, correct_count
@@ -72,9 +72,6 @@ class LossFunction:
     def _compute(self, batch: Batch) -> Any:  # noqa: ANN401
         if isinstance(batch, TracedBatch):
             return traced_loss(self._program, self._compute, *batch)
-        if isinstance(batch, WeightedBatches):
-            terms = (weight * self._compute(one) for one, weight in batch.terms)
-            return sum(terms, torch.zeros((), device=self._device))
         return self._program.loss(self._model, batch)
 
     def for_training(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:

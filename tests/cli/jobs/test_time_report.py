@@ -33,7 +33,12 @@ def test_own_work_counts_on_both_sides_and_the_start_up_only_for_greedw(
         spent_s.append(waited_s)
     clock.resume()
     spent_s.append(5)  # the script saves
-    write_times(tmp_path, clock.times([SimpleNamespace(timing=TIMING)], 100, is_restart=is_restart))
+    write_times(
+        tmp_path,
+        clock.times(
+            [SimpleNamespace(id="job", timing=TIMING)], [("job", 100)], is_restart=is_restart
+        ),
+    )
     script_clock.finish_times(tmp_path, tmp_path, launch_s=1, started_s=0)
     assert capsys.readouterr().err.startswith(
         f"{subject} s, after 30.0 s in the queue. Estimate for desk alone: {alone}.0 s."

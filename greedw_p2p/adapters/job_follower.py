@@ -1,0 +1,307 @@
+"""The state of the user's process while a job computes the script's steps.
+
+After a *kept step* (``ScriptSettings.keeps``), the weights and the optimizer state are loaded from
+the job's snapshot of exactly that step. After any other step they are outdated. If the script
+*diverges* from the job, ``catch_up`` computes the steps since the last kept one in this process.
+"""
+
+import time
+from collections.abc import Callable, Container, Generator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final, NamedTuple
+
+from greedw_p2p.adapters.contents import digest_of
+from greedw_p2p.adapters.guards import InputGuard, ScheduleGuard
+from greedw_p2p.adapters.kept_states import KeptState
+from greedw_p2p.adapters.outdated_state import GRADIENTS, OutdatedState
+from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
+from greedw_p2p.adapters.recipe import Recipe
+from greedw_p2p.adapters.script_job import ScriptJob
+from greedw_p2p.adapters.side_effects import seeded
+from greedw_p2p.adapters.step_inputs import Change, Path, undone
+from greedw_p2p.adapters.weight_averages import load_average, tensors_of
+from greedw_p2p.description.program_settings import Precision
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.seeding import seed_of
+from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
+from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
+
+_LOSS_SCALE: Final = 2.0**10
+"""The constant factor on a float16 loss in ``catch_up``."""
+
+
+class Divergence(NamedTuple):
+    """What the script has done that the job does not repeat, as a phrase for a message."""
+
+    text: str
+    is_lasting: bool = False
+    """Whether a further job could not repeat it either."""
+
+    needs_weights: bool = False
+
+
+class JobFollower:
+    """Follows one job, from the recipe's first step."""
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        job: ScriptJob,
+        ignored: set[Path],
+        on_use: Callable[[Divergence], None],
+    ) -> None:
+        """``on_use`` is called before an outdated value is used, and must bring it up to date."""
+        self._recipe, self._job, self._on_use = recipe, job, on_use
+        self.step = self.loaded_step = self._compared_step = recipe.settings.first_step
+        self.loaded_s = time.monotonic()
+        self._outdated: Final = OutdatedState(recipe.optimizer, self._use)
+        self._is_locked = False
+        self._groups: list[list[dict[str, Any]]] = []
+        """The optimizer's settings in each step since the loaded one."""
+
+        self._averages: Final = {n: (one, model) for n, one, model in recipe.weight_averages()}
+        self._rules = {rule.number: rule for rule in recipe.average_rules}
+        """The rules that the script's calls have matched so far."""
+
+        self._updates: list[tuple[int, int]] = []
+        """The step and the average of each update since the loaded step, except those at it."""
+
+        self._updated: set[int] = set()
+        if self.step != job.settings.first_step:
+            self._load(KeptState(recipe, job, self.step), is_restart=True)
+        self._schedule: Final = ScheduleGuard(recipe)
+        self._inputs: Final = InputGuard(recipe, self.step, ignored)
+        self._digests = self._state_digests()
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the weights in this process are those of an earlier step."""
+        return self.loaded_step != self.step
+
+    def accept_set_up(self) -> None:
+        """Accept the changes to the loss that a restarted script makes before its first batch."""
+        self._inputs.accept_state(self.step, ())
+
+    # -- checks -----------------------------------------------------------------------------------
+
+    def check(self, *, is_quick: bool = False, is_paused: bool = False) -> Divergence | None:
+        """Check what the script has done since the last check.
+
+        Unless ``is_quick``, everything is compared after a kept step. A script that ``is_paused``
+        between two steps may still restore the training modes, and update its averages.
+        """
+        is_kept = not (self.is_outdated or self._is_locked or is_quick)
+        text = self._schedule.check() or ("" if is_paused else self._check_averages())
+        if not text and is_kept and (name := self._changed_state()):
+            text = f"changed {name}"
+        text = text or self._check_inputs(is_thorough=is_kept, is_paused=is_paused)
+        return Divergence(text) if text else None
+
+    def _check_inputs(self, *, is_thorough: bool, is_paused: bool = False) -> str:
+        def judged(changes: list[Change], *, probes: bool = False) -> str:
+            changes = [one for one in changes if not (is_paused and one.key == "training")]
+            if not (changes or probes):
+                return ""
+            with self._unlocked():
+                return self._inputs.check(changes, probes=probes)
+
+        if text := judged(self._inputs.changes(is_thorough=False)):
+            return text
+        if (changes := self._inputs.thorough_changes(is_required=is_thorough)) is None:
+            return ""
+        text = judged(changes, probes=is_thorough and not is_paused)
+        first = self._compared_step if changes else self.loaded_step
+        if text and first < self.step - bool(changes):
+            print_warning(
+                f"between the steps {first:,} and {self.step:,} the script has {text}. The exact "
+                "step is unknown, so the result can differ from that of python"
+            )
+        self._compared_step = self.step
+        return text
+
+    def begin_update(self) -> None:
+        """Lock the state, because the script is in the last batch of a step."""
+        if not self._is_locked:
+            self._outdated.lock(self._recipe.state_tensors())
+        self._is_locked = True
+
+    def note_backward(self) -> None:
+        """Note that the script would have gradients now."""
+        self._outdated.has_gradients = True
+
+    def end_step(self) -> Divergence | None:
+        """Count an optimizer step, and load its state if it is kept; raises GreedwError."""
+        self.begin_update()
+        self.step += 1
+        self._updated = set()
+        self._groups.append([_copy_group(group) for group in self._recipe.optimizer.param_groups])
+        if text := self._schedule.check():
+            return Divergence(text)
+        self._schedule.advance(self.step)
+        if not self._job.settings.keeps(self.step):
+            return None
+        self.unlock()
+        text = self._check_inputs(is_thorough=True)
+        return self._load_kept() or (Divergence(text) if text else None)
+
+    def defers_update(self, number: int, model: object) -> bool:
+        """Record an update of an average, and return whether the members have made it."""
+        rule, (average, source) = self._rules.get(number), self._averages[number]
+        is_planned = rule is not None and self._recipe.is_average_due(rule, self.step)
+        is_planned &= model is source and number not in self._updated
+        self._updated.add(number)
+        if not is_planned:
+            if self._is_locked:
+                self._on_use(Divergence("updated a weight average"))
+            self._rules.pop(number, None)
+            return False
+        if not self.is_outdated:  # the next check compares the average after this update
+            average.update_parameters.__wrapped__(average, model)
+            self._digests |= self._average_digests()
+        else:
+            self._updates.append((self.step, number))
+            self._outdated.lock(("a weight average", one) for one in tensors_of(average))
+        return True
+
+    def _check_averages(self) -> str:
+        """Stop relying on an average whose planned update the script has omitted."""
+        is_first = self.step == self._recipe.settings.first_step
+        for number, rule in list(self._rules.items()) if not is_first else ():
+            if number not in self._updated and self._recipe.is_average_due(rule, self.step):
+                del self._rules[number]
+                if any(number == updated for _, updated in self._updates):
+                    return "omitted an update of a weight average"
+        return ""
+
+    def _use(self, name: str) -> None:
+        is_lasting = name == GRADIENTS or self.step == self.loaded_step
+        self._on_use(Divergence(f"used {name}", is_lasting, needs_weights=True))
+
+    def _state_digests(self) -> dict[str, int]:
+        moments = flatten_arguments(list(self._recipe.optimizer.state.values()))
+        digests = {name: digest_of(tensor) for name, tensor in self._recipe.state_tensors()}
+        return digests | self._average_digests() | {"the optimizer's state": digest_of([*moments])}
+
+    def _average_digests(self) -> dict[str, int]:
+        averages = ((number, self._averages[number][0]) for number in self._rules)
+        return {f"weight average {n + 1}": digest_of(tensors_of(one)) for n, one in averages}
+
+    def _changed_state(self) -> str:
+        digests = self._state_digests()
+        return next((name for name, one in digests.items() if one != self._digests.get(name)), "")
+
+    def unlock(self) -> None:
+        """Allow any use of the state."""
+        self._outdated.unlock()
+        self._is_locked = False
+
+    def lock(self) -> None:
+        """Watch the state again after ``unlock``."""
+        self.begin_update()
+        for number in {number for _, number in self._updates}:
+            tensors = tensors_of(self._averages[number][0])
+            self._outdated.lock(("a weight average", one) for one in tensors)
+
+    @contextmanager
+    def _unlocked(self) -> Generator[None]:
+        was_locked = self._is_locked
+        self.unlock()
+        try:
+            yield
+        finally:
+            if was_locked:
+                self.lock()
+
+    # -- the job's states -------------------------------------------------------------------------
+
+    def _load_kept(self) -> Divergence | None:
+        state = KeptState(self._recipe, self._job, self.step)
+        if state.steps_done == self.step:
+            if not self._schedule.is_planned(state.optimizer["param_groups"]):
+                return Divergence("used a scheduler that the members cannot repeat", True)  # noqa: FBT003
+        # A member's schedulers, unlike the agreed weights, may have advanced into the next round.
+        # Skipped rounds leave the weights as they are, so the job may reuse an earlier snapshot.
+        elif not self._job.allows_local_sgd or any(
+            map(self._job.loss_of, range(state.steps_done + 1, self.step + 1))
+        ):
+            raise CheckpointError(
+                f"the state of step {self.step:,} has {state.steps_done:,} optimizer steps"
+            )
+        if name := state.lost_tensor():
+            return Divergence(f"written to {name} in its loss", is_lasting=True)
+        loaded = self._load(state, skipped=self._inputs.own_tensors)
+        self._inputs.accept_state(self.step, loaded)
+        self._digests = self._state_digests()
+        return None
+
+    def load_later_state(self, step: int) -> None:
+        """Load the state of a later step, after the script has left its training."""
+        self.unlock()
+        self._load(KeptState(self._recipe, self._job, step))
+        self.step = self.loaded_step = step
+
+    def _load(
+        self, state: KeptState, *, skipped: Container[int] = (), is_restart: bool = False
+    ) -> list[Tensor]:
+        loaded = state.load_tensors(skipped)
+        self._recipe.optimizer.state.clear()
+        load_optimizer(self._recipe.optimizer, state.optimizer, keeps_rates=True)
+        for rule, stored in zip(self._recipe.average_rules, state.averages, strict=True):
+            average, model = self._averages[rule.number]
+            if rule.number in self._rules:
+                load_average(average, stored["tensors"])
+                loaded += tensors_of(average)
+                if is_restart and stored["buffers"] is not None:
+                    average.update_parameters.__wrapped__(average, model)
+        self.loaded_step, self.loaded_s = self.step, time.monotonic()
+        self._groups, self._updates = [], []
+        return loaded
+
+    # -- catching up ------------------------------------------------------------------------------
+
+    def catch_up(self, pending: Sequence[Callable[[], object]] = ()) -> None:
+        """Compute the steps since the loaded one, and then the ``pending`` batches of the next.
+
+        The script's inputs have the members' values meanwhile.
+        """
+        recipe, optimizer = self._recipe, self._recipe.optimizer
+        keeps_gradients = self._outdated.has_gradients and not pending
+        self.unlock()
+        optimizer.load_state_dict(optimizer.state_dict())  # moves the moments to their devices
+        if not (self.is_outdated or pending):
+            return
+        with ExitStack() as stack:
+            stack.enter_context(torch.inference_mode(False))  # noqa: FBT003
+            stack.enter_context(torch.enable_grad())
+            stack.enter_context(torch.autocast(recipe.trained[0].device.type, enabled=False))
+            stack.enter_context(seeded(seed_of(recipe.orders.seed, self.step)))
+            stack.enter_context(undone(self._inputs.changes()))
+            for parameter, is_trainable in self._schedule.trainable:
+                stack.callback(parameter.requires_grad_, parameter.requires_grad)
+                parameter.requires_grad_(is_trainable)
+            stack.callback(setattr, optimizer, "param_groups", optimizer.param_groups)
+            self._compute_steps()
+            if not keeps_gradients:
+                optimizer.zero_grad()
+            for compute in pending:
+                compute()
+        self.loaded_step = self.step
+
+    def _compute_steps(self) -> None:
+        recipe, optimizer = self._recipe, self._recipe.optimizer
+        batches = StepBatches(recipe, recipe.orders.batches)
+        scale = _LOSS_SCALE if self._job.settings.precision is Precision.FLOAT16 else 1.0
+        for step, groups in enumerate(self._groups, self.loaded_step):
+            optimizer.param_groups = groups
+            optimizer.zero_grad()
+            compute_gradient(recipe, step, batches.of(step), loss_scale=scale)
+            gradients = (one.grad for one in recipe.trained if one.grad is not None)
+            if scale == 1 or all(bool(one.isfinite().all()) for one in gradients):
+                optimizer.step()
+            for average, model in (self._averages[n] for s, n in self._updates if s == step + 1):
+                average.update_parameters.__wrapped__(average, model)
+
+
+def _copy_group(group: dict[str, Any]) -> dict[str, Any]:
+    return {name: one.clone() if torch.is_tensor(one) else one for name, one in group.items()}

@@ -1,0 +1,119 @@
+"""The changes that a script has made to its training, in a form that a member can apply.
+
+A member repeats the script's set-up, so it has the objects that the user's process had at its
+training call. A new value is pickled, and refers to those objects by their paths.
+"""
+
+import io
+import pickle
+from contextlib import suppress
+from typing import Any, Final
+
+from greedw_p2p.adapters.contents import CONTAINERS, is_a
+from greedw_p2p.adapters.recipe import Recipe
+from greedw_p2p.adapters.step_inputs import Path, StepInputs, assign, resolve
+from greedw_p2p.program_errors import ProgramError
+
+_Edit = tuple[Path, Any, bool, bytes]
+"""The path of an input, the key of a ``Change``, whether the edit is required, and its value."""
+
+
+class ScriptChanges:
+    """The inputs of a recipe at the training call."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe: Final = recipe
+        self._inputs: Final = StepInputs(recipe.roots, recipe.writes.names)
+        self.ignored: Final = set[Path]()
+        """The paths of the inputs that have no effect, or that a step changes itself."""
+
+    def encode(self, recipe: Recipe) -> bytes:
+        """Return the differences of ``recipe``, a later form of the first one.
+
+        The numbers that the step's own code reads are always included. A member may lack the hooks
+        that have set them before a resumed or a later training.
+
+        Raises:
+            ProgramError: a value that the step reads cannot be sent.
+        """
+        sent_apart = {id(tensor) for _, tensor in recipe.state_tensors()}
+        changes = {
+            one.path: one for one in (*self._inputs.direct_numbers(), *self._inputs.changes())
+        }
+        edits: list[_Edit] = []
+        for change in changes.values():
+            if change.path in self.ignored or id(change.input.value) in sent_apart:
+                continue
+            try:
+                value = self._dump(change.value())
+            except Exception as error:  # the value's own class decides what is raised
+                if change.is_direct:
+                    raise ProgramError(f"{change.name} cannot be sent: {error}") from error
+                continue
+            edits.append((change.input.path, change.key, change.is_direct, value))
+        try:
+            orders = self._dump(recipe.orders.state())
+        except Exception as error:
+            raise ProgramError(f"the sampler cannot be sent: {error}") from error
+        flags = {name: one.requires_grad for name, one in recipe.model.named_parameters()}
+        names = {id(one): name for name, one in recipe.model.named_parameters()}
+        groups = [
+            [names.get(id(one)) for one in group["params"]]
+            for group in recipe.optimizer.param_groups
+        ]
+        return pickle.dumps((edits, orders, flags, groups))
+
+    def _dump(self, value: object) -> bytes:
+        inputs = self._inputs.inputs
+        known = {id(one.value): one.path for one in inputs if not is_a(one.value, CONTAINERS)}
+        pickler = type(
+            "Pickler", (pickle.Pickler,), {"persistent_id": lambda _, obj: known.get(id(obj))}
+        )  # pyright: ignore
+        pickler(buffer := io.BytesIO()).dump(value)
+        return buffer.getvalue()
+
+
+def apply_changes(recipe: Recipe, encoded: bytes) -> None:
+    """Apply the result of ``ScriptChanges.encode``, which is as trusted as the script's source.
+
+    Raises:
+        ProgramError: this process lacks a changed object.
+    """
+    edits, orders, flags, groups = pickle.loads(encoded)  # noqa: S301
+    roots = recipe.roots
+    unpickler = type(
+        "Unpickler", (pickle.Unpickler,), {"persistent_load": lambda _, path: resolve(roots, path)}
+    )  # pyright: ignore
+    assignments: list[tuple[object, object, object]] = []
+    for path, key, is_required, value in edits:  # all paths are those from before the changes
+        try:
+            assignments.append((resolve(roots, path), key, unpickler(io.BytesIO(value)).load()))
+        except Exception as error:
+            if is_required:
+                raise ProgramError(
+                    f"a change of the script cannot be repeated: {error!r}"
+                ) from error
+    order_state = unpickler(io.BytesIO(orders)).load()
+    for assignment in assignments:
+        assign(*assignment)
+    for name, parameter in recipe.model.named_parameters():
+        with suppress(RuntimeError):  # an integer parameter has no gradient
+            parameter.requires_grad = flags.get(name, parameter.requires_grad)
+    _regroup(recipe, groups)
+    recipe.orders.restore(order_state)
+    recipe.forget_objects()
+
+
+def _regroup(recipe: Recipe, groups: list[list[str | None]]) -> None:
+    """Give the optimizer the parameters of these names. None stands for one outside the model."""
+    named, optimizer = dict(recipe.model.named_parameters()), recipe.optimizer
+    inside = set(map(id, named.values()))
+    outside = iter([one for one in recipe.optimized if id(one) not in inside])
+    try:
+        members = [[named[name] if name else next(outside) for name in one] for one in groups]
+    except (KeyError, StopIteration) as error:
+        raise ProgramError("the script has added a parameter that this process lacks") from error
+    known = [*optimizer.param_groups, *(dict(optimizer.defaults) for _ in members)]
+    optimizer.param_groups = [
+        own | {"params": one} for own, one in zip(known, members, strict=False)
+    ]

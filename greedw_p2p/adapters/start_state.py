@@ -1,0 +1,65 @@
+"""The state from which a job starts if the script's set-up does not produce it.
+
+That is the case for a script that has resumed from a checkpoint, has changed its training, or has
+trained before.
+"""
+
+from collections.abc import Container
+from pathlib import Path
+from typing import Any
+
+from greedw_p2p.adapters.recipe import Recipe, named_tensors
+from greedw_p2p.adapters.script_changes import apply_changes
+from greedw_p2p.adapters.weight_averages import averages_of, load_average, tensors_of
+from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
+from greedw_p2p.pytorch.tensors import torch
+
+
+def optimizer_state_of(recipe: Recipe) -> dict[str, Any]:
+    """Return the states of the optimizer and the schedulers, without copying their tensors."""
+    schedulers = [scheduler.state_dict() for scheduler, _ in recipe.schedulers]
+    return {"optimizer": recipe.optimizer.state_dict(), "schedulers": schedulers}
+
+
+def set_optimizer_state(recipe: Recipe, state: dict[str, Any]) -> None:
+    """Load the result of ``optimizer_state_of``. The optimizer takes over its tensors."""
+    recipe.optimizer.state.clear()
+    load_optimizer(recipe.optimizer, state["optimizer"], keeps_rates=False)
+    for (scheduler, _), stored in zip(recipe.schedulers, state["schedulers"], strict=True):
+        scheduler.load_state_dict(stored)
+
+
+def save_start(
+    recipe: Recipe, path: Path, changes: bytes = b"", trained_before: Container[int] = ()
+) -> None:
+    """Write a state, with the result of ``ScriptChanges.encode``.
+
+    ``trained_before`` has the ids of the parameters that earlier trainings have changed.
+    """
+    state, buffers = dict(recipe.state_tensors()), recipe.module.named_buffers()
+    frozen = ((n, p) for n, p in recipe.module.named_parameters() if id(p) in trained_before)
+    tensors = {name: one.detach() for name, one in (*state.items(), *buffers, *frozen)}
+    averages = {
+        number: [one.detach() for one in tensors_of(average)]
+        for number, average, _ in averages_of(recipe.optimized)
+    }
+    encoded = torch.frombuffer(bytearray(changes), dtype=torch.uint8) if changes else None
+    parts = {"tensors": tensors, "averages": averages, "changes": encoded}
+    torch.save(parts | optimizer_state_of(recipe), path)
+
+
+def load_start(recipe: Recipe, path: Path, *, with_model: bool) -> None:
+    """Load the file of ``save_start``."""
+    state = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+    if with_model:
+        if state.get("changes") is not None:
+            apply_changes(recipe, state["changes"].numpy().tobytes())
+        tensors = named_tensors(recipe.module)
+        for name, values in state["tensors"].items():
+            tensors[name].detach().copy_(values)
+        for number, average, _ in averages_of(recipe.optimized):
+            if number in state.get("averages", ()):
+                load_average(average, state["averages"][number])
+    set_optimizer_state(recipe, state)
+    # PyTorch moves the moments to their parameters' devices.
+    recipe.optimizer.load_state_dict(recipe.optimizer.state_dict())

@@ -1,0 +1,123 @@
+"""A seeded step on two samples, whose result shows whether the script has changed its training."""
+
+import math
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any, Final, NamedTuple
+
+from greedw_p2p.adapters.contents import ARRAYS, SCALARS, digest_of, is_a
+from greedw_p2p.adapters.recipe import Recipe
+from greedw_p2p.adapters.step_inputs import Change, StepInputs
+from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, projection, torch
+
+_SAMPLES_READ: Final = 16
+_TOLERANCE: Final = 1e-4
+_DEVICE_TOLERANCE: Final = 1e-2
+"""Relative error of a gradient on a GPU, whose kernels may add in any order."""
+
+
+class ProbeResult(NamedTuple):
+    """A digest of some samples, a loss, the norm of its gradient, and the tensors that it writes.
+
+    A value is NaN if it cannot be computed.
+    """
+
+    samples: float
+    loss: float
+    gradient: float
+    written: float
+
+
+def probe_step(
+    recipe: Recipe, step: int, observe: Callable[[], None] = lambda: None
+) -> ProbeResult:
+    """Compute a probe after ``step`` steps. ``observe`` is called before its effects are undone."""
+    samples = loss = gradient = written = math.nan
+    step = min(step, recipe.settings.steps - 1)
+    # If the script's next step fails too, it does so after the script has saved this one.
+    with recipe.dry_run(), uncompiled(), torch.inference_mode(False), torch.enable_grad():  # noqa: FBT003
+        with suppress(Exception):
+            samples = _samples_digest(recipe)
+        with suppress(Exception):
+            value = recipe.small_loss(step)
+            loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
+            gradient = _gradient_norm(recipe, value)
+        observe()
+    return ProbeResult(samples, loss, gradient, written)
+
+
+class StepProbe:
+    """Compares probes with a recorded one, at the same weights and the same step."""
+
+    def __init__(self, recipe: Recipe, step: int) -> None:
+        self._recipe, self._step = recipe, step
+        self._recorded = ProbeResult(*[math.nan] * len(ProbeResult._fields))
+        self._unsteady: set[int] = set()
+
+    def calibrate(self, inputs: StepInputs) -> list[Change]:
+        """Record the first probe, and return the inputs that it changes."""
+        changes: list[Change] = []
+        self._recorded = probe_step(
+            self._recipe, self._step, lambda: changes.extend(inputs.changes())
+        )
+        self._unsteady = self._differences()  # such as samples from a generator without a seed
+        return changes
+
+    def record(self, step: int) -> None:
+        """Record a probe at the current weights."""
+        self._step, self._recorded = step, probe_step(self._recipe, step)
+
+    def differs(self) -> bool:
+        """Return whether a probe gives another result now."""
+        return bool(self._differences() - self._unsteady)
+
+    def _differences(self) -> set[int]:
+        found = probe_step(self._recipe, self._step)
+        is_on_cpu = all(parameter.is_cpu for parameter in self._recipe.trained)
+        tolerances = 0.0, _TOLERANCE, _TOLERANCE if is_on_cpu else _DEVICE_TOLERANCE, _TOLERANCE
+        triples = enumerate(zip(found, self._recorded, tolerances, strict=True))
+        return {
+            index
+            for index, (one, other, tolerance) in triples
+            # A backward pass may lack memory only at times.
+            if not math.isnan(one + other) or (index == 1 and math.isnan(one) != math.isnan(other))
+            if not math.isclose(one, other, rel_tol=tolerance)
+        }
+
+
+def _samples_digest(recipe: Recipe) -> float:
+    data, leaves = recipe.dataset, list[Any]()
+    # These differ from the samples that earlier checks may have put into a cache.
+    for number in sorted(
+        {len(data) * n // (2 * _SAMPLES_READ) for n in range(1, 2 * _SAMPLES_READ, 2)}
+    ):
+        recipe.seed(number)
+        with suppress(Exception):  # a damaged sample fails the step that reaches it
+            leaves += flatten_arguments(recipe.collate([data[number]]))
+    return float(digest_of([leaf for leaf in leaves if is_a(leaf, (*ARRAYS, *SCALARS))]) >> 12)
+
+
+def _gradient_norm(recipe: Recipe, loss: Tensor) -> float:
+    """Return the norm of a loss's gradient. Each part is freed at once, to save device memory."""
+    norms: list[Tensor] = []
+
+    def measure(parameter: Tensor) -> None:
+        gradient, parameter.grad = parameter.grad, None
+        values = gradient.coalesce().values() if gradient.is_sparse else gradient
+        norms.append(
+            torch.linalg.vector_norm(
+                values, dtype=torch.float32 if values.element_size() < 8 else None
+            )
+        )
+
+    with ExitStack() as stack:
+        for parameter in recipe.module.parameters():
+            if parameter.requires_grad:
+                stack.callback(setattr, parameter, "grad", parameter.grad)
+                parameter.grad = None
+        for parameter in recipe.trained:
+            if parameter.requires_grad:
+                stack.enter_context(parameter.register_post_accumulate_grad_hook(measure))
+        loss.backward()
+    return math.hypot(*map(float, norms))

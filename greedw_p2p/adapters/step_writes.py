@@ -1,0 +1,152 @@
+"""What a training step writes besides gradients: statistics, weight averages and variables."""
+
+import math
+from collections.abc import Callable, Generator, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final
+
+from greedw_p2p.adapters.contents import MISSING, is_a, parts_of, set_part, version_of
+from greedw_p2p.adapters.own_code import ReadNames
+from greedw_p2p.adapters.step_inputs import Change, Input, StepInputs, assign, name_of
+from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, intercepting, torch
+
+_BACKUP_ELEMENTS_MIN: Final = 2**24
+"""The smallest tensors are backed up, up to this total or twice the trained parameters."""
+
+
+class StepWrites:
+    """The result of one observed step, whose writes have been undone."""
+
+    def __init__(
+        self, roots: Mapping[str, object], optimized: Sequence[Tensor], step: Callable[[], object]
+    ) -> None:
+        """Call ``step``, which computes a loss."""
+        self.names: Final = ReadNames()
+        self.tensors: list[Input] = []
+        self.variables: list[Change] = []
+        self.names.methods.update(("training_step", "compute_loss"))
+        searched = -1
+        while searched != len(self.names.globals):  # the step may call into further modules
+            inputs = StepInputs(roots, self.names, with_data=False)
+            searched = len(self.names.globals)
+            self._observe(inputs, optimized, step)
+
+    def _observe(
+        self, inputs: StepInputs, optimized: Sequence[Tensor], step: Callable[[], object]
+    ) -> None:
+        trained = {id(one): one.numel() for one in optimized if one.requires_grad}
+        found = [i for i in inputs.inputs if _is_dense(i.value) and id(i.value) not in trained]
+        found.sort(key=lambda one: one.value.numel())
+        room, backups = max(_BACKUP_ELEMENTS_MIN, 2 * sum(trained.values())), dict[Input, Any]()
+        for one in found:
+            if (room := room - one.value.numel()) >= 0:
+                backups[one] = one.value.detach().clone()
+        stamps = {one: _stamp(one.value) for one in found}
+        aliases: list[tuple[int, Tensor]] = []
+
+        def watch(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
+            result = function(*args, **kwargs)
+            # A write through ``data`` may leave both the version and the values as they are.
+            if getattr(getattr(function, "__self__", None), "__name__", "") == "data":
+                aliases.append((id(args[0]), result))
+            return result
+
+        try:
+            with uncompiled(), self.names.tracing(), intercepting(watch):
+                step()
+        finally:
+            aliased = {key for key, alias in aliases if alias is None or version_of(alias)}
+            changed = [
+                one
+                for one in found
+                if id(one.value) in aliased
+                or _stamp(one.value) != stamps[one]
+                or (one in backups and not are_same(one.value.detach(), backups[one]))
+            ]
+            self.tensors = [one for one in found if one in changed or _is_replaced(one)]
+            self.variables = inputs.changed_parts()
+            for change in self.variables:
+                assign(change.input.value, change.key, change.old_value())
+            for one in backups.keys() & changed:
+                _restore(one.value, backups[one])
+
+    @contextmanager
+    def undoing(self) -> Generator[None]:
+        """Return a context that restores everything that the observed step has written."""
+        with ExitStack() as stack:
+            for tensor in self.current_tensors():
+                stack.callback(_restore, tensor, tensor.detach().clone())
+            for change in self.variables:
+                stack.callback(assign, change.input.value, change.key, change.value())
+            yield
+
+    def current_tensors(self) -> list[Tensor]:
+        """Return the written tensors. The step may replace them."""
+        return [one for one in map(current_of, self.tensors) if is_a(one, torch.Tensor)]
+
+    def outside_of(self, model: Module) -> Module | None:
+        """Return a module with the written tensors that are not attributes of a model's parts."""
+        inside, outside = set[int](), dict[str, Input]()
+        for part in model.modules():
+            inside |= {id(part), id(part._parameters), id(part._buffers)}  # noqa: SLF001
+        for one in sorted(self.tensors, key=lambda one: repr(one.path)):
+            if id(one.holder) not in inside and not is_a(one.holder, tuple):
+                name = name_of(one.path).replace(".", "_").replace(" ", "_")
+                outside[name + "_" * sum(other.startswith(name) for other in outside)] = one
+        if not outside:
+            return None
+        module = torch.nn.Module()
+        vars(module)["_buffers"] = _ForeignBuffers(outside)
+        return module
+
+
+class _ForeignBuffers(MutableMapping[str, Tensor]):
+    """A module's table of buffers whose tensors are stored in other objects."""
+
+    def __init__(self, inputs: Mapping[str, Input]) -> None:
+        self._inputs = inputs
+
+    def __getitem__(self, name: str) -> Tensor:
+        return current_of(self._inputs[name])
+
+    def __setitem__(self, name: str, tensor: Tensor) -> None:
+        found = self._inputs[name]
+        if is_a(current := current_of(found), torch.nn.Parameter):
+            current.data = tensor.data
+        else:
+            set_part(found.holder, found.path[-1], tensor)
+
+    def __delitem__(self, name: str) -> None:
+        raise KeyError(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._inputs)
+
+    def __len__(self) -> int:
+        return len(self._inputs)
+
+
+def current_of(found: Input) -> Any:  # noqa: ANN401
+    """Return the value that is now in the place where an input was found."""
+    holder, key = found.holder, found.path[-1]
+    return (holder if type(holder) is dict else parts_of(holder)).get(key, MISSING)  # pyright: ignore
+
+
+def _is_replaced(found: Input) -> bool:
+    current = current_of(found)
+    return current is not found.value and _is_dense(current) and current.shape == found.value.shape
+
+
+def _is_dense(value: Any) -> bool:  # noqa: ANN401
+    is_plain = type(value) in {torch.Tensor, torch.nn.Parameter} and value.layout == torch.strided
+    return bool(is_plain and not value.is_meta and not value.is_quantized)
+
+
+def _stamp(tensor: Tensor) -> tuple[int, int]:
+    return version_of(tensor), tensor.data_ptr()
+
+
+def _restore(tensor: Tensor, values: Tensor) -> None:
+    if math.prod(tensor.shape) == values.numel() and not tensor.is_inference():
+        tensor.data.copy_(values.view(tensor.shape))

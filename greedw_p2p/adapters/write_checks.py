@@ -1,0 +1,113 @@
+"""Refuses a script whose step writes something that the job cannot reproduce."""
+
+import dis
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from types import CellType, CodeType
+from typing import Final
+
+from greedw_p2p.adapters.contents import CONTAINERS, MISSING, digest_of, is_a
+from greedw_p2p.adapters.own_code import is_own_module
+from greedw_p2p.adapters.recipe import NORMALIZATION_BUFFERS, Recipe
+from greedw_p2p.adapters.step_inputs import MODEL_ROOT, Change, name_of, resolve
+from greedw_p2p.adapters.step_writes import current_of
+from greedw_p2p.program_errors import ProgramError
+
+_READS: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"})
+
+
+def check_step_writes(recipe: Recipe) -> None:
+    """Raise ProgramError if the script would miss an effect of its steps."""
+    _check_variables(recipe)
+    if recipe.settings.accumulate > 1:
+        _check_accumulated_tensors(recipe)
+
+
+def _check_accumulated_tensors(recipe: Recipe) -> None:
+    """Refuse a tensor that each batch advances, because a job advances it once per step."""
+    inputs = [one for one in recipe.writes.tensors if one.path[-1] not in NORMALIZATION_BUFFERS]
+    if not inputs:
+        return
+    with recipe.dry_run():
+        digests: list[list[int]] = []
+        for one in inputs:  # an average that equals the weights would not move
+            if current_of(one).is_floating_point():
+                current_of(one).detach().add_(1)
+        for _ in range(2):
+            recipe.small_loss(0)
+            digests.append([digest_of(current_of(one)) for one in inputs])
+    for one, first, second in zip(inputs, *digests, strict=True):
+        if first != second:
+            raise ProgramError(
+                f"each batch updates {name_of(one.path)}, but with gradient accumulation the "
+                "members would update it once per step",
+                hint="use a larger batch without accumulation; keep a weight average in "
+                "torch.optim.swa_utils.AveragedModel, and update it after each step; or run this "
+                "script with python",
+            )
+
+
+def _check_variables(recipe: Recipe) -> None:
+    """Raise ProgramError if other code of the script reads what each step stores in a variable.
+
+    Tensors of a fixed shape return with the weights, and ``StepValues`` repeats what it records.
+    """
+    writes = recipe.writes
+    returned = {(id(one.holder), one.path[-1]) for one in writes.tensors}
+    returned |= {(holder, MISSING) for holder, _ in returned}
+    written = [
+        change
+        for change in writes.variables
+        if (id(change.input.value), change.key) not in returned and change.key != "training"
+        if not (
+            recipe.repeats_lists
+            and change.path[:-1] == (MODEL_ROOT,)
+            and is_a(change.input.value, list)
+        )
+    ]
+    if not written:
+        return
+    step_code = {(code.co_filename, code.co_qualname) for code in writes.names.functions}
+    readers = {
+        instruction.argval: code.co_qualname
+        for code in _own_code()
+        if (code.co_filename, code.co_qualname) not in step_code and code.co_name != "__init__"
+        for instruction in dis.get_instructions(code)
+        if instruction.opname in _READS
+    }
+    if not (read := [one for one in written if _variable_of(recipe, one) in readers]):
+        return
+    with recipe.dry_run():  # a cache or a flag is set only once
+        recipe.small_loss(0)
+        first = [digest_of([change.value()]) for change in read]
+        recipe.small_loss(0, first=2)
+        read = [c for c, old in zip(read, first, strict=True) if digest_of([c.value()]) != old]
+    for change in read:
+        reader = readers[_variable_of(recipe, change)].replace("<module>", "the script")
+        raise ProgramError(
+            f"each step stores a value in {change.name}, and {reader} reads it, but the steps run "
+            "on the members",
+            hint="keep such values in a tensor of a fixed shape, or run this script with python",
+        )
+
+
+def _variable_of(recipe: Recipe, change: Change) -> object:
+    """Return the name of the attribute or the variable that holds a changed value."""
+    path = change.path
+    while len(path) > 1 and is_a(resolve(recipe.roots, path[:-1]), (*CONTAINERS, CellType)):
+        path = path[:-1]
+    return path[-1]
+
+
+def _own_code() -> Iterator[CodeType]:
+    pending: list[CodeType] = []
+    for name, module in list(sys.modules.items()):
+        if is_own_module(name):
+            with suppress(OSError, SyntaxError, ValueError, KeyError, TypeError):
+                file = vars(module)["__file__"]
+                pending.append(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True))
+    while pending:
+        yield (code := pending.pop())
+        pending += (constant for constant in code.co_consts if isinstance(constant, CodeType))

@@ -1,0 +1,137 @@
+"""A stand-in for the cluster: a fork of the script's process computes each job.
+
+Like a member, the fork has a frozen copy of the script and runs none of its hooks.
+"""
+
+import contextlib
+import copy
+import io
+import os
+import traceback
+from functools import partial
+
+import torch
+
+from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
+from greedw_p2p.adapters.recipe import named_tensors, step_schedulers
+from greedw_p2p.adapters.remote_training import RemoteTraining
+from greedw_p2p.adapters.script_changes import ScriptChanges
+from greedw_p2p.adapters.weight_averages import AverageUpdates
+from greedw_p2p.adapters.write_checks import check_step_writes
+
+
+def train(recipe):
+    """Return the loss of each step, and the state after each kept one."""
+    settings, losses, states = recipe.settings, {}, {}
+    recipe.optimizer._optimizer_step_post_hooks.clear()
+    batches = StepBatches(recipe, recipe.orders.batches)
+    averages = [
+        AverageUpdates(
+            *recipe.average_of(rule), partial(recipe.is_average_due, rule), settings.first_step
+        )
+        for rule in recipe.average_rules
+    ]
+    for step in range(settings.first_step + 1, settings.steps + 1):
+        recipe.optimizer.zero_grad()
+        losses[step] = compute_gradient(recipe, step - 1, batches.of(step - 1))
+        for average in averages:
+            average.apply_pending()
+        recipe.optimizer.step()
+        step_schedulers(recipe.schedulers, step)
+        for average in averages:
+            average.step()
+        if settings.keeps(step):
+            tensors = {name: one.detach() for name, one in recipe.state_tensors()}
+            tensors |= dict(recipe.module.named_buffers())
+            parts = tensors, recipe.optimizer.state_dict(), [a.state_dict() for a in averages]
+            states[step] = copy.deepcopy(parts)
+    return losses, states
+
+
+def in_fork(function):
+    """Return a function's result from a fork of this process."""
+    source, sink = os.pipe()
+    if not (child := os.fork()):
+        try:
+            with open(sink, "wb") as file:
+                torch.save(function(), buffer := io.BytesIO())
+                file.write(buffer.getvalue())
+        except BaseException:  # noqa: BLE001
+            traceback.print_exc()
+        finally:
+            os._exit(0)
+    os.close(sink)
+    with open(source, "rb") as file:
+        content = file.read()
+    os.waitpid(child, 0)
+    assert content, "the fork has failed"
+    return torch.load(io.BytesIO(content), weights_only=False)
+
+
+class ForkedJob:
+    allows_local_sgd = False
+
+    def __init__(self, recipe):
+        self.settings, self.steps_read = recipe.settings, set()
+        self.losses, self.states = in_fork(partial(train, recipe))
+
+    def loss_of(self, step):
+        self.steps_read.add(step)
+        return self.losses[step]
+
+    def values_of(self, _step):
+        return {}
+
+    def restart_path(self, _step):
+        return ""
+
+    def requested_checkpoint(self, _step):
+        return ""
+
+
+class ForkedState:
+    def __init__(self, recipe, job, step):
+        self.recipe, self.steps_done = recipe, step
+        self.tensors, self.optimizer, self.averages = job.states[step]
+
+    def load_tensors(self, skipped):
+        targets = named_tensors(self.recipe.module)
+        loaded = {name: targets[name] for name in self.tensors if id(targets[name]) not in skipped}
+        for name, target in loaded.items():
+            target.detach().copy_(self.tensors[name])
+        return list(loaded.values())
+
+    def lost_tensor(self):
+        return ""
+
+
+class ForkedRun:
+    """A run whose further jobs cost nothing. ``ForkedState`` must replace ``KeptState``."""
+
+    def __init__(self):
+        self.jobs = []
+
+    def begin(self, recipe):
+        changes = ScriptChanges(recipe)
+        check_step_writes(recipe)
+        recipe.average_rules[:] = recipe.expected_average_rules()
+        return RemoteTraining(recipe, self, self.submit(recipe, b""), changes)
+
+    def submit(self, recipe, _changes):
+        self.jobs.append(ForkedJob(recipe))
+        return self.jobs[-1]
+
+    def start_seconds(self):
+        return 0.0
+
+    def record_resume_point(self, step, path):
+        pass
+
+    def end_job(self):
+        pass
+
+    def leaving_job(self):
+        return contextlib.nullcontext()
+
+    def last_step(self):
+        return 0

@@ -1,0 +1,285 @@
+"""composed.py DIRECTORY FRAMEWORK FEATURE...: one training with hooks, for three frameworks.
+
+Nothing in it draws from the global generators after the set-up, so every correct run agrees.
+"""
+
+import copy
+import json
+import sys
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from torch.utils.data import DataLoader, WeightedRandomSampler
+
+OUT, FRAMEWORK, FEATURES = Path(sys.argv[1]), sys.argv[2], set(sys.argv[3:])
+EPOCHS, BATCH, ACCUMULATE = 4, 8, 2 if "accumulation" in FEATURES else 1
+torch.manual_seed(0)
+POINTS = torch.randn(80, 4)
+penalty = 0.0
+
+
+class Points(torch.utils.data.Dataset):
+    def __init__(self, first, count):
+        points = POINTS[first : first + count]
+        self.samples = [{"x": x, "labels": int(x[0] * x[1] > 0)} for x in points]
+        self.shift, self.cache = 0.0, {}
+
+    def __len__(self):
+        return len(self.samples)
+
+    def __getitem__(self, number):
+        self.cache.setdefault(number, True)
+        return self.samples[number] | {"x": self.samples[number]["x"] + self.shift}
+
+
+class Network(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.backbone, self.head = nn.Linear(4, 6), nn.Linear(6, 2)
+        self.norm = nn.BatchNorm1d(6) if "normalization" in FEATURES else nn.Identity()
+        self.criterion, self.is_detached = nn.CrossEntropyLoss(), "flag" in FEATURES
+        self.backbone.requires_grad_(not FEATURES & {"unfreezing", "new-group"})
+        self.register_buffer("temperature", torch.ones(()))
+
+    def forward(self, x, labels):
+        features = self.norm(self.backbone(x).tanh())
+        logits = self.head(features.detach() if self.is_detached else features) / self.temperature
+        loss = self.criterion(logits, labels) + penalty * logits.square().mean()
+        return {"loss": loss, "logits": logits}
+
+
+class Shadow:
+    """An average that the step itself updates."""
+
+    def __init__(self, network):
+        self.weights = {n: p.detach().clone() for n, p in network.named_parameters()}
+        self.copy = copy.deepcopy(network.head).requires_grad_(False)
+
+    def update(self, network):
+        for name, parameter in network.named_parameters():
+            self.weights[name] = 0.8 * self.weights[name] + 0.2 * parameter.detach()
+        self.copy.weight.data.lerp_(network.head.weight.detach(), 0.1)
+
+
+class Training:
+    """The objects of one training, and the hooks that each framework calls."""
+
+    def __init__(self, fold):
+        self.directory, self.log, self.steps_seen = OUT / str(fold), [], 0
+        self.directory.mkdir(parents=True)
+        self.data, self.held_out, self.network = Points(8 * fold, 48), Points(64, 16), Network()
+        network, generator = self.network, torch.Generator().manual_seed(fold)
+        self.sampler = WeightedRandomSampler(torch.ones(48), 48, generator=generator)
+        trained = network.head if "new-group" in FEATURES else network
+        self.optimizer = torch.optim.AdamW(trained.parameters(), 0.02)
+        self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 5, 0.9)
+        if "plateau" in FEATURES:
+            plateau = torch.optim.lr_scheduler.ReduceLROnPlateau
+            self.scheduler = plateau(self.optimizer, factor=0.5, patience=1, threshold=0.9)
+        self.shadow = Shadow(network) if "average-in-step" in FEATURES else None
+        self.average = None
+        if FEATURES & {"average", "late-average"}:
+            self.average = AveragedModel(network, multi_avg_fn=get_ema_multi_avg_fn(0.8))
+        elif "epoch-average" in FEATURES:
+            self.average = AveragedModel(network)
+
+    def loader(self):
+        return DataLoader(self.data, BATCH, sampler=self.sampler)
+
+    def loss(self, batch):
+        if self.shadow is not None:
+            self.shadow.update(self.network)
+        return self.network(**batch)["loss"]
+
+    def held_out_loss(self):
+        batch, was_training = next(iter(DataLoader(self.held_out, 16))), self.network.training
+        with torch.no_grad():
+            loss = self.network.eval()(**batch)["loss"].item()
+        self.network.train(was_training)
+        return loss
+
+    def before_update(self):
+        if "gradient-log" in FEATURES and self.steps_seen == 8:
+            self.log.append(self.network.head.weight.grad.norm().item())
+
+    def after_step(self, step):
+        """Return whether the training ends."""
+        global penalty  # noqa: PLW0603
+        self.steps_seen += 1
+        if "rate" in FEATURES and step == 5:
+            self.optimizer.param_groups[0]["lr"] *= 0.3
+        if "global" in FEATURES and step == 7:
+            penalty = 0.1
+        if "evaluation" in FEATURES and step % 4 == 0:
+            self.log.append(self.held_out_loss())
+        if "moments-log" in FEATURES and step == 4:
+            self.log.append(self.optimizer.state[self.network.head.bias]["exp_avg"][0].item())
+        if "average" in FEATURES or ("late-average" in FEATURES and step > 4 and step % 2):
+            self.average.update_parameters(self.network)
+        return "stop" in FEATURES and step == 11
+
+    def after_epoch(self, epoch):
+        self.log.append(self.held_out_loss())
+        torch.save(self.network.state_dict(), self.directory / f"epoch-{epoch}.pt")
+        if "epoch-average" in FEATURES and not FEATURES & {"average", "late-average"}:
+            self.average.update_parameters(self.network)
+        for feature in sorted(FEATURES & CHANGES.keys()) if epoch == 1 else ():
+            CHANGES[feature](self)
+
+    def finish(self):
+        tensors = dict(self.network.state_dict())
+        if self.average is not None:
+            tensors |= self.average.state_dict()
+        if self.shadow is not None:
+            tensors |= {f"shadow.{name}": one for name, one in self.shadow.weights.items()}
+            tensors["shadow.copy"] = self.shadow.copy.weight.detach()
+        torch.save(tensors, self.directory / "final.pt")
+        (self.directory / "log.json").write_text(json.dumps(self.log))
+
+
+def add_group(training):
+    backbone = training.network.backbone.requires_grad_()
+    training.optimizer.add_param_group({"params": [*backbone.parameters()], "initial_lr": 0.02})
+    if "plateau" in FEATURES:
+        training.scheduler.min_lrs.append(0)
+
+
+CHANGES = {
+    "flag": lambda one: setattr(one.network, "is_detached", False),
+    "unfreezing": lambda one: one.network.backbone.requires_grad_(),
+    "new-group": add_group,
+    "library-attribute": lambda one: setattr(one.network.criterion, "label_smoothing", 0.3),
+    "buffer": lambda one: one.network.temperature.data.fill_(2),
+    "clamping": lambda one: one.network.head.weight.data.clamp_(-0.1, 0.1),
+    "moments-reset": lambda one: one.optimizer.state.clear(),
+    "data-attribute": lambda one: setattr(one.data, "shift", 0.5),
+    "one-label": lambda one: one.data.samples[37].update(labels=1 - one.data[37]["labels"]),
+    "sampler": lambda one: one.sampler.weights[:24].fill_(5),
+}
+
+
+def plain_loop(training):
+    import greedw  # noqa: PLC0415
+
+    scheduler = None if "plateau" in FEATURES else training.scheduler
+    for step in greedw.train(
+        training.network,
+        training.loader(),
+        training.optimizer,
+        lambda _, batch: training.loss(batch),
+        epochs=EPOCHS,
+        scheduler=scheduler,
+        accumulate=ACCUMULATE,
+        clip_norm=1.0,
+    ):
+        training.log.append(step.loss)
+        if training.after_step(step.number):
+            break
+        if step.ends_epoch:
+            training.after_epoch(step.epoch)
+            if scheduler is None:
+                training.scheduler.step(training.log[-1])
+
+
+def lightning_fit(training):
+    import lightning.pytorch as pl  # noqa: PLC0415
+
+    class Task(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.network = training.network
+
+        def training_step(self, batch):
+            self.log("loss", loss := training.loss(batch), on_step=False, on_epoch=True)
+            return loss
+
+        def on_before_optimizer_step(self, _optimizer):
+            training.before_update()
+
+        def on_train_batch_end(self, _outputs, _batch, index):
+            if (index + 1) % ACCUMULATE == 0 and training.after_step(self.global_step):
+                self.trainer.should_stop = True
+
+        def on_train_epoch_end(self):
+            training.log.append(self.trainer.callback_metrics["loss"].item())
+            training.after_epoch(self.current_epoch + 1)
+
+        def configure_optimizers(self):
+            interval = "epoch" if "plateau" in FEATURES else "step"
+            schedule = {"scheduler": training.scheduler, "interval": interval, "monitor": "loss"}
+            return {"optimizer": training.optimizer, "lr_scheduler": schedule}
+
+    callbacks = [pl.callbacks.ModelCheckpoint(training.directory, monitor="loss")]
+    if "averaging-callback" in FEATURES:
+        callbacks.append(pl.callbacks.EMAWeightAveraging(decay=0.8, update_starting_at_step=3))
+    pl.Trainer(
+        accelerator="cpu",
+        max_epochs=EPOCHS,
+        accumulate_grad_batches=ACCUMULATE,
+        gradient_clip_val=1.0,
+        callbacks=callbacks,
+        logger=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    ).fit(Task(), training.loader())
+
+
+def trainer_train(training):
+    import transformers  # noqa: PLC0415
+
+    class Trainer(transformers.Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, **_):
+            if return_outputs:
+                return (outputs := model(**inputs))["loss"], outputs
+            return training.loss(inputs)
+
+        def _get_train_sampler(self, *_):
+            return training.sampler
+
+    class Hooks(transformers.TrainerCallback):
+        def on_pre_optimizer_step(self, *_, **__):
+            training.before_update()
+
+        def on_step_end(self, _arguments, state, control, **_):
+            control.should_training_stop |= training.after_step(state.global_step)
+
+        def on_epoch_end(self, _arguments, state, *_, **__):
+            training.after_epoch(round(state.epoch))
+
+    arguments = transformers.TrainingArguments(
+        str(training.directory),
+        num_train_epochs=EPOCHS,
+        per_device_train_batch_size=BATCH,
+        gradient_accumulation_steps=ACCUMULATE,
+        eval_strategy="epoch",
+        save_strategy="no",
+        logging_steps=1,
+        metric_for_best_model="loss",
+        report_to="none",
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    trainer = Trainer(
+        training.network,
+        arguments,
+        torch.utils.data.default_collate,
+        training.data,
+        training.held_out,
+        callbacks=[Hooks()],
+        optimizers=(training.optimizer, training.scheduler),
+    )
+    trainer.train()
+    for entry in trainer.state.log_history:
+        training.log += (entry[name] for name in ("loss", "learning_rate") if name in entry)
+
+
+def main():
+    train = {"loop": plain_loop, "lightning": lightning_fit, "trainer": trainer_train}[FRAMEWORK]
+    for fold in range(2 if "folds" in FEATURES else 1):
+        train(training := Training(fold))
+        training.finish()
+
+
+main()
