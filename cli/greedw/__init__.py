@@ -53,7 +53,7 @@ def train(
     """Train a model, and yield each optimizer step after it has been taken.
 
     The model and the optimizer are up to date after each epoch, after every ``keep_every`` steps,
-    and at the end. Under ``greedw run``, using the weights after any other step raises an error.
+    and at the end. Under ``greedw run``, using them after any other step interrupts the job.
 
     Args:
         model: a ``torch.nn.Module``. Each step uses the training modes that it has now.
@@ -63,7 +63,7 @@ def train(
             ``(sum, weight)``, a step divides the total of its sums by that of its weights.
         epochs: the number of passes over the loader.
         steps: the number of optimizer steps, instead of ``epochs``.
-        scheduler: a learning rate scheduler that does not depend on a metric.
+        scheduler: a learning rate scheduler. Step one that needs a metric in the loop instead.
         scheduler_interval: whether the scheduler advances after each step or after each epoch.
         accumulate: the number of batches per optimizer step.
         clip_norm: the maximum norm of a step's gradient; 0 disables clipping.

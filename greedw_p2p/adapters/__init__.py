@@ -7,7 +7,8 @@ script runs in two roles:
   recipe then provides the functions of an ordinary program.
 - In the user's process, its own loop continues without computing gradients
   (``remote_training.py``). Losses and weights come from the job, so the script itself evaluates,
-  logs and saves.
+  logs and saves. Guards check each step (``job_follower.py``). After a change, the script computes
+  its own steps until a further job takes over (``script_changes.py``).
 
 The adapters are ``hugging_face.py``, ``lightning_fit.py`` and ``plain_loop.py``. After each kept
 step they record a resume point (``restart.py``), which releases the earlier states of the job.

@@ -39,6 +39,9 @@ SCALARS: Final[Any] = (
 CONTAINERS: Final[Any] = (dict, list, tuple, deque, set, frozenset)
 ARRAYS: Final[Any] = (torch.Tensor, np.ndarray)
 
+_DICT_ITEMS: Final[Any] = vars(dict)["items"]
+"""A subclass may override this method."""
+
 _HASHED_BYTES_MAX: Final = 2**28
 _HASHED_ITEMS_MAX: Final = 200_000
 """Of a larger array or container, evenly spaced parts are hashed."""
@@ -52,11 +55,11 @@ def is_a(value: object, kinds: Any) -> bool:  # noqa: ANN401
 def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401
     """Return the items of a container, or the attributes of any other object."""
     kind: Any = type(value)  # pyright: ignore[reportUnknownVariableType]
-    if issubclass(kind, dict):
-        return dict(dict.items(value))  # pyright: ignore
-    if issubclass(kind, set | frozenset):
+    if is_a(value, dict):
+        return dict(_DICT_ITEMS(value))
+    if is_a(value, set | frozenset):
         return dict.fromkeys(value)
-    if issubclass(kind, CONTAINERS):
+    if is_a(value, CONTAINERS):
         return dict(enumerate(value))
     if issubclass(kind, type):
         return dict(vars(value))
@@ -136,12 +139,14 @@ def digest_of(value: Any) -> int:  # noqa: ANN401
         stride = -(-value.nbytes // _HASHED_BYTES_MAX)
         content = np.ascontiguousarray(value[::stride] if stride > 1 else value)
         return xxhash.xxh3_64_intdigest(content.reshape(-1).view(np.uint8).data) ^ hash(value.shape)
-    items = value.flat if is_a(value, np.ndarray) else value
+    items: Any = value.flat if is_a(value, np.ndarray) else value
     if is_a(value, (*CONTAINERS, np.ndarray)):
         stride = max(-(-len(items) // _HASHED_ITEMS_MAX), 1)
-        items = list(islice(items.items() if is_a(value, dict) else items, None, None, stride))
+        source: Any = _DICT_ITEMS(value) if is_a(value, dict) else items
+        items = list[object](islice(source, None, None, stride))
     state = xxhash.xxh3_64()
-    pickler = _DigestPickler(SimpleNamespace(write=state.update))
+    sink: Any = SimpleNamespace(write=state.update)
+    pickler = _DigestPickler(sink)
     pickler.fast = True  # otherwise the bytes depend on which equal strings are the same object
     try:
         pickler.dump(items)

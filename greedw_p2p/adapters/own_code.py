@@ -41,7 +41,7 @@ class ReadNames:
 
     def __init__(self) -> None:
         self.attributes: Final = set[str]()
-        self.methods: Final = set(_IMPLICIT_CALLS)
+        self.methods: Final = set[str](_IMPLICIT_CALLS)
         """The attributes that are called."""
 
         self.constants: Final = set[str]()

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
+from typing import Any
 
 from greedw_p2p.adapters.loaders import read_batches
 from greedw_p2p.adapters.recipe import BatchPosition, Recipe

@@ -6,12 +6,13 @@ training call. A new value is pickled, and refers to those objects by their path
 
 import io
 import pickle
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from greedw_p2p.adapters.contents import CONTAINERS, is_a
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.step_inputs import Path, StepInputs, assign, resolve
+from greedw_p2p.adapters.step_inputs import DATA_ROOT, Path, StepInputs, assign, resolve
 from greedw_p2p.program_errors import ProgramError
 
 _Edit = tuple[Path, Any, bool, bytes]
@@ -54,7 +55,9 @@ class ScriptChanges:
         try:
             orders = self._dump(recipe.orders.state())
         except Exception as error:
-            raise ProgramError(f"the sampler cannot be sent: {error}") from error
+            if recipe.orders.first_epoch:
+                raise ProgramError(f"the sampler cannot be sent: {error}") from error
+            orders = b""  # a member's set-up creates the same one
         flags = {name: one.requires_grad for name, one in recipe.model.named_parameters()}
         names = {id(one): name for name, one in recipe.model.named_parameters()}
         groups = [
@@ -66,11 +69,27 @@ class ScriptChanges:
     def _dump(self, value: object) -> bytes:
         inputs = self._inputs.inputs
         known = {id(one.value): one.path for one in inputs if not is_a(one.value, CONTAINERS)}
-        pickler = type(
-            "Pickler", (pickle.Pickler,), {"persistent_id": lambda _, obj: known.get(id(obj))}
-        )  # pyright: ignore
-        pickler(buffer := io.BytesIO()).dump(value)
+        known[id(self._recipe.roots[DATA_ROOT])] = (DATA_ROOT,)
+        _PathPickler(buffer := io.BytesIO(), known).dump(value)
         return buffer.getvalue()
+
+
+class _PathPickler(pickle.Pickler):
+    def __init__(self, file: io.BytesIO, paths: Mapping[int, Path]) -> None:
+        super().__init__(file)
+        self._paths = paths
+
+    def persistent_id(self, obj: object) -> Path | None:
+        return self._paths.get(id(obj))
+
+
+class _PathUnpickler(pickle.Unpickler):
+    def __init__(self, content: bytes, roots: Mapping[str, object]) -> None:
+        super().__init__(io.BytesIO(content))
+        self._roots = roots
+
+    def persistent_load(self, pid: Path) -> object:
+        return resolve(self._roots, pid)
 
 
 def apply_changes(recipe: Recipe, encoded: bytes) -> None:
@@ -81,26 +100,24 @@ def apply_changes(recipe: Recipe, encoded: bytes) -> None:
     """
     edits, orders, flags, groups = pickle.loads(encoded)  # noqa: S301
     roots = recipe.roots
-    unpickler = type(
-        "Unpickler", (pickle.Unpickler,), {"persistent_load": lambda _, path: resolve(roots, path)}
-    )  # pyright: ignore
     assignments: list[tuple[object, object, object]] = []
     for path, key, is_required, value in edits:  # all paths are those from before the changes
         try:
-            assignments.append((resolve(roots, path), key, unpickler(io.BytesIO(value)).load()))
+            assignments.append((resolve(roots, path), key, _PathUnpickler(value, roots).load()))
         except Exception as error:
             if is_required:
                 raise ProgramError(
                     f"a change of the script cannot be repeated: {error!r}"
                 ) from error
-    order_state = unpickler(io.BytesIO(orders)).load()
+    order_state = _PathUnpickler(orders, roots).load() if orders else None
     for assignment in assignments:
         assign(*assignment)
     for name, parameter in recipe.model.named_parameters():
         with suppress(RuntimeError):  # an integer parameter has no gradient
             parameter.requires_grad = flags.get(name, parameter.requires_grad)
     _regroup(recipe, groups)
-    recipe.orders.restore(order_state)
+    if order_state is not None:
+        recipe.orders.restore(order_state)
     recipe.forget_objects()
 
 

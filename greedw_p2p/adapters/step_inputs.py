@@ -346,7 +346,8 @@ def resolve(roots: Mapping[str, object], path: Path) -> Any:  # noqa: ANN401
     value: Any = roots[path[0]] if path[0] in roots else sys.modules[path[0]]
     for key in path[1:]:
         if is_a(key, tuple) and key[:1] == ("__mro__",):
-            value = (value if is_a(value, type) else type(value)).__mro__[key[1]]  # pyright: ignore
+            kind: Any = value if is_a(value, type) else value.__class__
+            value = kind.__mro__[key[1]]
         else:
             value = parts_of(value)[key]
     return value
@@ -377,7 +378,7 @@ def _is_long(found: Input) -> bool:
     value = found.value
     if found.path[-1] in _MODULE_TABLES or not is_a(value, CONTAINERS):
         return False
-    first = next(iter(dict.values(value) if is_a(value, dict) else value), None)  # pyright: ignore
+    first: Any = next(iter(value.values() if is_a(value, dict) else value), None)
     has_weights = found.path[0] != DATA_ROOT and is_a(first, torch.Tensor)
     return len(value) > (_SEARCHED_TENSORS_MAX if has_weights else _SEARCHED_ITEMS_MAX)
 

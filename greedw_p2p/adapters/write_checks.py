@@ -95,9 +95,9 @@ def _check_variables(recipe: Recipe) -> None:
 
 def _variable_of(recipe: Recipe, change: Change) -> object:
     """Return the name of the attribute or the variable that holds a changed value."""
-    path = change.path
-    while len(path) > 1 and is_a(resolve(recipe.roots, path[:-1]), (*CONTAINERS, CellType)):
-        path = path[:-1]
+    path = list(change.path)
+    while len(path) > 1 and is_a(resolve(recipe.roots, (*path[:-1],)), (*CONTAINERS, CellType)):
+        path.pop()
     return path[-1]
 
 
