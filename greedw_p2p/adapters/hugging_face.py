@@ -215,6 +215,7 @@ class _TrainerAdapter:
             is_ending=lambda: trainer.control.should_training_stop,
             values=self._values,
             owners=[trainer],
+            script_schedulers=[trainer.lr_scheduler],
             clips_model_only=True,
             has_read_step=lambda: self._has_read_step,
             find_obstacle=lambda: (

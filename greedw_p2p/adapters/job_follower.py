@@ -13,11 +13,12 @@ from typing import Any, Final, NamedTuple
 from greedw_p2p.adapters.contents import digest_of
 from greedw_p2p.adapters.guards import InputGuard, ScheduleGuard
 from greedw_p2p.adapters.kept_states import KeptState
-from greedw_p2p.adapters.outdated_state import GRADIENTS, OutdatedState
+from greedw_p2p.adapters.outdated_state import GRADIENTS, OutdatedState, with_aliases
+from greedw_p2p.adapters.own_code import is_own_module
 from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.script_job import ScriptJob
-from greedw_p2p.adapters.side_effects import seeded
+from greedw_p2p.adapters.side_effects import same_groups, seeded
 from greedw_p2p.adapters.step_inputs import Change, Path, undone
 from greedw_p2p.adapters.weight_averages import load_average, tensors_of
 from greedw_p2p.description.program_settings import Precision
@@ -73,6 +74,7 @@ class JobFollower:
         self._schedule: Final = ScheduleGuard(recipe)
         self._inputs: Final = InputGuard(recipe, self.step, ignored)
         self._digests = self._state_digests()
+        self._state = with_aliases(recipe.state_tensors())
 
     @property
     def is_outdated(self) -> bool:
@@ -91,6 +93,10 @@ class JobFollower:
         Unless ``is_quick``, everything is compared after a kept step. A script that ``is_paused``
         between two steps may still restore the training modes, and update its averages.
         """
+        if _has_own_hooks(self._recipe.optimizer):
+            return Divergence("registered a hook on its optimizer", is_lasting=True)
+        if self._outdated.replaced_moments() is not None:
+            return Divergence("replaced the optimizer's state")
         is_kept = not (self.is_outdated or self._is_locked or is_quick)
         text = self._schedule.check() or ("" if is_paused else self._check_averages())
         if not text and is_kept and (name := self._changed_state()):
@@ -123,7 +129,7 @@ class JobFollower:
     def begin_update(self) -> None:
         """Lock the state, because the script is in the last batch of a step."""
         if not self._is_locked:
-            self._outdated.lock(self._recipe.state_tensors())
+            self._outdated.lock(self._state)
         self._is_locked = True
 
     def note_backward(self) -> None:
@@ -238,7 +244,8 @@ class JobFollower:
     def load_later_state(self, step: int) -> None:
         """Load the state of a later step, after the script has left its training."""
         self.unlock()
-        self._load(KeptState(self._recipe, self._job, step))
+        with torch.inference_mode(False):  # noqa: FBT003
+            self._load(KeptState(self._recipe, self._job, step))
         self.step = self.loaded_step = step
 
     def _load(
@@ -246,7 +253,8 @@ class JobFollower:
     ) -> list[Tensor]:
         loaded = state.load_tensors(skipped)
         self._recipe.optimizer.state.clear()
-        load_optimizer(self._recipe.optimizer, state.optimizer, keeps_rates=True)
+        with same_groups(self._recipe.optimizer):
+            load_optimizer(self._recipe.optimizer, state.optimizer, keeps_rates=True)
         for rule, stored in zip(self._recipe.average_rules, state.averages, strict=True):
             average, model = self._averages[rule.number]
             if rule.number in self._rules:
@@ -267,12 +275,16 @@ class JobFollower:
         """
         recipe, optimizer = self._recipe, self._recipe.optimizer
         keeps_gradients = self._outdated.has_gradients and not pending
-        self.unlock()
-        optimizer.load_state_dict(optimizer.state_dict())  # moves the moments to their devices
-        if not (self.is_outdated or pending):
-            return
         with ExitStack() as stack:
             stack.enter_context(torch.inference_mode(False))  # noqa: FBT003
+            if (moments := self._outdated.replaced_moments()) is not None:
+                stack.callback(setattr, optimizer, "state", optimizer.state)
+                optimizer.state = moments
+            self.unlock()
+            with same_groups(optimizer):  # this moves the moments to their devices
+                optimizer.load_state_dict(optimizer.state_dict())
+            if not (self.is_outdated or pending):
+                return
             stack.enter_context(torch.enable_grad())
             stack.enter_context(torch.autocast(recipe.trained[0].device.type, enabled=False))
             stack.enter_context(seeded(seed_of(recipe.orders.seed, self.step)))
@@ -282,6 +294,7 @@ class JobFollower:
                 parameter.requires_grad_(is_trainable)
             stack.callback(setattr, optimizer, "param_groups", optimizer.param_groups)
             self._compute_steps()
+            torch.clear_autocast_cache()
             if not keeps_gradients:
                 optimizer.zero_grad()
             for compute in pending:
@@ -295,12 +308,20 @@ class JobFollower:
         for step, groups in enumerate(self._groups, self.loaded_step):
             optimizer.param_groups = groups
             optimizer.zero_grad()
+            torch.clear_autocast_cache()  # an outer autocast context would keep the old weights
             compute_gradient(recipe, step, batches.of(step), loss_scale=scale)
             gradients = (one.grad for one in recipe.trained if one.grad is not None)
             if scale == 1 or all(bool(one.isfinite().all()) for one in gradients):
                 optimizer.step()
             for average, model in (self._averages[n] for s, n in self._updates if s == step + 1):
                 average.update_parameters.__wrapped__(average, model)
+
+
+def _has_own_hooks(optimizer: Any) -> bool:  # noqa: ANN401
+    """Return whether code of the script would run in steps without gradients."""
+    tables = optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks  # noqa: SLF001
+    hooks = (getattr(hook, "func", hook) for table in tables for hook in table.values())
+    return any(is_own_module(getattr(hook, "__module__", None)) for hook in hooks)
 
 
 def _copy_group(group: dict[str, Any]) -> dict[str, Any]:

@@ -182,15 +182,24 @@ class _FitAdapter:
             framework_averages=self._averaging_rules,
             values=self._values,
             repeats_lists=True,
+            script_schedulers=[config.scheduler for config in trainer.lr_scheduler_configs],
             find_obstacle=self._find_obstacle,
             has_read_step=lambda: self._has_read_step,
         )
         self._session.watch_optimizer(optimizer)
-        self.replacements.enter_context(assigned(self._module, training_step=self._training_step))
+        methods = {"training_step": self._training_step, "__getstate__": self._state_of_module}
+        self.replacements.enter_context(assigned(self._module, **methods))
         self.replacements.enter_context(assigned(trainer, save_checkpoint=self._save_checkpoint))
         if not self._session.is_member:  # the strategy's hook is the last one
             start = partial(self._after_train_start, self._recipe)
             self.replacements.enter_context(followed_by(trainer.strategy, "on_train_start", start))
+
+    def _state_of_module(self) -> dict[str, object]:
+        """Return the module's state for a copy or a pickle, without the replaced methods."""
+        state = self._module.__class__.__getstate__(self._module)
+        return {
+            name: state[name] for name in state if name not in {"training_step", "__getstate__"}
+        }
 
     def _after_train_start(self, recipe: Recipe) -> None:
         self.restarts.start(recipe, self.replacements)

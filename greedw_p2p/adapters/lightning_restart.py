@@ -41,6 +41,8 @@ _VERSIONED_LOGGERS: Final = frozenset({"CSVLogger", "TensorBoardLogger"})
 
 def reuse_log_versions(package: Package, checkpoint: RestartCheckpoint) -> None:
     """Make loggers choose the first process's versions, even before ``fit`` is called."""
+    if not checkpoint.has(_VERSIONS):  # the script imports Lightning, but trains without it
+        return
     versions: dict[tuple[str, str], int] = checkpoint.read(_VERSIONS)
     for name in _VERSIONED_LOGGERS:
         kind = getattr(import_module(f"{package.__name__}.loggers"), name)
@@ -59,7 +61,11 @@ class FitRestarts:
         self, trainer: LightningTrainer, package: Package, checkpoint: RestartCheckpoint | None
     ) -> None:
         self._trainer, self._checkpoint = trainer, checkpoint
-        self._framework_attributes = {*attributes_of(package.LightningModule()), "training_step"}
+        self._framework_attributes = {
+            *attributes_of(package.LightningModule()),
+            "training_step",
+            "__getstate__",
+        }
         self._state: dict[str, Any] = {}
         if checkpoint is not None and checkpoint.has(_LOOP):
             self._state = checkpoint.read(_LOOP)

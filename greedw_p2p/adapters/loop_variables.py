@@ -12,7 +12,7 @@ from itertools import islice
 from types import FrameType
 from typing import Any, Final
 
-from greedw_p2p.adapters.recipe import named_tensors
+from greedw_p2p.adapters.recipe import class_names, named_tensors
 from greedw_p2p.adapters.restart import ChangedAttributes, contents_of
 from greedw_p2p.pytorch.tensors import Module, torch
 
@@ -86,6 +86,8 @@ def _is_large(value: object) -> bool:
 def _is_helper(value: object, directory: str) -> bool:
     """Return whether a value is a small object of the script's own, such as an early stopper."""
     kind = type(value)
+    if {"LRScheduler", "ReduceLROnPlateau"} & class_names(value):  # the loop may step it
+        return True
     file = str(getattr(sys.modules.get(kind.__module__), "__file__", ""))
     is_own = file.startswith(f"{directory}{os.sep}") and "-packages" not in file[len(directory) :]
     is_restored = any(base.__module__.startswith(("torch.", "greedw")) for base in kind.__mro__)

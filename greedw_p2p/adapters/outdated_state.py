@@ -1,10 +1,14 @@
 """Detects a script's use of weights, moments and gradients that its process does not have."""
 
+import gc
 import inspect
+import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from types import FrameType
 from typing import Any, Final
 
+from greedw_p2p.adapters.own_code import is_own_module
 from greedw_p2p.adapters.recipe import Optimizer, class_names
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
@@ -28,6 +32,8 @@ _FRAMEWORKS: Final = GREEDW_MODULES | {
 }
 _MAPPING_METHODS: Final = (
     "__contains__",
+    "__delitem__",
+    "__setitem__",
     "__getitem__",
     "__iter__",
     "clear",
@@ -48,6 +54,7 @@ class OutdatedState:
         self._locked: dict[int, tuple[str, Tensor, type]] = {}
         self._classes: Final[dict[type, type]] = {}
         self._moments: Any = None
+        self._watched_moments: object = None
         self.has_gradients = False
         """Whether the parameters would have gradients under ``python``."""
 
@@ -61,13 +68,18 @@ class OutdatedState:
         if self._moments is None:
             methods = {name: self._watched_method(name) for name in _MAPPING_METHODS}
             self._moments = self._optimizer.state
-            self._optimizer.state = type("State", (defaultdict,), methods)(dict, self._moments)
+            self._watched_moments = type("State", (defaultdict,), methods)(dict, self._moments)
+            self._optimizer.state = self._watched_moments
+
+    def replaced_moments(self) -> Any:  # noqa: ANN401
+        """Return the locked state of the optimizer if the script has replaced it, and else None."""
+        return None if self._optimizer.state is self._watched_moments else self._moments
 
     def unlock(self) -> None:
         """Stop watching."""
         for _, tensor, kind in self._locked.values():
             tensor.__class__ = kind
-        if self._moments is not None and type(self._optimizer.state).__name__ == "State":
+        if self._moments is not None and self._optimizer.state is self._watched_moments:
             self._optimizer.state = self._moments
         self._locked, self._moments = {}, None
 
@@ -121,8 +133,30 @@ class OutdatedState:
             if code.co_name == "zero_grad":
                 return "zero_grad"
             if code.co_qualname.partition(".")[0] in optimizers:
-                return "framework"
+                return "script" if "state_dict" in code.co_qualname else "framework"
             if module != __name__ and package != "torch" and not module.endswith(".grads"):
-                return "framework" if package in _FRAMEWORKS else "script"
+                is_hook = "clip" in code.co_name and _is_in_hook(frame)
+                return "framework" if package in _FRAMEWORKS and not is_hook else "script"
             frame = frame.f_back
         return "framework"
+
+
+def _is_in_hook(frame: FrameType) -> bool:
+    """Return whether a hook of the script has called a framework's function."""
+    hooks = (one for one, _ in traceback.walk_stack(frame) if one.f_code.co_name.startswith("on_"))
+    return any(is_own_module(hook.f_globals.get("__name__")) for hook in hooks)
+
+
+def with_aliases(tensors: list[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
+    """Add the other tensors in the same memory, such as those of a ``state_dict``."""
+    names = {_memory_of(tensor): name for name, tensor in tensors}
+    others: list[Any] = [one for one in gc.get_objects() if type(one) is torch.Tensor]
+    aliases = ((names.get(memory), one) for one in others if (memory := _memory_of(one)))
+    return [*tensors, *((name, one) for name, one in aliases if name and one.grad_fn is None)]
+
+
+def _memory_of(tensor: Tensor) -> int:
+    try:
+        return int(tensor.untyped_storage().data_ptr())
+    except RuntimeError:  # it is sparse, or has no storage
+        return 0

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any, Final
@@ -18,6 +19,7 @@ _IMPLICIT_CALLS: Final = ("__call__", "__getattr__", "__getitem__", "forward", "
 
 _STANDARD_LIBRARY: Final = os.path.join(os.path.dirname(os.__file__), "")
 _SITES: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
+_ADDITIONS: Final = ("append", "extend")
 _ATTRIBUTE_READS: Final = frozenset({"LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM"})
 
 
@@ -47,17 +49,20 @@ class ReadNames:
         self.constants: Final = set[str]()
         self.globals: Final[dict[str, set[str]]] = {}
         self.functions: Final = set[CodeType]()
+        self.layers: Final = set[int]()
+        """The ids of the called modules of PyTorch itself, which read all their attributes."""
 
     def add(self, code: CodeType, module: str) -> None:
         """Add a function of a module, with its nested functions."""
         if code in self.functions:
             return
         self.functions.add(code)
-        for instruction in dis.get_instructions(code):
+        for instruction, following in pairwise(dis.get_instructions(code)):
             if instruction.opname == "LOAD_METHOD" or "NULL|self" in instruction.argrepr:
                 self.methods.add(instruction.argval)
             elif instruction.opname in _ATTRIBUTE_READS:
-                self.attributes.add(instruction.argval)
+                if following.argval not in _ADDITIONS:  # a step may share code with validation
+                    self.attributes.add(instruction.argval)
             elif instruction.opname in {"LOAD_GLOBAL", "LOAD_NAME"}:
                 self.globals.setdefault(module, set()).add(instruction.argval)
         texts = {constant for constant in code.co_consts if isinstance(constant, str)}

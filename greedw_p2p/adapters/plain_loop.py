@@ -22,6 +22,7 @@ from greedw_p2p.adapters.recipe import (
     step_schedulers,
 )
 from greedw_p2p.adapters.remote_training import RemoteTraining
+from greedw_p2p.adapters.restart import optimizer_settings, restore_optimizer_settings, try_encode
 from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession, TrainingRole
 from greedw_p2p.description.program_settings import ScriptSettings
@@ -33,8 +34,9 @@ from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.tensors import Module, torch
 
 _VARIABLES: Final = "variables"
+_OPTIMIZER: Final = "optimizer"
 _LEFT: Final = "left"
-"""The parts of a restart checkpoint. With the second, a restart skips the loop."""
+"""The parts of a restart checkpoint. With the last, a restart skips the loop."""
 
 _LOOP_EXITS: Final = frozenset({"POP_TOP", "POP_ITER"})
 
@@ -93,6 +95,8 @@ def step_losses(
     if session is None or role is TrainingRole.OWN:
         recipe.orders.of(0)  # a sampler that no job could use is refused under python too
         return _steps(recipe)
+    if (restart := session.restart_checkpoint) is not None and restart.has(_OPTIMIZER):
+        restore_optimizer_settings(recipe, restart.read(_OPTIMIZER))
     session.watch_optimizer(optimizer)
     remote_training = session.follow(recipe)
     if remote_training is None:  # the member suspends this step, so no more of the script runs
@@ -173,6 +177,11 @@ def _follow(
     frame = _loop_frame()
     assert frame is not None, "the script advances the loop"
     variables = LoopVariables(frame, recipe.module, step_type)
+
+    def parts() -> dict[str, object]:
+        stored = try_encode(optimizer_settings(recipe))  # a scheduler may not be plain data
+        return {_VARIABLES: variables.state()} | ({_OPTIMIZER: stored} if stored else {})
+
     try:
         if (restart := session.restart_checkpoint) is not None:
             variables.restore(restart.read(_VARIABLES))
@@ -180,11 +189,11 @@ def _follow(
                 return
         for result in steps:
             yield result
-            if remote_training.save_restart(lambda: {_VARIABLES: variables.state()}) is None:
+            if remote_training.save_restart(parts) is None:
                 remote_training.record_resume_point()
     except GeneratorExit:
         if _is_left_on_purpose():
-            remote_training.save_restart(lambda: {_VARIABLES: variables.state(), _LEFT: b""})
+            remote_training.save_restart(lambda: {**parts(), _LEFT: b""})
         raise
     finally:
         remote_training.finish()

@@ -100,6 +100,9 @@ class Recipe:
     repeats_lists: bool = False
     """Whether ``values`` handles what a step appends to the lists of the model."""
 
+    script_schedulers: Sequence[Scheduler] = ()
+    """All schedulers that the framework steps, also those that members do not."""
+
     is_ending: Callable[[], bool] = lambda: False
     """Returns whether the script has decided to end its training early."""
 
@@ -114,14 +117,20 @@ class Recipe:
         """What a step writes, and the names that its own code reads."""
         roots = {name: root for name, root in self.roots.items() if name != DATA_ROOT}
         with self._seeded(), preserved(self.model, self.owners):
-            return StepWrites(roots, self.optimized, lambda: self.small_loss(0))
+            return StepWrites(roots, self.optimized, self._observed_step)
+
+    def _observed_step(self) -> None:
+        self.orders.begin_copy()  # a sampler may read the script's variables too
+        self.small_loss(0)
 
     @property
     def roots(self) -> dict[str, object]:
         """The objects from which a step reaches its inputs, by their names in messages."""
         loader = base_of(self.loader)
         own = {DATA_ROOT: loader.dataset, MODEL_ROOT: self.model, COLLATE_ROOT: loader.collate_fn}
-        return own | dict(self.sources)
+        averages = (average for _, average, _ in averages_of(self.optimized))
+        rules = [(one.avg_fn, one.multi_avg_fn) for one in averages]
+        return {**own, **self.sources, "the weight averages": rules}
 
     def state_tensors(self) -> list[tuple[str, Tensor]]:
         """Return the tensors that a step changes, with their names."""
@@ -294,9 +303,10 @@ class Recipe:
             ProgramError: the caller has found no batch with a loss.
         """
         data, settings = self.dataset, self.settings
+        stride = max(len(data) // size, 1) if size else 1  # the data may be sorted by class
         size = min(size or len(data), self.orders.batch_size, len(data))
         for index in range(_TRIED_BATCHES_MAX):
-            numbers = [(first + index * size + offset) % len(data) for offset in range(size)]
+            numbers = [(first + index * size + n * stride) % len(data) for n in range(size)]
             later = index if 2 * index < _TRIED_BATCHES_MAX else settings.steps_per_epoch + index
             position = BatchPosition((step + later) % settings.steps, index % settings.batches)
             self.seed(data_seed)

@@ -17,6 +17,7 @@ from typing import Any, Final, Self
 import numpy as np
 
 from greedw_p2p.adapters.recipe import Recipe
+from greedw_p2p.adapters.script_changes import group_names, regroup
 from greedw_p2p.adapters.start_state import optimizer_state_of, set_optimizer_state
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, wait_for_room
 from greedw_p2p.errors import CheckpointError
@@ -86,12 +87,23 @@ def optimizer_settings(recipe: Recipe) -> dict[str, Any]:
     """Return the learning rates, the schedulers' states and the parameters' ``requires_grad``."""
     state = optimizer_state_of(recipe)
     state["optimizer"]["state"] = {}
-    return state | {"trainable": [parameter.requires_grad for parameter in recipe.optimized]}
+    return state | {
+        "trainable": [parameter.requires_grad for parameter in recipe.optimized],
+        "groups": group_names(recipe),
+        "script_schedulers": [try_encode(one.state_dict()) for one in recipe.script_schedulers],
+    }
 
 
 def restore_optimizer_settings(recipe: Recipe, state: dict[str, Any]) -> None:
     """Load the result of ``optimizer_settings``."""
+    if "groups" in state:
+        regroup(recipe, state["groups"])
     set_optimizer_state(recipe, state)
+    for scheduler, stored in zip(
+        recipe.script_schedulers, state.get("script_schedulers", ()), strict=False
+    ):
+        if stored is not None:
+            scheduler.load_state_dict(_decode(stored))
     for parameter, is_trainable in zip(recipe.optimized, state["trainable"], strict=True):
         parameter.requires_grad = is_trainable
 

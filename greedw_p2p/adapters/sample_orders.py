@@ -2,6 +2,7 @@
 
 import copy
 import zlib
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
@@ -12,6 +13,7 @@ from numpy.typing import NDArray
 
 from greedw_p2p.adapters.loader_layers import base_of
 from greedw_p2p.adapters.loaders import Loader, check_loader
+from greedw_p2p.adapters.own_code import is_own_module
 from greedw_p2p.adapters.side_effects import seeded
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.generators import ProgramGenerators
@@ -93,6 +95,14 @@ class SamplerOrders:
         """Return ``batches``, drawn from the script's own sampler in its current state."""
         with seeded(seed_of(self.seed, epoch)):
             return [batch.tolist() for batch in self._draw(self._original(), epoch)]
+
+    def begin_copy(self) -> None:
+        """Draw one batch from a copy of the sampler, if it has code of the script."""
+        sampler = self._initial.sampler
+        parts = sampler, getattr(sampler, "sampler", None)
+        if any(is_own_module(part.__class__.__module__) for part in parts):
+            with suppress(Exception):  # it may need set_epoch first
+                next(iter(self._copy(self._initial).sampler))
 
     def at_epoch(self, epoch: int) -> Self:
         """Return the orders from the script's own sampler, which is about to draw an epoch."""

@@ -59,12 +59,7 @@ class ScriptChanges:
                 raise ProgramError(f"the sampler cannot be sent: {error}") from error
             orders = b""  # a member's set-up creates the same one
         flags = {name: one.requires_grad for name, one in recipe.model.named_parameters()}
-        names = {id(one): name for name, one in recipe.model.named_parameters()}
-        groups = [
-            [names.get(id(one)) for one in group["params"]]
-            for group in recipe.optimizer.param_groups
-        ]
-        return pickle.dumps((edits, orders, flags, groups))
+        return pickle.dumps((edits, orders, flags, group_names(recipe)))
 
     def _dump(self, value: object) -> bytes:
         inputs = self._inputs.inputs
@@ -115,14 +110,20 @@ def apply_changes(recipe: Recipe, encoded: bytes) -> None:
     for name, parameter in recipe.model.named_parameters():
         with suppress(RuntimeError):  # an integer parameter has no gradient
             parameter.requires_grad = flags.get(name, parameter.requires_grad)
-    _regroup(recipe, groups)
+    regroup(recipe, groups)
     if order_state is not None:
         recipe.orders.restore(order_state)
     recipe.forget_objects()
 
 
-def _regroup(recipe: Recipe, groups: list[list[str | None]]) -> None:
-    """Give the optimizer the parameters of these names. None stands for one outside the model."""
+def group_names(recipe: Recipe) -> list[list[str | None]]:
+    """Return the names of each group's parameters. None stands for one outside the model."""
+    names = {id(one): name for name, one in recipe.model.named_parameters()}
+    return [[names.get(id(p)) for p in group["params"]] for group in recipe.optimizer.param_groups]
+
+
+def regroup(recipe: Recipe, groups: list[list[str | None]]) -> None:
+    """Give the optimizer the parameters of ``group_names``; raises ProgramError."""
     named, optimizer = dict(recipe.model.named_parameters()), recipe.optimizer
     inside = set(map(id, named.values()))
     outside = iter([one for one in recipe.optimized if id(one) not in inside])
@@ -130,7 +131,9 @@ def _regroup(recipe: Recipe, groups: list[list[str | None]]) -> None:
         members = [[named[name] if name else next(outside) for name in one] for one in groups]
     except (KeyError, StopIteration) as error:
         raise ProgramError("the script has added a parameter that this process lacks") from error
-    known = [*optimizer.param_groups, *(dict(optimizer.defaults) for _ in members)]
-    optimizer.param_groups = [
-        own | {"params": one} for own, one in zip(known, members, strict=False)
+    del optimizer.param_groups[len(members) :]
+    optimizer.param_groups += [
+        dict(optimizer.defaults) for _ in members[len(optimizer.param_groups) :]
     ]
+    for group, parameters in zip(optimizer.param_groups, members, strict=True):
+        group["params"] = parameters

@@ -67,6 +67,16 @@ def preserved(module: Module, owners: Iterable[object] = ()) -> Generator[None]:
 
 
 @contextmanager
+def same_groups(optimizer: Any) -> Generator[None]:  # noqa: ANN401
+    """Keep an optimizer's parameter groups the same objects, because a script may refer to them."""
+    groups = optimizer.param_groups
+    yield
+    for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+        group.update(loaded)
+    optimizer.param_groups = groups
+
+
+@contextmanager
 def assigned(owner: object, **values: object) -> Generator[None]:
     """Set attributes of an object for the duration of the context."""
     attributes = attributes_of(owner)

@@ -10,6 +10,7 @@ from typing import Any
 
 from greedw_p2p.adapters.recipe import Recipe, named_tensors
 from greedw_p2p.adapters.script_changes import apply_changes
+from greedw_p2p.adapters.side_effects import same_groups
 from greedw_p2p.adapters.weight_averages import averages_of, load_average, tensors_of
 from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
 from greedw_p2p.pytorch.tensors import torch
@@ -24,7 +25,8 @@ def optimizer_state_of(recipe: Recipe) -> dict[str, Any]:
 def set_optimizer_state(recipe: Recipe, state: dict[str, Any]) -> None:
     """Load the result of ``optimizer_state_of``. The optimizer takes over its tensors."""
     recipe.optimizer.state.clear()
-    load_optimizer(recipe.optimizer, state["optimizer"], keeps_rates=False)
+    with same_groups(recipe.optimizer):
+        load_optimizer(recipe.optimizer, state["optimizer"], keeps_rates=False)
     for (scheduler, _), stored in zip(recipe.schedulers, state["schedulers"], strict=True):
         scheduler.load_state_dict(stored)
 
@@ -62,4 +64,5 @@ def load_start(recipe: Recipe, path: Path, *, with_model: bool) -> None:
                 load_average(average, state["averages"][number])
     set_optimizer_state(recipe, state)
     # PyTorch moves the moments to their parameters' devices.
-    recipe.optimizer.load_state_dict(recipe.optimizer.state_dict())
+    with same_groups(recipe.optimizer):
+        recipe.optimizer.load_state_dict(recipe.optimizer.state_dict())

@@ -263,6 +263,8 @@ class StepInputs:
         value, names = found.value, self._names
         if is_a(value, ModuleType):
             return set(found.keys or ())
+        if id(value) in names.layers:  # two samples may not show the effect of class weights
+            return {key for key in parts if not key.startswith("_") and key != "training"}
         if not found.is_used:
             return set()
         named = {key for key, part in parts.items() if names.reads(key, part)}

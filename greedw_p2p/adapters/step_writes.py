@@ -53,7 +53,8 @@ class StepWrites:
             return result
 
         try:
-            with uncompiled(), self.names.tracing(), intercepting(watch):
+            calls = torch.nn.modules.module.register_module_forward_pre_hook(self._note_call)
+            with calls, uncompiled(), self.names.tracing(), intercepting(watch):
                 step()
         finally:
             aliased = {key for key, alias in aliases if alias is None or version_of(alias)}
@@ -70,6 +71,10 @@ class StepWrites:
                 assign(change.input.value, change.key, change.old_value())
             for one in backups.keys() & changed:
                 _restore(one.value, backups[one])
+
+    def _note_call(self, module: Module, _arguments: object) -> None:
+        if module.__class__.__module__.startswith("torch.nn."):
+            self.names.layers.update(map(id, (module, module._parameters, module._buffers)))  # noqa: SLF001
 
     @contextmanager
     def undoing(self) -> Generator[None]:

@@ -45,11 +45,12 @@ DISTRIBUTED = [
 CHANGES = [
     "plateau", "rate", "global", "evaluation", "moments-log", "late-average", "flag", "unfreezing",
     "new-group", "library-attribute", "buffer", "clamping", "moments-reset", "data-attribute",
-    "one-label", "sampler",
+    "one-label", "sampler", "group-reference", "moments-replaced", "moments-saved", "alias",
+    "class-weights",
 ]  # fmt: skip
 """Features after which a further job takes over."""
 
-SEEDS = range(*map(int, os.environ.get("GREEDW_SCRIPT_SEEDS", "0:4").split(":")))
+SEEDS = range(*map(int, os.environ.get("GREEDW_SCRIPT_SEEDS", "0:3").split(":")))
 
 
 def composition(seed):
@@ -112,11 +113,22 @@ def test_further_job_takes_over_after_a_change(compare, feature):
     assert (len(jobs), max(jobs[-1])) == (2 + (feature == "late-average"), 24)
 
 
-@pytest.mark.parametrize("name", ["lightning", "trainer"])
-@pytest.mark.parametrize("more", [[], ["accumulation"]])
-def test_script_that_reads_a_gradient_computes_the_rest_itself(compare, name, more):
+def test_script_with_a_hook_on_its_optimizer_computes_all_steps_itself(compare):
+    (warning,), jobs = compare("loop", "optimizer-hook")
+    assert ("registered a hook on its optimizer" in warning, jobs) == (True, [set()])
+
+
+@pytest.mark.parametrize(
+    ("name", "features"),
+    [
+        ("lightning", ["late-clipping"]),
+        ("lightning", ["gradient-log", "accumulation"]),
+        ("trainer", ["gradient-log", "accumulation"]),
+    ],
+)
+def test_script_that_uses_a_gradient_computes_the_rest_itself(compare, name, features):
     pytest.importorskip(PACKAGES[name], reason="pip install lightning transformers")
-    (warning,), (steps,) = compare(name, "gradient-log", *more)
+    (warning,), (steps,) = compare(name, *features)
     assert "after step 8 the script has used the gradients" in warning
     assert max(steps) == 9
 

@@ -295,3 +295,17 @@ def test_restarted_loop_keeps_its_variables_and_its_best_weights(tmp_path, capsy
         return step, losses
 
     assert_restarts_change_nothing(tmp_path, capsys, script)
+
+
+def test_restarted_loop_keeps_the_state_of_a_scheduler_that_it_steps_itself(tmp_path, capsys):
+    def script(session, patch, _out):
+        patch.setattr(scripts("plain_loop"), "SESSIONS", [session])
+        model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=99)
+        for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), epochs=7):
+            if step.ends_epoch:
+                plateau.step(step.loss)
+        return plateau.best, plateau.num_bad_epochs
+
+    assert_restarts_change_nothing(tmp_path, capsys, script)

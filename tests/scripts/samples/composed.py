@@ -3,6 +3,7 @@
 Nothing in it draws from the global generators after the set-up, so every correct run agrees.
 """
 
+import collections
 import copy
 import json
 import sys
@@ -78,6 +79,9 @@ class Training:
         if "plateau" in FEATURES:
             plateau = torch.optim.lr_scheduler.ReduceLROnPlateau
             self.scheduler = plateau(self.optimizer, factor=0.5, patience=1, threshold=0.9)
+        self.group, self.weights = self.optimizer.param_groups[0], network.state_dict()
+        if "optimizer-hook" in FEATURES:
+            self.optimizer.register_step_post_hook(lambda *_: network.head.bias.data.mul_(0.9))
         self.shadow = Shadow(network) if "average-in-step" in FEATURES else None
         self.average = None
         if FEATURES & {"average", "late-average"}:
@@ -110,6 +114,16 @@ class Training:
         self.steps_seen += 1
         if "rate" in FEATURES and step == 5:
             self.optimizer.param_groups[0]["lr"] *= 0.3
+        if "group-reference" in FEATURES and step == 8:
+            self.group["weight_decay"] = 0.5
+        if "moments-replaced" in FEATURES and step == 4:
+            self.optimizer.state = collections.defaultdict(dict)
+        if "moments-saved" in FEATURES and step == 4:
+            self.log += (
+                one["step"].item() for one in self.optimizer.state_dict()["state"].values()
+            )
+        if "alias" in FEATURES and step == 4:
+            self.log.append(self.weights["head.bias"][0].item())
         if "global" in FEATURES and step == 7:
             penalty = 0.1
         if "evaluation" in FEATURES and step % 4 == 0:
@@ -151,6 +165,7 @@ CHANGES = {
     "unfreezing": lambda one: one.network.backbone.requires_grad_(),
     "new-group": add_group,
     "library-attribute": lambda one: setattr(one.network.criterion, "label_smoothing", 0.3),
+    "class-weights": lambda one: setattr(one.network.criterion, "weight", torch.tensor([1, 9.0])),
     "buffer": lambda one: one.network.temperature.data.fill_(2),
     "clamping": lambda one: one.network.head.weight.data.clamp_(-0.1, 0.1),
     "moments-reset": lambda one: one.optimizer.state.clear(),
@@ -195,7 +210,9 @@ def lightning_fit(training):
             self.log("loss", loss := training.loss(batch), on_step=False, on_epoch=True)
             return loss
 
-        def on_before_optimizer_step(self, _optimizer):
+        def on_before_optimizer_step(self, optimizer):
+            if "late-clipping" in FEATURES and self.global_step >= 8:
+                self.clip_gradients(optimizer, 0.01, "norm")
             training.before_update()
 
         def on_train_batch_end(self, _outputs, _batch, index):
@@ -205,6 +222,7 @@ def lightning_fit(training):
         def on_train_epoch_end(self):
             training.log.append(self.trainer.callback_metrics["loss"].item())
             training.after_epoch(self.current_epoch + 1)
+            assert "training_step" not in vars(copy.copy(self))
 
         def configure_optimizers(self):
             interval = "epoch" if "plateau" in FEATURES else "step"
@@ -218,7 +236,7 @@ def lightning_fit(training):
         accelerator="cpu",
         max_epochs=EPOCHS,
         accumulate_grad_batches=ACCUMULATE,
-        gradient_clip_val=1.0,
+        gradient_clip_val=None if "late-clipping" in FEATURES else 1.0,
         callbacks=callbacks,
         logger=False,
         enable_progress_bar=False,
