@@ -181,3 +181,11 @@ def _tensor_digest(tensor: Tensor) -> int:
     if not flat.numel() or flat.stride() != (1,):
         flat = flat.clone(memory_format=torch.contiguous_format)
     return digest_of(flat.view(torch.uint8).numpy()) ^ hash(tensor.shape)
+
+
+def memory_of(tensor: Tensor) -> int:
+    """Return an address that a tensor shares with its views; 0 if it has none."""
+    try:
+        return int(tensor.untyped_storage().data_ptr())
+    except RuntimeError:  # it is sparse, or has no storage
+        return 0

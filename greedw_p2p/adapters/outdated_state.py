@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Any, Final
 
+from greedw_p2p.adapters.contents import memory_of
 from greedw_p2p.adapters.own_code import is_own_module
 from greedw_p2p.adapters.recipe import Optimizer, class_names
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
@@ -149,14 +150,7 @@ def _is_in_hook(frame: FrameType) -> bool:
 
 def with_aliases(tensors: list[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
     """Add the other tensors in the same memory, such as those of a ``state_dict``."""
-    names = {_memory_of(tensor): name for name, tensor in tensors}
+    names = {memory_of(tensor): name for name, tensor in tensors}
     others: list[Any] = [one for one in gc.get_objects() if type(one) is torch.Tensor]
-    aliases = ((names.get(memory), one) for one in others if (memory := _memory_of(one)))
+    aliases = ((names.get(memory), one) for one in others if (memory := memory_of(one)))
     return [*tensors, *((name, one) for name, one in aliases if name and one.grad_fn is None)]
-
-
-def _memory_of(tensor: Tensor) -> int:
-    try:
-        return int(tensor.untyped_storage().data_ptr())
-    except RuntimeError:  # it is sparse, or has no storage
-        return 0

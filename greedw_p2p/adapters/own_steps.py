@@ -1,13 +1,14 @@
 """Training steps that a process computes itself, from a recipe."""
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from greedw_p2p.adapters.loaders import read_batches
 from greedw_p2p.adapters.recipe import BatchPosition, Recipe
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
+from greedw_p2p.pytorch.tensors import torch
 
 
 class StepBatches:
@@ -25,6 +26,9 @@ class StepBatches:
         if step != self._next_step or not offset:
             indices = self._order_of(epoch)[offset * settings.accumulate :]
             self._batches = read_batches(self._recipe.loader, indices)
+            if offset:  # the script's own loader would draw a seed only at the epoch's start
+                with torch.random.fork_rng(devices=[]):
+                    self._batches = chain(list(islice(self._batches, 1)), self._batches)
         self._next_step = step + 1
         return islice(self._batches, settings.batches_in(step))
 

@@ -8,7 +8,7 @@ such as a dropout rate or a trainer's counters, and only a probe can tell whethe
 
 import sys
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from operator import is_
@@ -23,6 +23,7 @@ from greedw_p2p.adapters.contents import (
     copy_content,
     digest_of,
     is_a,
+    memory_of,
     parts_of,
     set_content,
     set_part,
@@ -239,10 +240,15 @@ class StepInputs:
         else:
             found.parts = {**found.parts, change.key: change.value()}
 
-    def omit(self, values: Iterable[object]) -> None:
-        """Stop comparing the content of some arrays."""
-        omitted = set(map(id, values))
-        self.inputs = [found for found in self.inputs if id(found.value) not in omitted]
+    def omit(self, tensors: Sequence[Any]) -> None:
+        """Stop comparing the content of some tensors, and of their views."""
+        omitted, memory = set(map(id, tensors)), set(map(memory_of, tensors)) - {0}
+        self.inputs = [
+            found
+            for found in self.inputs
+            if not is_a(found.value, torch.Tensor)
+            or (id(found.value) not in omitted and memory_of(found.value) not in memory)
+        ]
 
     def _changed_parts(self, found: Input, before: Mapping[Any, Any]) -> list[Change]:
         now = parts_of(found.value)

@@ -5,12 +5,13 @@ from collections.abc import Callable, Generator, Iterator, Mapping, MutableMappi
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
-from greedw_p2p.adapters.contents import MISSING, is_a, parts_of, set_part, version_of
+from greedw_p2p.adapters.contents import MISSING, is_a, memory_of, parts_of, set_part, version_of
 from greedw_p2p.adapters.own_code import ReadNames
 from greedw_p2p.adapters.step_inputs import Change, Input, StepInputs, assign, name_of
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, intercepting, torch
 
+_TENSOR_TABLES: Final = ("_buffers", "_parameters")
 _BACKUP_ELEMENTS_MIN: Final = 2**24
 """The smallest tensors are backed up, up to this total or twice the trained parameters."""
 
@@ -36,7 +37,13 @@ class StepWrites:
         self, inputs: StepInputs, optimized: Sequence[Tensor], step: Callable[[], object]
     ) -> None:
         trained = {id(one): one.numel() for one in optimized if one.requires_grad}
-        found = [i for i in inputs.inputs if _is_dense(i.value) and id(i.value) not in trained]
+        inputs.omit([one for one in optimized if one.requires_grad])
+        found = [one for one in inputs.inputs if _is_dense(one.value)]
+        owned = {memory_of(one.value) for one in found if one.path[-2] in _TENSOR_TABLES}
+        # A view of a module's tensor, as in a state_dict, changes with that tensor.
+        found = [
+            i for i in found if i.path[-2] in _TENSOR_TABLES or memory_of(i.value) not in owned
+        ]
         found.sort(key=lambda one: one.value.numel())
         room, backups = max(_BACKUP_ELEMENTS_MIN, 2 * sum(trained.values())), dict[Input, Any]()
         for one in found:
