@@ -296,7 +296,7 @@ class JobFollower:
             self._compute_steps()
             torch.clear_autocast_cache()
             if not keeps_gradients:
-                optimizer.zero_grad()
+                recipe.zero_grad()
             for compute in pending:
                 compute()
         self.loaded_step = self.step
@@ -307,7 +307,7 @@ class JobFollower:
         scale = _LOSS_SCALE if self._job.settings.precision is Precision.FLOAT16 else 1.0
         for step, groups in enumerate(self._groups, self.loaded_step):
             optimizer.param_groups = groups
-            optimizer.zero_grad()
+            recipe.zero_grad()
             torch.clear_autocast_cache()  # an outer autocast context would keep the old weights
             compute_gradient(recipe, step, batches.of(step), loss_scale=scale)
             gradients = (one.grad for one in recipe.trained if one.grad is not None)

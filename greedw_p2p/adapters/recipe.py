@@ -212,6 +212,11 @@ class Recipe:
         seed_global_generators(seed)
         self.generators.seed(seed)
 
+    def zero_grad(self) -> None:
+        """Clear the gradients, also those that count only in the clipping."""
+        self.optimizer.zero_grad()
+        self.model.zero_grad()
+
     def clip(self) -> None:
         """Clip the gradient of a step."""
         if self.settings.clip_norm:

@@ -32,7 +32,7 @@ def train(recipe):
         for rule in recipe.average_rules
     ]
     for step in range(settings.first_step + 1, settings.steps + 1):
-        recipe.optimizer.zero_grad()
+        recipe.zero_grad()
         losses[step] = compute_gradient(recipe, step - 1, batches.of(step - 1))
         for average in averages:
             average.apply_pending()
