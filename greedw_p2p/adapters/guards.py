@@ -20,7 +20,7 @@ from greedw_p2p.adapters.recipe import (
     step_schedulers,
 )
 from greedw_p2p.adapters.recipe_summary import are_close
-from greedw_p2p.adapters.step_inputs import Change, Path, StepInputs
+from greedw_p2p.adapters.step_inputs import InputChange, Path, StepInputs
 from greedw_p2p.adapters.step_probe import StepProbe
 from greedw_p2p.adapters.weight_averages import tensors_of
 from greedw_p2p.program_errors import format_names
@@ -123,9 +123,9 @@ class InputGuard:
         self.own_tensors: Final = set[int]()
         """The ids of the tensors that the script updates and the step does not use."""
 
-    def changes(self, *, is_thorough: bool = True) -> list[Change]:
+    def changes(self, *, is_thorough: bool = True) -> list[InputChange]:
         """Return the changed inputs."""
-        changes: list[Change] = []
+        changes: list[InputChange] = []
         for change in self.inputs.changes(is_thorough=is_thorough):
             if change.path in self._ignored:
                 self.inputs.accept(change, forever=True)
@@ -133,7 +133,7 @@ class InputGuard:
                 changes.append(change)
         return changes
 
-    def thorough_changes(self, *, is_required: bool) -> list[Change] | None:
+    def thorough_changes(self, *, is_required: bool) -> list[InputChange] | None:
         """Return ``changes``; None unless comparing all data is required or affordable."""
         if (started_s := time.monotonic()) < self._next_thorough_s and not is_required:
             return None
@@ -142,7 +142,7 @@ class InputGuard:
         self._next_thorough_s = started_s + _THOROUGH_INTERVAL_FACTOR * elapsed_s
         return changes
 
-    def check(self, changes: Sequence[Change], *, probes: bool = False) -> str:
+    def check(self, changes: Sequence[InputChange], *, probes: bool = False) -> str:
         """Judge some changes, and accept them if they have no effect. This needs the weights."""
         direct = [change for change in changes if change.is_direct]
         if direct or ((changes or probes) and self._probe.differs()):

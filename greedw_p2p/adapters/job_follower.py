@@ -19,7 +19,7 @@ from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.script_job import ScriptJob
 from greedw_p2p.adapters.side_effects import same_groups, seeded
-from greedw_p2p.adapters.step_inputs import Change, Path, undone
+from greedw_p2p.adapters.step_inputs import InputChange, Path, undone
 from greedw_p2p.adapters.weight_averages import load_average, tensors_of
 from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.errors import CheckpointError
@@ -105,7 +105,7 @@ class JobFollower:
         return Divergence(text) if text else None
 
     def _check_inputs(self, *, is_thorough: bool, is_paused: bool = False) -> str:
-        def judged(changes: list[Change], *, probes: bool = False) -> str:
+        def judged(changes: list[InputChange], *, probes: bool = False) -> str:
             changes = [one for one in changes if not (is_paused and one.key == "training")]
             if not (changes or probes):
                 return ""

@@ -7,6 +7,7 @@ the steps, that method returns the job's loss and repeats what the original logs
 import inspect
 import math
 import signal
+import sys
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
@@ -377,7 +378,8 @@ class _FitAdapter:
         own_class, own_loggers = trainer.__class__, trainer.loggers
         trainer.__class__, trainer.loggers = self._clocked_class, self._no_loggers
         try:
-            yield
+            with _closing_figures():
+                yield
         finally:
             trainer.__class__, trainer.loggers = own_class, own_loggers
 
@@ -392,6 +394,17 @@ class _FitAdapter:
 
         members = {"global_step": property(step), "current_epoch": property(epoch)}
         return type(own_class.__name__, (own_class,), members)
+
+
+@contextmanager
+def _closing_figures() -> Generator[None]:
+    """Close the figures that a step draws for its logger, as a real logger would."""
+    pyplot = sys.modules.get("matplotlib.pyplot")
+    before = set[int]() if pyplot is None else set(pyplot.get_fignums())
+    yield
+    if (pyplot := sys.modules.get("matplotlib.pyplot")) is not None:
+        for number in set(pyplot.get_fignums()) - before:
+            pyplot.close(number)
 
 
 def _stamp_of(batch: Batch) -> list[tuple[int, int]]:

@@ -136,7 +136,7 @@ class Input:
         return is_a(value, ARRAYS) and value.nbytes > _SMALL_BYTES_MAX
 
 
-class Change(NamedTuple):
+class InputChange(NamedTuple):
     """A changed attribute ``key`` of an input, or its changed content if ``key`` is ``MISSING``."""
 
     input: Input
@@ -171,12 +171,12 @@ class Change(NamedTuple):
 
 
 def assign(owner: object, key: object, value: object) -> None:
-    """Set what ``Change.value`` has returned."""
+    """Set what ``InputChange.value`` has returned."""
     set_content(owner, value) if key is MISSING else set_part(owner, key, value)
 
 
 @contextmanager
-def undone(changes: Iterable[Change]) -> Generator[None]:
+def undone(changes: Iterable[InputChange]) -> Generator[None]:
     """Return a context in which the changed inputs have their recorded values, where possible."""
     with ExitStack() as stack:
         for change in changes:
@@ -203,30 +203,30 @@ class StepInputs:
             if found.parts is None:
                 found.record()
 
-    def changes(self, *, is_thorough: bool = True) -> list[Change]:
+    def changes(self, *, is_thorough: bool = True) -> list[InputChange]:
         """Return the differences from the recorded values."""
-        changes: list[Change] = []
+        changes: list[InputChange] = []
         for found in self.inputs:
             if found.parts is not None:
                 changes += self._changed_parts(found, found.parts)
             elif found.has_changed(is_thorough=is_thorough):
-                changes.append(Change(found, MISSING, found.is_direct))
+                changes.append(InputChange(found, MISSING, found.is_direct))
         return changes
 
-    def direct_numbers(self) -> Iterator[Change]:
+    def direct_numbers(self) -> Iterator[InputChange]:
         """Yield the numbers and flags that the step's own code reads, as if they had changed."""
         for found in self.inputs:
             if found.parts is not None and not is_a(found.value, CONTAINERS):
                 for key in self._direct_keys(found, found.parts):
                     if type(found.parts.get(key)) in {bool, int, float}:
-                        yield Change(found, key, is_direct=False)
+                        yield InputChange(found, key, is_direct=False)
 
-    def changed_parts(self) -> list[Change]:
+    def changed_parts(self) -> list[InputChange]:
         """Return ``changes`` without those of data."""
         described = ((found, found.parts) for found in self.inputs if found.parts is not None)
         return [change for pair in described for change in self._changed_parts(*pair)]
 
-    def accept(self, change: Change, *, forever: bool = False) -> None:
+    def accept(self, change: InputChange, *, forever: bool = False) -> None:
         """Take a change's new value as the expected one, or ignore that value from now on."""
         found = change.input
         if change.key is MISSING and forever:
@@ -250,7 +250,7 @@ class StepInputs:
             or (id(found.value) not in omitted and memory_of(found.value) not in memory)
         ]
 
-    def _changed_parts(self, found: Input, before: Mapping[Any, Any]) -> list[Change]:
+    def _changed_parts(self, found: Input, before: Mapping[Any, Any]) -> list[InputChange]:
         now = parts_of(found.value)
         is_same = len(now) == len(before) and all(map(is_, now.values(), before.values()))
         if is_same and (not is_a(found.value, dict | set) or now.keys() == before.keys()):
@@ -262,8 +262,8 @@ class StepInputs:
         ]
         direct = self._direct_keys(found, {**before, **now}) if keys else ()
         if is_a(found.value, CONTAINERS):
-            return [Change(found, MISSING, any(key in direct for key in keys))] if keys else []
-        return [Change(found, key, key in direct) for key in keys]
+            return [InputChange(found, MISSING, any(key in direct for key in keys))] if keys else []
+        return [InputChange(found, key, key in direct) for key in keys]
 
     def _direct_keys(self, found: Input, parts: Mapping[Any, Any]) -> set[Any]:
         value, names = found.value, self._names

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.contents import ARRAYS, SCALARS, digest_of, is_a
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.step_inputs import Change, StepInputs
+from greedw_p2p.adapters.step_inputs import InputChange, StepInputs
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, projection, torch
 
@@ -17,7 +17,7 @@ _DEVICE_TOLERANCE: Final = 1e-2
 """Relative error of a gradient on a GPU, whose kernels may add in any order."""
 
 
-class ProbeResult(NamedTuple):
+class StepOutcome(NamedTuple):
     """A digest of some samples, a loss, the norm of its gradient, and the tensors that it writes.
 
     A value is NaN if it cannot be computed.
@@ -31,7 +31,7 @@ class ProbeResult(NamedTuple):
 
 def probe_step(
     recipe: Recipe, step: int, observe: Callable[[], None] = lambda: None
-) -> ProbeResult:
+) -> StepOutcome:
     """Compute a probe after ``step`` steps. ``observe`` is called before its effects are undone."""
     samples = loss = gradient = written = math.nan
     step = min(step, recipe.settings.steps - 1)
@@ -44,7 +44,7 @@ def probe_step(
             loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
             gradient = _gradient_norm(recipe, value)
         observe()
-    return ProbeResult(samples, loss, gradient, written)
+    return StepOutcome(samples, loss, gradient, written)
 
 
 class StepProbe:
@@ -52,12 +52,12 @@ class StepProbe:
 
     def __init__(self, recipe: Recipe, step: int) -> None:
         self._recipe, self._step = recipe, step
-        self._recorded = ProbeResult(*[math.nan] * len(ProbeResult._fields))
+        self._recorded = StepOutcome(*[math.nan] * len(StepOutcome._fields))
         self._unsteady: set[int] = set()
 
-    def calibrate(self, inputs: StepInputs) -> list[Change]:
+    def calibrate(self, inputs: StepInputs) -> list[InputChange]:
         """Record the first probe, and return the inputs that it changes."""
-        changes: list[Change] = []
+        changes: list[InputChange] = []
         self._recorded = probe_step(
             self._recipe, self._step, lambda: changes.extend(inputs.changes())
         )

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.contents import MISSING, is_a, memory_of, parts_of, set_part, version_of
 from greedw_p2p.adapters.own_code import ReadNames
-from greedw_p2p.adapters.step_inputs import Change, Input, StepInputs, assign, name_of
+from greedw_p2p.adapters.step_inputs import Input, InputChange, StepInputs, assign, name_of
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, intercepting, torch
 
@@ -25,7 +25,7 @@ class StepWrites:
         """Call ``step``, which computes a loss."""
         self.names: Final = ReadNames()
         self.tensors: list[Input] = []
-        self.variables: list[Change] = []
+        self.variables: list[InputChange] = []
         self.names.methods.update(("training_step", "compute_loss"))
         searched = -1
         while searched != len(self.names.globals):  # the step may call into further modules

@@ -11,7 +11,7 @@ from typing import Final
 from greedw_p2p.adapters.contents import CONTAINERS, MISSING, digest_of, is_a
 from greedw_p2p.adapters.own_code import is_own_module
 from greedw_p2p.adapters.recipe import NORMALIZATION_BUFFERS, Recipe
-from greedw_p2p.adapters.step_inputs import MODEL_ROOT, Change, name_of, resolve
+from greedw_p2p.adapters.step_inputs import MODEL_ROOT, InputChange, name_of, resolve
 from greedw_p2p.adapters.step_writes import current_of
 from greedw_p2p.program_errors import ProgramError
 
@@ -93,7 +93,7 @@ def _check_variables(recipe: Recipe) -> None:
         )
 
 
-def _variable_of(recipe: Recipe, change: Change) -> object:
+def _variable_of(recipe: Recipe, change: InputChange) -> object:
     """Return the name of the attribute or the variable that holds a changed value."""
     path = list(change.path)
     while len(path) > 1 and is_a(resolve(recipe.roots, (*path[:-1],)), (*CONTAINERS, CellType)):
