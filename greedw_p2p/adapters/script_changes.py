@@ -16,7 +16,7 @@ from greedw_p2p.adapters.step_inputs import DATA_ROOT, Path, StepInputs, assign,
 from greedw_p2p.program_errors import ProgramError
 
 _Edit = tuple[Path, Any, bool, bytes]
-"""The path of an input, the key of a ``InputChange``, whether the edit is required, and its value."""
+"""An input's path, the key of an ``InputChange``, whether the edit is required, and its value."""
 
 
 class ScriptChanges:
