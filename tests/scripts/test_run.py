@@ -210,6 +210,19 @@ def test_run_survives_ctrl_c_the_death_of_its_daemon_and_of_its_script(form, gre
     assert (again.code, "Restarting" in again.err, "epoch 40" in again.out) == (0, False, True)
 
 
+def test_restarted_script_follows_its_further_job_with_its_changes(run):
+    options = "--long", "--change-once"
+    reference = Reference.start("own_loop.py", "alone", *options)
+    killed = run("--together", "own_loop.py", "out", *options, "--die")
+    assert "The job continues the training" in killed.err, killed
+    attached = run("--attach", re.search(r"--attach (\S+)", killed.err)[1])
+
+    assert (attached.code, "warning" in attached.err) == (0, False), attached
+    expected = reference.output()
+    assert_same_output(attached.out, expected[expected.index("step 13 ") :])
+    assert_same_values("out", "alone")
+
+
 def evaluations(output):
     return "\n".join(re.findall(r"epoch .*", output))
 

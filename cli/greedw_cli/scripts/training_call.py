@@ -138,6 +138,7 @@ class TrainingCall:
         if (job := self._job) is not None and not self._run.is_terminated:
             job.keeps_job = job.has_failed = False
             job.end()
+            self._directory.report_wait("the steps that the script computes itself")
             for number in PREEMPTION_SIGNALS if isinstance(job, PreemptibleJob) else ():
                 with suppress(ValueError):  # the script trains in another thread
                     signal.signal(number, signal.SIG_DFL)

@@ -1,5 +1,7 @@
 """A plain loop with greedw.train. Options select its variants and its mistakes."""
 
+import os
+import signal
 import sys
 
 import torch
@@ -47,6 +49,13 @@ for step in greedw.train(
         optimizer.param_groups[0]["lr"] *= 0.5
     if has("--change-loss"):
         smoothing += 0.05
+    if has("--change-once") and step.number == 4:
+        optimizer.param_groups[0]["lr"] *= 0.5
+        smoothing = 0.2
+        model[0].bias.requires_grad = False
+    if has("--die") and step.number == 14 and not os.path.exists("died"):
+        open("died", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
     if has("--stop-early") and step.ends_epoch:
         break
 finish(model, optimizer)
