@@ -60,9 +60,9 @@ def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401
     if is_a(value, set | frozenset):
         return dict.fromkeys(value)
     if is_a(value, CONTAINERS):
-        return dict(enumerate(value))
-    if issubclass(kind, type):
-        return dict(vars(value))
+        return dict(enumerate(list[Any](value)))
+    if is_a(value, type):
+        return dict[str, Any](vars(value))
     if kind is FunctionType:
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         return {"__defaults__": value.__defaults__, **value.__dict__, **dict(cells)}

@@ -3,7 +3,7 @@
 import dis
 import inspect
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any, Final
 
@@ -178,7 +178,7 @@ def _follow(
     assert frame is not None, "the script advances the loop"
     variables = LoopVariables(frame, recipe.module, step_type)
 
-    def parts() -> dict[str, object]:
+    def parts() -> Mapping[str, object]:
         stored = try_encode(optimizer_settings(recipe))  # a scheduler may not be plain data
         return {_VARIABLES: variables.state()} | ({_OPTIMIZER: stored} if stored else {})
 

@@ -51,7 +51,10 @@ WIRE_FORMAT = {
     "expect_job": ({"run": "a", "modules": ["m"], "variables": {"A": "/w=="}, "without": []}, ""),
     "refresh_runs": ({}, ""),
     "stop_script": ({"run": "a"}, ""),
-    "script_fetch": ({"job": "a", "step": 1, "subject": "state"}, "failures waits_for"),
+    "script_fetch": (
+        {"job": "a", "step": 1, "subject": "state", "result_offset": 0},
+        "failures waits_for",
+    ),
     "script_release": ({"job": "a", "step": 2**40}, ""),
     "explain": ({"node": None}, "plan"),
     "foresee": ({"changes": ["drop=pi"]}, "after"),

@@ -100,7 +100,7 @@ def as_member(copy, working, main, arguments):
     listdir, scandir = os.listdir, os.scandir
     # Another file system has another order.
     os.listdir = lambda path=None: listdir(path)[::-1]
-    os.scandir = lambda path=None: relocation._Entries(list(scandir(path))[::-1])
+    os.scandir = lambda path=None: relocation.ListedEntries(list(scandir(path))[::-1])
     relocation._wrap_listings.cache_clear()
     argv = LaunchSettings(tuple(map(os.fsencode, arguments))).enter(copy / "main")
     sys.path.remove(str(copy))

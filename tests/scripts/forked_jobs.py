@@ -5,19 +5,28 @@ Like a member, the fork has a frozen copy of the script and runs none of its hoo
 
 import contextlib
 import copy
+import gc
+import importlib
 import io
 import os
+import runpy
+import sys
 import traceback
+import warnings
 from functools import partial
+from pathlib import Path
 
 import torch
 
+from greedw_p2p.adapters import job_follower, running
 from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipe import named_tensors, step_schedulers
 from greedw_p2p.adapters.remote_training import RemoteTraining
 from greedw_p2p.adapters.script_changes import ScriptChanges
+from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.weight_averages import AverageUpdates
 from greedw_p2p.adapters.write_checks import check_step_writes
+from greedw_p2p.program_errors import ProgramError
 
 
 def train(recipe):
@@ -135,3 +144,40 @@ class ForkedRun:
 
     def last_step(self):
         return 0
+
+
+def run_script(arguments, *, has_jobs, script=Path(__file__).with_name("samples") / "composed.py"):
+    """Run the script. Return its warnings, and the steps that it has taken from each job."""
+    sys.argv, run = ["composed.py", *map(str, arguments)], ForkedRun()
+    torch.set_num_threads(1)
+    gc.collect = lambda: 0  # it would take most of the test's time
+    if has_jobs:
+        job_follower.KeptState = ForkedState
+        running.install_adapters(ScriptSession(is_member=False, begin=run.begin))
+    with contextlib.redirect_stderr(io.StringIO()) as errors:
+        runpy.run_path(str(script), run_name="__main__")
+    printed = [line for line in errors.getvalue().splitlines() if line.startswith("warning: ")]
+    return printed, [job.steps_read for job in run.jobs]
+
+
+def run_in_fork(package, arguments, **options):
+    """Return the result of ``run_script``. The package is imported once, before the fork."""
+    warnings.simplefilter("ignore")
+    for name in ("torch._dynamo", package):
+        importlib.import_module(name)
+    gc.freeze()  # the guards then search only the script's objects
+    return in_fork(partial(run_script, arguments, **options))
+
+
+def output_in_fork(script):
+    """Return a script's output, or the text of its refusal."""
+
+    def output():
+        with contextlib.redirect_stdout(io.StringIO()) as printed:
+            try:
+                run_script([], has_jobs=True, script=script)
+            except ProgramError as error:
+                return str(error)
+        return printed.getvalue()
+
+    return in_fork(output)

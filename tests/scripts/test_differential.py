@@ -4,25 +4,19 @@ Forks stand in for the cluster; each framework's own test module has a case on r
 ``GREEDW_SCRIPT_SEEDS=0:50`` tries more combinations.
 """
 
-import contextlib
-import importlib
-import io
+import multiprocessing
 import os
 import random
-import runpy
-import sys
-from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
-from greedw_p2p.program_errors import ProgramError
-from tests.scripts.conftest import SAMPLES, assert_same_files
+from tests.scripts.conftest import WAIT_S, assert_same_files
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters import job_follower, running  # noqa: E402
-from greedw_p2p.adapters.session import ScriptSession  # noqa: E402
-from tests.scripts.forked_jobs import ForkedRun, ForkedState, in_fork  # noqa: E402
+from tests.scripts.forked_jobs import output_in_fork, run_in_fork  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -60,31 +54,31 @@ def composition(seed):
     return features[1:] if is_refused else features
 
 
-def run_script(arguments, *, has_jobs, script=SAMPLES / "composed.py"):
-    """Run the script. Return its warnings, and the steps that it has taken from each job."""
-    sys.argv, run = ["composed.py", *map(str, arguments)], ForkedRun()
-    torch.set_num_threads(1)
-    importlib.import_module("gc").collect = lambda: 0  # it would take most of the test's time
-    if has_jobs:
-        job_follower.KeptState = ForkedState
-        running.install_adapters(ScriptSession(is_member=False, begin=run.begin))
-    with contextlib.redirect_stderr(io.StringIO()) as errors:
-        runpy.run_path(str(script), run_name="__main__")
-    warnings = [line for line in errors.getvalue().splitlines() if line.startswith("warning: ")]
-    return warnings, [job.steps_read for job in run.jobs]
+@pytest.fixture(scope="module")
+def call():
+    """Yield a function that calls another in a new process. Autograd cannot fork from this one."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(Path(__file__).parents[2])
+        pool = multiprocessing.get_context("spawn").Pool(1)
+    with pool:
+        yield lambda function, *args, **kwargs: pool.apply_async(function, args, kwargs).get(WAIT_S)
 
 
 @pytest.fixture(params=PACKAGES)
 def framework(request):
-    pytest.importorskip(PACKAGES[request.param], reason="pip install lightning transformers")
     return request.param
 
 
 @pytest.fixture
-def compare(tmp_path):
-    def run(*arguments):
-        in_fork(partial(run_script, [tmp_path / "alone", *arguments], has_jobs=False))
-        result = in_fork(partial(run_script, [tmp_path / "jobs", *arguments], has_jobs=True))
+def compare(call, tmp_path):
+    def run(framework, *features):
+        package = PACKAGES[framework]
+        if not find_spec(package.partition(".")[0]):
+            pytest.skip("pip install lightning transformers accelerate")
+        call(run_in_fork, package, [tmp_path / "alone", framework, *features], has_jobs=False)
+        result = call(
+            run_in_fork, package, [tmp_path / "jobs", framework, *features], has_jobs=True
+        )
         print(result)  # noqa: T201
         assert_same_files(tmp_path / "jobs", tmp_path / "alone")
         return result
@@ -127,7 +121,6 @@ def test_script_with_a_hook_on_its_optimizer_computes_all_steps_itself(compare):
     ],
 )
 def test_script_that_uses_a_gradient_computes_the_rest_itself(compare, name, features):
-    pytest.importorskip(PACKAGES[name], reason="pip install lightning transformers")
     (warning,), (steps,) = compare(name, *features)
     assert "after step 8 the script has used the gradients" in warning
     assert max(steps) == 9
@@ -161,19 +154,11 @@ print(outputs, cache, total)
         ("cache.setdefault('scale', 2)", 2, "tensor(0.)"),
     ],
 )
-def test_effect_of_a_step_returns_or_is_refused(tmp_path, statement, accumulate, message):
+def test_effect_of_a_step_returns_or_is_refused(call, tmp_path, statement, accumulate, message):
     script = tmp_path / "script.py"
     script.write_text(UNRETURNED.format(statement=statement, accumulate=accumulate))
 
-    def output():
-        with contextlib.redirect_stdout(io.StringIO()) as printed:
-            try:
-                run_script([], has_jobs=True, script=script)
-            except ProgramError as error:
-                return str(error)
-        return printed.getvalue()
-
-    assert message in in_fork(output)
+    assert message in call(output_in_fork, script)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -235,6 +235,7 @@ def test_restart_keeps_earlier_files_and_continues_its_log(run, out):
     assert os.fspath(out / "old/epoch-1.pt") in result.stderr
 
 
+@pytest.mark.filterwarnings("ignore:The `srun` command is available")
 def test_members_trainer_keeps_its_paths_and_reaches_no_service(tmp_path):
     lightning = pytest.importorskip("lightning.pytorch", reason="pip install lightning")
     from greedw_p2p.adapters.member_outputs import silence_lightning  # noqa: PLC0415

@@ -43,6 +43,13 @@ def fit(lightning, monkeypatch):
         module = type("Module", (Regression,), hooks)()
         trainer.fit(module, torch.utils.data.DataLoader(torch.ones(4, 1)))
 
+    def unchanged_weights(recipe):
+        steps = range(recipe.settings.steps + 1)
+        state = {}, recipe.optimizer.state_dict(), []
+        return dict.fromkeys(steps, 1.0), dict.fromkeys(steps, state)
+
+    monkeypatch.setattr("tests.scripts.forked_jobs.train", unchanged_weights)
+    monkeypatch.setattr("tests.scripts.forked_jobs.in_fork", lambda function: function())
     monkeypatch.setattr(job_follower, "KeptState", ForkedState)
     monkeypatch.setattr(lightning.Trainer, "fit", lightning.Trainer.fit)
     lightning_fit.install(ScriptSession(is_member=False, begin=ForkedRun().begin), lightning)

@@ -82,7 +82,8 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     cluster.start()
     cluster.form()
     here = "--json", "--state-dir", cluster.first.state_dir
-    trained = greedw("train", "mnist-2nn", "--epochs", 2, "--local-steps", "auto", *here)
+    words = "train", "mnist-2nn", "--epochs", 2, "--local-steps", "auto"
+    trained = greedw(*words, *here, limit_s=180)  # a slow host is slowed 80 times too
     job = trained.json()["job"]
     assert "With local SGD, the final loss is usually higher" in trained.err
     why = re.search(
@@ -93,7 +94,7 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
         float(why[1]) > 25
     )  # 0.8 MB take 32 ms at this bandwidth; the first probe, a burst, suggests about 6 ms.
     assert job["rounds"] >= AUTO_ROUNDS_MIN
-    resumed = greedw("resume", "--epochs", 3, "--local-steps", 50, *here).json()["job"]
+    resumed = greedw("resume", "--epochs", 3, "--local-steps", 50, *here, limit_s=90).json()["job"]
     assert (resumed["batch"], resumed["rounds"]) == (50 * 32 * 2, 9)
     assert (resumed["first_round"], resumed["state"]) == (6, "finished")
     # The shares depend on timing, and so does the loss. Three rounds from scratch would not reach

@@ -34,7 +34,9 @@ SLOWDOWN = 300.0
 """Worker slowdown. A few rounds per second leave CPU time for daemons that are starting."""
 
 TRAIN_S = 120.0
-UPGRADE_S = 120.0
+UPGRADE_S = 300.0
+"""An upgrade compiles all kernels, beside other tests."""
+
 STOP_S = 30.0
 
 
