@@ -28,6 +28,8 @@ from greedw_p2p.adapters.weight_averages import AverageUpdates
 from greedw_p2p.adapters.write_checks import check_step_writes
 from greedw_p2p.program_errors import ProgramError
 
+COMPOSED = Path(__file__).with_name("samples") / "composed.py"
+
 
 def train(recipe):
     """Return the loss of each step, and the state after each kept one."""
@@ -146,7 +148,7 @@ class ForkedRun:
         return 0
 
 
-def run_script(arguments, *, has_jobs, script=Path(__file__).with_name("samples") / "composed.py"):
+def run_script(arguments, *, has_jobs, script=COMPOSED):
     """Run the script. Return its warnings, and the steps that it has taken from each job."""
     sys.argv, run = ["composed.py", *map(str, arguments)], ForkedRun()
     torch.set_num_threads(1)

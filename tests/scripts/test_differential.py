@@ -56,7 +56,7 @@ def composition(seed):
 
 @pytest.fixture(scope="module")
 def call():
-    """Yield a function that calls another in a new process. Autograd cannot fork from this one."""
+    """Yield a function that calls another in a new process, whose state allows a fork."""
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(Path(__file__).parents[2])
         pool = multiprocessing.get_context("spawn").Pool(1)
