@@ -5,7 +5,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from types import CellType, CodeType
+from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Final
 
 from greedw_p2p.adapters.contents import CONTAINERS, MISSING, digest_of, is_a
@@ -15,7 +15,8 @@ from greedw_p2p.adapters.step_inputs import MODEL_ROOT, InputChange, name_of, re
 from greedw_p2p.adapters.step_writes import current_of
 from greedw_p2p.program_errors import ProgramError
 
-_READS: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"})
+_ATTRIBUTE_READS: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
+_VARIABLE_READS: Final = frozenset({"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"})
 
 
 def check_step_writes(recipe: Recipe) -> None:
@@ -71,19 +72,24 @@ def _check_variables(recipe: Recipe) -> None:
         return
     step_code = {(code.co_filename, code.co_qualname) for code in writes.names.functions}
     readers = {
-        instruction.argval: code.co_qualname
+        (instruction.argval, instruction.opname in _ATTRIBUTE_READS): code.co_qualname
         for code in _own_code()
         if (code.co_filename, code.co_qualname) not in step_code and code.co_name != "__init__"
         for instruction in dis.get_instructions(code)
-        if instruction.opname in _READS
+        if instruction.opname in _ATTRIBUTE_READS | _VARIABLE_READS
     }
     if not (read := [one for one in written if _variable_of(recipe, one) in readers]):
         return
-    with recipe.dry_run():  # a cache or a flag is set only once
+
+    def digests() -> list[int]:
+        return [digest_of([change.value()]) for change in read]
+
+    with recipe.dry_run():  # a flag is set only once, and a data set's cache is filled by reading
         recipe.small_loss(0)
-        first = [digest_of([change.value()]) for change in read]
-        recipe.small_loss(0, first=2)
-        read = [c for c, old in zip(read, first, strict=True) if digest_of([c.value()]) != old]
+        next(recipe.dry_run_batches(size=2, first=1))
+        before = digests()
+        recipe.small_loss(0, first=1)
+        read = [c for c, old, new in zip(read, before, digests(), strict=True) if old != new]
     for change in read:
         reader = readers[_variable_of(recipe, change)].replace("<module>", "the script")
         raise ProgramError(
@@ -93,12 +99,13 @@ def _check_variables(recipe: Recipe) -> None:
         )
 
 
-def _variable_of(recipe: Recipe, change: InputChange) -> object:
-    """Return the name of the attribute or the variable that holds a changed value."""
+def _variable_of(recipe: Recipe, change: InputChange) -> tuple[object, bool]:
+    """Return the name that holds a changed value, and whether it is that of an attribute."""
     path = list(change.path)
     while len(path) > 1 and is_a(resolve(recipe.roots, (*path[:-1],)), (*CONTAINERS, CellType)):
         path.pop()
-    return path[-1]
+    owner = resolve(recipe.roots, (*path[:-1],)) if len(path) > 1 else None
+    return path[-1], not is_a(owner, FunctionType | ModuleType)
 
 
 def _own_code() -> Iterator[CodeType]:

@@ -308,13 +308,17 @@ class JobSubmitter:
                 *fields, may_queue, 0 if noise is None else max(round(noise), 1)
             )
 
+        is_proposed = False
         try:
             is_idle = self._node.ledger is None or self._node.ledger.running_job is None
             if is_idle and not is_benchmark(spec.kind):  # a running job may still free space
                 await self._results.require_room(spec)
-            is_progressing = partial(self._node.is_being_submitted, spec.id)
+            is_proposed, is_progressing = True, partial(self._node.is_being_submitted, spec.id)
             return await self._requests.make(event, SUBMIT_TIMEOUT_S, is_progressing)
         except asyncio.CancelledError:
+            if not is_proposed:  # the node does not know the job, and would never stop its workers
+                self._jobs.unload(spec.id)
+                raise
             # The leader may already have the job. The node stops the worker once the job is known
             # to have ended.
             self._requests.post_without_reply(partial(events.StopJob, job=spec.id))
