@@ -349,7 +349,7 @@ class Recipe:
         """Return why batches must stay whole although the first samples allow parts, or else ""."""
         data, collate = self.dataset, self.collate
         # The weight of a part would depend on the samples that the other parts have dropped.
-        with self.dry_run(), suppress(Exception):
+        with self._seeded(), suppress(Exception):
             plain, padded = (collate([data[0], *extra]) for extra in ([], [None]))
             if _count_nones(padded) == _count_nones(plain):
                 return "collate_fn drops samples that are None"

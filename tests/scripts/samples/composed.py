@@ -150,7 +150,7 @@ class Training:
             tensors |= {f"shadow.{name}": one for name, one in self.shadow.weights.items()}
             tensors["shadow.copy"] = self.shadow.copy.weight.detach()
         torch.save(tensors, self.directory / "final.pt")
-        assert self.data.cache  # reading fills it, also in this process
+        self.data.cache.clear()  # a use outside the step, which must cause no refusal
         (self.directory / "log.json").write_text(json.dumps(self.log))
 
 
