@@ -92,7 +92,8 @@ class Measurement:
         """Return the command prefix that gives a process its machine's GPU or core."""
         if self.row.is_emulated:
             gpu = self.row.gpu(machine, self.directory / f"passes-{machine}.txt")
-            return ["env", *VARIABLES, f"BENCHMARK_GPU={gpu}"]
+            # A worker's writes are private, except those to a cache.
+            return ["env", *VARIABLES, f"BENCHMARK_GPU={gpu}", f"TORCH_HOME={self.directory}"]
         cores = sorted(os.sched_getaffinity(0))
         if len(cores) < len(self.row.speeds):
             raise BedError(f"the row {self.row.name} needs a core for each of its machines")

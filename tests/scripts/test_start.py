@@ -48,10 +48,14 @@ def _fork():
 
 @pytest.mark.parametrize("options", [(), ("--fastest",)])
 def test_each_worker_loads_the_script_once_and_all_at_the_same_time(greedw, pair, options):
-    loads = pair.first.state_dir.parent / f"loads-{len(options)}"
+    cache = pair.first.state_dir.parent / f"cache-{len(options)}"
+    cache.mkdir()
+    loads = cache / "loads"  # the other writes of a member are private
     Path("counted.py").write_text(SCRIPT.format(loads=str(loads)))
     here = "--state-dir", pair.first.state_dir
-    done = greedw("run", *here, *options, "counted.py", limit_s=WAIT_S)
+    done = greedw(
+        "run", *here, *options, "--env", f"TORCH_HOME={cache}", "counted.py", limit_s=WAIT_S
+    )
 
     assert done.code == 0, done
     assert list(map(json.loads, loads.read_text().split())) == [False, True, True]
