@@ -62,7 +62,8 @@ class EarlyImports:
         """Exit the process if the script that loads in this block would import differently."""
         origins = {name: _origin_of(name) for name in self._packages}
         self._checking_pid = os.getpid()
-        self._variables.discard("PYTHONPATH")  # greedw sets it, and the origins show its effect
+        # greedw sets these. The origins show the effect of PYTHONPATH.
+        self._variables -= {"PYTHONPATH", "TMPDIR", "TORCHINDUCTOR_CACHE_DIR"}
         if values := {name: os.environ.get(name) for name in self._variables}:
             sys.addaudithook(partial(self._check_variable, values))
         try:
