@@ -31,7 +31,7 @@ model[1].requires_grad_(False)  # the first layer counts as an adapter
 loader = torch.utils.data.DataLoader(torch.randn(300, 4), 3)
 
 def loss(model, batch):
-    time.sleep(0.005 * min(len(batch), 3))  # only local SGD can halve three samples
+    time.sleep(0.02 * min(len(batch), 3))  # only local SGD can halve three samples
     return model(batch).square().mean()
 
 for step in greedw.train(model, loader, torch.optim.Adam(model.parameters(), 0.05), loss, epochs=1):
@@ -61,4 +61,4 @@ def test_each_worker_loads_the_script_once_and_all_at_the_same_time(greedw, pair
     assert list(map(json.loads, loads.read_text().split())) == [False, True, True]
     assert float(done.out) < 0.02
     assert greedw("jobs", "audit", newest_job(pair.first)["id"], *here).code == 0
-    assert ("each round's mean loss" in done.err) == bool(options), "--fastest uses local SGD"
+    assert ("each round's mean loss" in done.err) == bool(options), done.err
