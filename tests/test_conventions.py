@@ -49,13 +49,19 @@ EXECUTES_DATA = re.compile(
 
 KNOWN_EXECUTION = {
     ("batch_memory.py", "imports multiprocessing.reduction.ForkingPickler"),
-    ("recipe_summary.py", "uses torch.load with weights_only"),
+    ("contents.py", "imports pickle"),
+    ("contents.py", "uses pickle.Pickler"),
     ("restart.py", "uses torch.load with weights_only"),
     ("running.py", "calls compile"),
     ("running.py", "calls exec"),
-    ("submitted_files.py", "calls compile"),
+    ("script_changes.py", "imports pickle"),
+    ("script_changes.py", "uses pickle.Pickler"),
+    ("script_changes.py", "uses pickle.Unpickler"),
     ("simulation_pool.py", "imports multiprocessing"),
     ("simulation_pool.py", "uses concurrent.futures.ProcessPoolExecutor"),
+    ("start_state.py", "uses torch.load with weights_only"),
+    ("submitted_files.py", "calls compile"),
+    ("write_checks.py", "calls compile"),
 }
 """The uses of pickle and ``exec`` that ``docs/security.md`` describes."""
 

@@ -28,10 +28,10 @@ while is_member and len(open(loads).readlines()) < 3:
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(4, 1), torch.nn.Linear(1, 32, bias=False))
 model[1].requires_grad_(False)  # the first layer counts as an adapter
-loader = torch.utils.data.DataLoader(torch.randn(300, 4), 3)
+loader = torch.utils.data.DataLoader(torch.randn(500, 4), 5)
 
 def loss(model, batch):
-    time.sleep(0.02 * min(len(batch), 3))  # only local SGD can halve three samples
+    time.sleep(0.01 * min(len(batch), 5))  # only local SGD can halve five samples
     return model(batch).square().mean()
 
 for step in greedw.train(model, loader, torch.optim.Adam(model.parameters(), 0.05), loss, epochs=1):
