@@ -62,7 +62,7 @@ def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401
     if is_a(value, CONTAINERS):
         return dict(enumerate(list[Any](value)))
     if is_a(value, type):
-        return dict[str, Any](vars(value))
+        return dict(value.__dict__)
     if kind is FunctionType:
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         return {"__defaults__": value.__defaults__, **value.__dict__, **dict(cells)}
