@@ -61,6 +61,10 @@ class UnsupportedError(ProgramError):
     """A program does something that cannot be trained correctly. Skipping a round does not help."""
 
 
+class UnsuitableDeviceError(ProgramError):
+    """This machine's device cannot run a script, for example in its precision. Others may."""
+
+
 @contextmanager
 def wrap_user_errors(directory: Path, operation: str, hint: str = "") -> Generator[None]:
     """Convert an exception from user code into a ProgramError with the user's frames.
