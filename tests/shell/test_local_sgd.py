@@ -115,8 +115,9 @@ def test_fastest_times_the_first_job_on_every_member_and_is_recommended_afterwar
 ) -> None:
     cluster = prepare(*"abc")
     slowdowns = {"a": 120.0, "b": 60.0, "c": 60.0}
+    # At this bandwidth, int8 is worth a recommendation for steps of about 0.2 to 1.4 s.
     set_conditions(
-        cluster, {n: NodeConditions(100.0, 100.0, slowdown=s) for n, s in slowdowns.items()}
+        cluster, {n: NodeConditions(50.0, 50.0, slowdown=s) for n, s in slowdowns.items()}
     )
     cluster.start()
     cluster.form()

@@ -141,11 +141,12 @@ def test_train_follows_the_job_to_its_end_and_prints_one_json_object(
     assert job["state"] == "finished"
     assert job["accuracy"] > 0.8
     assert "round 32 of 32" in answer.err
-    four.wait_for(
-        lambda: len((job_at(four.first, job["id"]) or {"digests": ()})["digests"]) == 4,
-        TRAIN_S,
-        "all members to report their digests",
-    )
+
+    def has_final_digests() -> bool:
+        found = job_at(four.first, job["id"])
+        return found is not None and found["state"] == "finished" and len(found["digests"]) == 4
+
+    four.wait_for(has_final_digests, TRAIN_S, "all members to report their final digests")
     listed = greedw("jobs", "--json", "--state-dir", four.first.state_dir).json()
     assert listed["schema"] == 1
     assert listed["jobs"][-1]["id"] == job["id"]
