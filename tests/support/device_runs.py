@@ -16,6 +16,23 @@ strict_device = importlib.import_module(".strict_device", "tests.support")
 would treat its counters and its generator as the program's state. Its name is relative, because
 greedw would otherwise require an installed package ``tests``."""
 
+DEVICE_VARIABLE = "PYTEST_DEVICE"
+
+ON_SCRIPT_DEVICE = f"""
+import importlib, os, sys
+sys.path.append({str(_ROOT)!r})
+if any(name.lower() == {DEVICE_VARIABLE.lower()!r} for name in os.environ):
+    importlib.import_module(".script_device", "tests.support")
+sys.path.pop()
+"""
+"""The first lines of a script that has a GPU in the processes with ``DEVICE_VARIABLE``. It does not
+spell the variable, because greedw would send its value to the members."""
+
+
+def peak_bytes(device: Path) -> int:
+    """Return the most memory that the processes on a ``script_device`` have reserved together."""
+    return int.from_bytes(device.read_bytes()[:8], sys.byteorder)
+
 
 def run_on_device(function: Callable[..., object], *arguments: object) -> str:
     """Call a module-level function in a new process that has the device, and return its output.

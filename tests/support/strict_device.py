@@ -6,7 +6,8 @@ Its tensors live in ordinary memory, and CPU kernels compute them. Like a GPU, i
 - runs ``backward()`` and its hooks on its own thread;
 - has its own generator, which draws the same numbers as the CPU's for the same seed;
 - is unusable in a forked child, and after an index or a label out of range;
-- raises ``torch.OutOfMemoryError`` above ``STATE.limit_bytes``.
+- raises ``torch.OutOfMemoryError`` above ``STATE.limit_bytes``;
+- keeps freed memory reserved until ``empty_cache()``, and fails on a storage that was resized to 0.
 
 It does not imitate speed, streams, pinned memory, a GPU's rounding, sparse tensors, recurrent
 layers or ``torch.compile``.
@@ -66,6 +67,10 @@ class State:
     limit_bytes: int = 2**34
     used_bytes: int = 0
     peak_bytes: int = 0
+    reserved_bytes: int = 0
+    on_reserve: Callable[[int], None] = lambda _: None
+    """Is called with each new value of ``reserved_bytes``."""
+
     is_lost: bool = False
     process: int | None = None
     """The id of the first process that used the device."""
@@ -85,6 +90,9 @@ _VIEWS = {
 
 _WITHOUT_CPU_KERNEL = {"_copy_from", "convolution", "convolution_backward", "copy_", "embedding"}
 """Operations whose generic implementation needs a kernel from the device."""
+
+_PRODUCTS = {_ATEN.addmm.default, _ATEN.bmm.default, _ATEN.mm.default}
+"""In half precision, these accumulate in float32. The CPU's own kernels are very slow."""
 
 _ACCEPT_CPU_INDICES = {"_index_put_impl_", "index", "index_put_"}
 _ASSERT_ON_INDICES = {
@@ -108,6 +116,20 @@ def _check_usable() -> None:
         raise torch.AcceleratorError("strict error: device-side assert triggered")
 
 
+def _allocate(size: int) -> None:
+    if STATE.used_bytes + size > STATE.limit_bytes:
+        raise torch.OutOfMemoryError(f"strict out of memory. Tried to allocate {size} bytes")
+    STATE.used_bytes += size
+    STATE.peak_bytes = max(STATE.peak_bytes, STATE.used_bytes)
+    if STATE.used_bytes > STATE.reserved_bytes:
+        _reserve_used()
+
+
+def _reserve_used() -> None:
+    STATE.reserved_bytes = STATE.used_bytes
+    STATE.on_reserve(STATE.reserved_bytes)
+
+
 def _release(size: int) -> None:
     STATE.used_bytes -= size
 
@@ -115,14 +137,10 @@ def _release(size: int) -> None:
 def _attach(tensor: Any, host: Any) -> Any:
     """Make a device tensor refer to a CPU tensor's memory, which then counts as the device's."""
     memory = host.untyped_storage()
-    size = memory.nbytes()
-    if STATE.used_bytes + size > STATE.limit_bytes:
-        raise torch.OutOfMemoryError(f"strict out of memory. Tried to allocate {size} bytes")
-    STATE.used_bytes += size
-    STATE.peak_bytes = max(STATE.peak_bytes, STATE.used_bytes)
+    _allocate(size := memory.nbytes())
     storage = torch._C._construct_storage_from_data_pointer(memory.data_ptr(), DEVICE, size)
-    storage.host = memory
-    weakref.finalize(storage, _release, size)
+    storage.host, storage.release = memory, weakref.finalize(storage, _release, size)
+    storage.release.atexit, storage.is_freed = False, False
     layout = host.storage_offset(), host.shape, host.stride()
     _ATEN.set_.source_Storage_storage_offset.redispatch(_CPU_KEYS, tensor, storage, *layout)
     return tensor
@@ -130,6 +148,8 @@ def _attach(tensor: Any, host: Any) -> Any:
 
 def _host_view(tensor: Any) -> Any:
     """Return a CPU tensor that shares a device tensor's memory."""
+    if tensor.untyped_storage().is_freed:
+        raise torch.AcceleratorError("strict error: an illegal memory access was encountered")
     view = torch.empty(0, dtype=tensor.dtype, device="cpu")
     layout = tensor.storage_offset(), tensor.shape, tensor.stride()
     return view.set_(tensor.untyped_storage().host, *layout)
@@ -189,6 +209,8 @@ def _run_on_host(operation: Any, args: Any, kwargs: Any) -> Any:
         isinstance(value, int | float) and isinstance(declared.type, torch.TensorType)
         for value, declared in zip(args, operation._schema.arguments, strict=False)
     )
+    if operation in _PRODUCTS and args[0].element_size() == 2:
+        return operation(*(one.float() for one in args), **kwargs).to(args[0].dtype)
     if is_random:
         _swap_generators()
     try:
@@ -286,13 +308,31 @@ def _allocate_storage_clones() -> None:
     torch.UntypedStorage.clone = clone_storage
 
 
+def _resize_storages() -> None:
+    """Let a storage free its memory with ``resize_(0)``, and allocate it again, as FSDP does."""
+    resize, is_resizable = torch.UntypedStorage.resize_, torch.UntypedStorage.resizable
+
+    def resize_storage(storage: Any, size: int) -> Any:
+        if storage.device.type != NAME:
+            return resize(storage, size)
+        assert size in {0, storage.host.nbytes()}
+        storage.release()
+        storage.host.fill_(255)
+        _allocate(size)
+        storage.release, storage.is_freed = weakref.finalize(storage, _release, size), not size
+        return storage
+
+    torch.UntypedStorage.resize_ = resize_storage
+    torch.UntypedStorage.resizable = lambda one: one.device.type == NAME or is_resizable(one)
+
+
 class _DeviceModule(backend_registration._DummyBackendModule):  # type: ignore[misc]
     """The module ``torch.strict``, which corresponds to ``torch.cuda``."""
 
     _initialized = True
 
     def set_device(self, index: int) -> None:
-        if index != 0:
+        if index not in {0, DEVICE}:
             raise RuntimeError("strict error: invalid device ordinal")
 
     def device(self, _index: object) -> Any:
@@ -306,6 +346,21 @@ class _DeviceModule(backend_registration._DummyBackendModule):  # type: ignore[m
 
     def mem_get_info(self, _device: object = None) -> tuple[int, int]:
         return STATE.limit_bytes - STATE.used_bytes, STATE.limit_bytes
+
+    def empty_cache(self) -> None:
+        _reserve_used()
+
+    def memory_allocated(self, _device: object = None) -> int:
+        return STATE.used_bytes
+
+    def memory_reserved(self, _device: object = None) -> int:
+        return STATE.reserved_bytes
+
+    def max_memory_allocated(self, _device: object = None) -> int:
+        return STATE.peak_bytes
+
+    def reset_peak_memory_stats(self, _device: object = None) -> None:
+        STATE.peak_bytes = STATE.used_bytes
 
     def manual_seed_all(self, seed: int) -> None:
         _GENERATOR.manual_seed(seed)
@@ -325,3 +380,4 @@ DEVICE = torch.device(NAME, 0)
 _LIBRARIES = _register_kernels()
 _defer_hook_errors()
 _allocate_storage_clones()
+_resize_storages()

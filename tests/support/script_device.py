@@ -1,0 +1,68 @@
+"""Makes the strict device this process's GPU for a script. Import it before the script's set-up.
+
+``PYTEST_DEVICE`` names a file that stands for one machine's GPU. Its processes record their reserved
+memory there, and ``device_runs.peak_bytes`` reads the peak of their sum.
+"""
+
+import fcntl
+import mmap
+import os
+import secrets
+
+import torch
+from torch.utils._pytree import tree_map_only
+
+from greedw_p2p.programs.import_hooks import after_import
+from tests.support import strict_device
+from tests.support.device_runs import DEVICE_VARIABLE
+
+_SLOTS = 64
+"""The file has the peak, and then one number per process, which locks the byte of that index."""
+
+_FILE = os.open(os.environ[DEVICE_VARIABLE], os.O_RDWR | os.O_CREAT)
+os.ftruncate(_FILE, 8 * _SLOTS)
+_SIZES = memoryview(mmap.mmap(_FILE, 8 * _SLOTS)).cast("q")
+
+
+def _lock(slot):
+    try:
+        fcntl.lockf(_FILE, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, slot)
+    except OSError:
+        return False
+    return True
+
+
+_SLOT = next(filter(_lock, range(1, _SLOTS)))
+
+
+def _record(reserved_bytes):
+    _SIZES[_SLOT] = reserved_bytes
+    for slot in range(1, _SLOTS):
+        if slot != _SLOT and _SIZES[slot] and _lock(slot):  # its process has ended
+            _SIZES[slot] = 0
+            fcntl.lockf(_FILE, fcntl.LOCK_UN, 1, slot)
+    _SIZES[0] = max(_SIZES[0], sum(_SIZES[1:]))
+
+
+def _save(value, *args, _own=torch.save, **kwargs):
+    """Save through the host, because the device's storages have no C++ allocator."""
+    _own(tree_map_only(torch.Tensor, torch.Tensor.cpu, value), *args, **kwargs)
+
+
+def _load(file, map_location=None, _own=torch.load, **kwargs):
+    return _own(file, "cpu", **kwargs)
+
+
+def _support_bfloat16(module):
+    is_supported = "PYTEST_DEVICE_LACKS_BFLOAT16" not in os.environ
+    module.is_torch_bf16_gpu_available = module.is_bf16_available = lambda *_: is_supported
+
+
+strict_device.STATE.on_reserve = _record
+strict_device._GENERATOR.manual_seed(secrets.randbits(63))  # as CUDA does without a seed
+torch.save, torch.load = _save, _load
+torch.accelerator.empty_cache = torch.strict.empty_cache
+torch.Tensor.pin_memory = lambda tensor, *_: tensor
+os.environ["ACCELERATE_TORCH_DEVICE"] = str(strict_device.DEVICE)
+for _name in ("transformers.training_args", "accelerate.accelerator"):
+    after_import(_name, _support_bfloat16)
