@@ -3,25 +3,51 @@
 An adapter uses only a framework's public hooks, but it must still know how the framework scales,
 accumulates and clips. A release that changes these rules, or a hook that changes the gradient, is
 therefore refused before the job starts.
+
+The two gradients have other rounding errors, which reach several percent for a pretrained model in
+bfloat16. That noise is measured by computing greedw's gradient again with a factor on the loss. The
+gradients are compared on the host, because two of them may not fit on the device.
 """
 
 import math
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from greedw_p2p.adapters.failed_checks import CheckError
 from greedw_p2p.adapters.recipe import BatchPosition, Optimizer, Recipe
+from greedw_p2p.adapters.step_probe import NOISE_FACTOR, calibrate_loss_scale
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.tensors import Tensor, projection, torch
 
-_TOLERANCE: Final = 0.02
-"""Relative error of the gradient. In bfloat16, another order of scaling causes up to 1 %."""
+_TOLERANCE: Final = 2e-3
+"""The relative error of the gradient that is accepted in addition to the noise."""
+
+_NOISE_MAX: Final = 0.2
+"""The most that noise adds to the tolerance, so that a wrong factor is still found."""
+
+_ROUNDING_FACTORS: Final = (0.73, 1.19)
+"""Factors on the loss that change all rounding errors of the backward pass."""
 
 _ENLARGEMENT: Final = 2.0**16
 """Factor on both gradients, so that any clipping by the script takes effect."""
+
+
+class _Gradient(NamedTuple):
+    """A step's clipped gradient on the host, and its norm before the clipping."""
+
+    parts: list[Tensor | None]
+    norm: float
+
+    def error_of(self, other: "_Gradient") -> float:
+        """Return the larger relative error of the parts and of the norm."""
+        pairs = zip(self.parts, other.parts, strict=True)
+        distance = math.hypot(*(_norm([_difference(*pair)]) for pair in pairs))
+        errors = distance / (_norm(self.parts) or 1), abs(other.norm - self.norm) / (self.norm or 1)
+        return max(errors) if math.isfinite(sum(errors)) else math.inf
 
 
 def check_first_step(
@@ -37,8 +63,10 @@ def check_first_step(
         observe: gets each batch whose loss is a single value, with that loss and its graph.
 
     Raises:
-        ProgramError: the gradients differ, or the step has written to a parameter.
+        CheckError: the gradients differ.
+        ProgramError: the step has written to a parameter.
     """
+    calibrate_loss_scale(recipe, 0)
     weights, norms = projection(recipe.trained), dict[int, float]()
 
     def record_norm(parameter: Tensor) -> None:  # clipping would hide a wrong scale
@@ -48,25 +76,25 @@ def check_first_step(
         for parameter in recipe.trained:
             hooks.enter_context(parameter.register_post_accumulate_grad_hook(record_norm))
         batches = compute(recipe.optimizer)
-    expected, expected_norm = _pop_gradients(recipe), math.hypot(*norms.values())
+    expected = _Gradient(_pop_gradients(recipe), math.hypot(*norms.values()))
     if projection(recipe.trained) != weights:
         raise ProgramError(
             "the script changes a trained parameter outside the optimizer's step",
             hint="initialize the model before the training call; or use greedw train, which "
             "supports a loss that writes to parameters",
         )
-    with _enlarged_gradients(recipe), recipe.undoing():
-        _backward(recipe, batches, observe)
-    norm = _norm([parameter.grad for parameter in recipe.trained])
-    recipe.clip()
-    pairs = zip(_pop_gradients(recipe), expected, strict=True)
-    distance = math.hypot(*(_norm([_difference(*pair)]) for pair in pairs))
-    if not math.isfinite(expected_norm):
-        raise ProgramError("the script's first gradient is not finite")
-    errors = distance / (_norm(expected) or 1), abs(norm - expected_norm) / (expected_norm or 1)
-    if not all(error <= _TOLERANCE for error in errors):
-        raise ProgramError(
-            f"greedw's first gradient differs from the script's own by {100 * max(errors):.3g} %",
+    own = _own_gradient(recipe, batches, 1.0, observe)
+    if not math.isfinite(expected.norm):
+        raise CheckError("the script's first gradient is not finite", hint="check its first batch")
+    error, tolerance = expected.error_of(own), _TOLERANCE
+    for factor in _ROUNDING_FACTORS:
+        if error > tolerance:
+            noise = own.error_of(_own_gradient(recipe, batches, factor, lambda *_: None))
+            tolerance = max(tolerance, _TOLERANCE + min(NOISE_FACTOR * noise, _NOISE_MAX))
+    if error > tolerance:
+        raise CheckError(
+            f"greedw's first gradient differs from the script's own by {100 * error:.3g} %, and "
+            f"rounding explains at most {100 * tolerance:.2g} %",
             hint="remove the hook or callback that changes gradients. If there is none, this "
             "release of the framework is not supported: see docs/scripts.md",
         )
@@ -81,29 +109,37 @@ def _enlarged_gradients(recipe: Recipe) -> Generator[None]:
         yield
 
 
-def _backward(
-    recipe: Recipe, batches: Sequence[Batch], observe: Callable[[Batch, Tensor], None]
-) -> None:
-    """Accumulate the gradient of a step."""
-    weights: list[float] = []
-    for index, batch in enumerate(batches):
-        recipe.seed(index)
-        loss: Any = recipe.loss(copy_batch(batch), BatchPosition(0, index))
-        if isinstance(loss, torch.Tensor):
-            observe(batch, loss)
-        loss = recipe.substitute_loss() if loss is None else loss
-        if is_pair(loss):  # a sum over tokens could overflow in half precision
-            weights.append(float(loss[1]))
-            (loss[0] / (weights[0] or 1)).backward()
-        else:
-            (loss * recipe.batch_factor(len(batches))).backward()
-    for parameter in recipe.trained if sum(weights) else ():
+def _own_gradient(
+    recipe: Recipe,
+    batches: Sequence[Batch],
+    factor: float,
+    observe: Callable[[Batch, Tensor], None],
+) -> _Gradient:
+    """Compute the gradient of a step. ``factor`` affects only its rounding."""
+    weights, divisor = list[float](), 0.0
+    with _enlarged_gradients(recipe), recipe.undoing():
+        for index, batch in enumerate(batches):
+            recipe.seed(index)
+            loss: Any = recipe.loss(copy_batch(batch), BatchPosition(0, index))
+            if isinstance(loss, torch.Tensor):
+                observe(batch, loss)
+            loss = recipe.substitute_loss() if loss is None else loss
+            if is_pair(loss):  # a sum over tokens could overflow in half precision
+                weights.append(float(loss[1]))
+                divisor = divisor or weights[-1] * len(batches)
+                recipe.scaled(loss[0] * (factor / (divisor or 1))).backward()
+            else:
+                recipe.scaled(loss * (factor * recipe.batch_factor(len(batches)))).backward()
+    for parameter in recipe.trained:
         if parameter.grad is not None:
-            parameter.grad *= (weights[0] or 1) / sum(weights)
+            parameter.grad *= (divisor / sum(weights) if divisor else 1) / factor
+    norm = _norm([parameter.grad for parameter in recipe.trained])
+    recipe.clip()
+    return _Gradient(_pop_gradients(recipe), norm)
 
 
 def _pop_gradients(recipe: Recipe) -> list[Tensor | None]:
-    gradients = [parameter.grad for parameter in recipe.trained]
+    gradients = [None if one.grad is None else one.grad.cpu() for one in recipe.trained]
     for parameter in recipe.module.parameters():
         parameter.grad = None
     return gradients

@@ -105,7 +105,7 @@ def _check_supported(trainer: HuggingFaceTrainer) -> None:
     if trainer.args.world_size > 1 or trainer.args.n_gpu > 1:
         raise ProgramError(
             "the trainer would use several GPUs of this machine, but a daemon uses one",
-            hint="select one GPU with CUDA_VISIBLE_DEVICES, and run a daemon for each GPU",
+            hint="do not select several GPUs in the script: each GPU takes part as a member",
         )
 
 
@@ -142,7 +142,18 @@ class _TrainerAdapter:
     def use_own_scalers(self, *, are_used: bool) -> None:
         """Enable the script's loss scaling, or disable it because the members scale the loss."""
         for owner, scaler in self._scalers:
-            owner.scaler = scaler if are_used else torch.amp.GradScaler(enabled=False)
+            owner.scaler = scaler if are_used else self._passive_scaler(scaler)
+
+    def _passive_scaler(self, own: Any) -> object:  # noqa: ANN401
+        """Return a scaler that skips no step, and whose saved state the script's own can load."""
+
+        def scale(loss: Tensor) -> Tensor:
+            return loss if self._recipe is None else self._recipe.scaled(loss)
+
+        scaler = torch.amp.GradScaler(enabled=False)
+        scaler.state_dict, scaler.load_state_dict = own.state_dict, own.load_state_dict
+        scaler.scale = scale
+        return scaler
 
     def _follow(self, recipe: Recipe) -> None:
         recipe.model.train()
@@ -322,7 +333,8 @@ class _TrainerAdapter:
                 samples = [recipe.dataset[number] for number in range(2)]
                 if self._measure_on(recipe.collate(samples)):
                     return
-        self._measure_on(batch)
+        with uncompiled():
+            self._measure_on(batch)
 
     def _measure_on(self, batch: Batch) -> bool:
         """Set the scaling from one batch, and return whether the result is unambiguous."""
@@ -362,7 +374,7 @@ class _TrainerAdapter:
             assigned(trainer.accelerator, backward=capture),
             assigned(trainer, current_gradient_accumulation_steps=batches),
         ):
-            self._own_step(trainer.model, copy_batch(batch), items)
+            self._own_step(trainer.model_wrapped, copy_batch(batch), items)
         if len(losses) != 1:
             raise ProgramError(
                 f"{type(trainer).__name__}.training_step calls accelerator.backward {len(losses)} "

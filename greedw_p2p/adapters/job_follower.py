@@ -14,22 +14,36 @@ from greedw_p2p.adapters.contents import digest_of
 from greedw_p2p.adapters.guards import InputGuard, ScheduleGuard
 from greedw_p2p.adapters.kept_states import KeptState
 from greedw_p2p.adapters.outdated_state import GRADIENTS, OutdatedState, with_aliases
-from greedw_p2p.adapters.own_code import is_own_module
+from greedw_p2p.adapters.own_code import is_own_module, own_code
 from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.script_job import ScriptJob
 from greedw_p2p.adapters.side_effects import same_groups, seeded
+from greedw_p2p.adapters.start_state import place_moments
 from greedw_p2p.adapters.step_inputs import InputChange, Path, undone
+from greedw_p2p.adapters.step_probe import calibrate_loss_scale
 from greedw_p2p.adapters.weight_averages import load_average, tensors_of
 from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.errors import CheckpointError
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
+from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 
-_LOSS_SCALE: Final = 2.0**10
-"""The constant factor on a float16 loss in ``catch_up``."""
+_GRADIENT_NAMES: Final = frozenset({"grad", "grad_norm", "clip_grad_norm_"})
+"""Names that show that a script's own code may read gradients."""
+
+
+class _Rollback(NamedTuple):
+    """A loaded state in host memory, with the optimizer's settings in the steps since then."""
+
+    step: int
+    tensors: list[Tensor]
+    moments: dict[Tensor, Any]
+    groups: list[list[dict[str, Any]]]
+    updates: list[tuple[int, int]]
 
 
 class Divergence(NamedTuple):
@@ -69,8 +83,17 @@ class JobFollower:
         """The step and the average of each update since the loaded step, except those at it."""
 
         self._updated: set[int] = set()
+        self._reads_gradients = any(_GRADIENT_NAMES.intersection(c.co_names) for c in own_code())
+        self._lacks_gradients = False
+        """Whether the newest backward pass belongs to a step whose state has been loaded."""
+
+        self._needs_rollback = False
+        self._rollback: _Rollback | None = None
+        """The state from which that step's gradients can be computed."""
+
         if self.step != job.settings.first_step:
             self._load(KeptState(recipe, job, self.step), is_restart=True)
+        DEVICE_TURN.take()
         self._schedule: Final = ScheduleGuard(recipe)
         self._inputs: Final = InputGuard(recipe, self.step, ignored)
         self._digests = self._state_digests()
@@ -83,6 +106,7 @@ class JobFollower:
 
     def accept_set_up(self) -> None:
         """Accept the changes to the loss that a restarted script makes before its first batch."""
+        DEVICE_TURN.take()
         self._inputs.accept_state(self.step, ())
 
     # -- checks -----------------------------------------------------------------------------------
@@ -101,7 +125,9 @@ class JobFollower:
         text = self._schedule.check() or ("" if is_paused else self._check_averages())
         if not text and is_kept and (name := self._changed_state()):
             text = f"changed {name}"
-        text = text or self._check_inputs(is_thorough=is_kept, is_paused=is_paused)
+        # A probe between the batches of a step would cost a further turn on the device.
+        is_thorough = is_kept and not any(map(is_watched, self._recipe.trained))
+        text = text or self._check_inputs(is_thorough=is_thorough, is_paused=is_paused)
         return Divergence(text) if text else None
 
     def _check_inputs(self, *, is_thorough: bool, is_paused: bool = False) -> str:
@@ -109,7 +135,8 @@ class JobFollower:
             changes = [one for one in changes if not (is_paused and one.key == "training")]
             if not (changes or probes):
                 return ""
-            with self._unlocked():
+            DEVICE_TURN.take()
+            with self._unlocked(), self._outdated.ignoring_gradients():
                 return self._inputs.check(changes, probes=probes)
 
         if text := judged(self._inputs.changes(is_thorough=False)):
@@ -134,7 +161,13 @@ class JobFollower:
 
     def note_backward(self) -> None:
         """Note that the script would have gradients now."""
-        self._outdated.has_gradients = True
+        self._outdated.watch_gradients(self._recipe.trained)
+        self._lacks_gradients, self._rollback = False, None
+
+    def forget_gradients(self) -> None:
+        """Stop watching the gradients."""
+        self._outdated.watch_gradients(())
+        self._lacks_gradients, self._rollback = False, None
 
     def end_step(self) -> Divergence | None:
         """Count an optimizer step, and load its state if it is kept; raises GreedwError."""
@@ -147,9 +180,10 @@ class JobFollower:
         self._schedule.advance(self.step)
         if not self._job.settings.keeps(self.step):
             return None
+        state = KeptState(self._recipe, self._job, self.step)
         self.unlock()
         text = self._check_inputs(is_thorough=True)
-        return self._load_kept() or (Divergence(text) if text else None)
+        return self._load_kept(state) or (Divergence(text) if text else None)
 
     def defers_update(self, number: int, model: object) -> bool:
         """Record an update of an average, and return whether the members have made it."""
@@ -181,17 +215,19 @@ class JobFollower:
         return ""
 
     def _use(self, name: str) -> None:
+        if name == GRADIENTS and self._lacks_gradients and not self._recover_gradients():
+            return
         is_lasting = name == GRADIENTS or self.step == self.loaded_step
         self._on_use(Divergence(f"used {name}", is_lasting, needs_weights=True))
 
     def _state_digests(self) -> dict[str, int]:
         moments = flatten_arguments(list(self._recipe.optimizer.state.values()))
-        digests = {name: digest_of(tensor) for name, tensor in self._recipe.state_tensors()}
-        return digests | self._average_digests() | {"the optimizer's state": digest_of([*moments])}
+        groups = {name: [tensor] for name, tensor in self._recipe.state_tensors()}
+        return _digests_of(groups | {"the optimizer's state": [*moments]}) | self._average_digests()
 
     def _average_digests(self) -> dict[str, int]:
         averages = ((number, self._averages[number][0]) for number in self._rules)
-        return {f"weight average {n + 1}": digest_of(tensors_of(one)) for n, one in averages}
+        return _digests_of({f"weight average {n + 1}": tensors_of(one) for n, one in averages})
 
     def _changed_state(self) -> str:
         digests = self._state_digests()
@@ -221,8 +257,7 @@ class JobFollower:
 
     # -- the job's states -------------------------------------------------------------------------
 
-    def _load_kept(self) -> Divergence | None:
-        state = KeptState(self._recipe, self._job, self.step)
+    def _load_kept(self, state: KeptState) -> Divergence | None:
         if state.steps_done == self.step:
             if not self._schedule.is_planned(state.optimizer["param_groups"]):
                 return Divergence("used a scheduler that the members cannot repeat", True)  # noqa: FBT003
@@ -236,8 +271,12 @@ class JobFollower:
             )
         if name := state.lost_tensor():
             return Divergence(f"written to {name} in its loss", is_lasting=True)
+        self._lacks_gradients = self._outdated.has_gradients
+        if self._lacks_gradients and self._reads_gradients:
+            self._rollback = self._save_rollback()._replace(updates=[])
         loaded = self._load(state, skipped=self._inputs.own_tensors)
-        self._inputs.accept_state(self.step, loaded)
+        with self._outdated.ignoring_gradients():
+            self._inputs.accept_state(self.step, loaded)
         self._digests = self._state_digests()
         return None
 
@@ -268,6 +307,32 @@ class JobFollower:
 
     # -- catching up ------------------------------------------------------------------------------
 
+    def _recover_gradients(self) -> bool:
+        """Return whether ``catch_up`` can compute the gradients of the loaded step; else warn."""
+        if self._rollback is not None:
+            self._needs_rollback = True
+            return True
+        self.forget_gradients()
+        self._reads_gradients = True
+        print_warning(
+            f"a library reads the gradients after step {self.step:,}, and finds none. Values that "
+            "it derives from them are wrong for this step"
+        )
+        return False
+
+    def _save_rollback(self) -> _Rollback:
+        tensors = [one.detach().to("cpu", copy=True) for _, one in self._recipe.state_tensors()]
+        moments = dict(self._recipe.optimizer.state)
+        return _Rollback(self.loaded_step, tensors, moments, self._groups, self._updates)
+
+    def _roll_back(self, saved: _Rollback) -> None:
+        self.loaded_step, tensors, moments, self._groups, self._updates = saved
+        for (_, target), values in zip(self._recipe.state_tensors(), tensors, strict=True):
+            target.detach().copy_(values)
+        self._recipe.optimizer.state.clear()
+        self._recipe.optimizer.state.update(moments)
+        place_moments(self._recipe.optimizer)
+
     def catch_up(self, pending: Sequence[Callable[[], object]] = ()) -> None:
         """Compute the steps since the loaded one, and then the ``pending`` batches of the next.
 
@@ -275,14 +340,21 @@ class JobFollower:
         """
         recipe, optimizer = self._recipe, self._recipe.optimizer
         keeps_gradients = self._outdated.has_gradients and not pending
+        rollback = self._rollback if self._needs_rollback else None
+        self.forget_gradients()
+        DEVICE_TURN.take()
         with ExitStack() as stack:
             stack.enter_context(torch.inference_mode(False))  # noqa: FBT003
             if (moments := self._outdated.replaced_moments()) is not None:
                 stack.callback(setattr, optimizer, "state", optimizer.state)
                 optimizer.state = moments
             self.unlock()
-            with same_groups(optimizer):  # this moves the moments to their devices
-                optimizer.load_state_dict(optimizer.state_dict())
+            if rollback is None:
+                place_moments(optimizer)
+            else:
+                stack.callback(self._roll_back, self._save_rollback())
+                self._roll_back(rollback)
+            calibrate_loss_scale(recipe, self.step)
             if not (self.is_outdated or pending):
                 return
             stack.enter_context(torch.enable_grad())
@@ -304,17 +376,33 @@ class JobFollower:
     def _compute_steps(self) -> None:
         recipe, optimizer = self._recipe, self._recipe.optimizer
         batches = StepBatches(recipe, recipe.orders.batches)
-        scale = _LOSS_SCALE if self._job.settings.precision is Precision.FLOAT16 else 1.0
+        may_overflow = recipe.settings.precision is Precision.FLOAT16
         for step, groups in enumerate(self._groups, self.loaded_step):
             optimizer.param_groups = groups
             recipe.zero_grad()
             torch.clear_autocast_cache()  # an outer autocast context would keep the old weights
-            compute_gradient(recipe, step, batches.of(step), loss_scale=scale)
+            compute_gradient(recipe, step, batches.of(step))
             gradients = (one.grad for one in recipe.trained if one.grad is not None)
-            if scale == 1 or all(bool(one.isfinite().all()) for one in gradients):
+            if not may_overflow or all(bool(one.isfinite().all()) for one in gradients):
                 optimizer.step()
             for average, model in (self._averages[n] for s, n in self._updates if s == step + 1):
                 average.update_parameters.__wrapped__(average, model)
+
+
+def _digests_of(groups: dict[str, list[Any]]) -> dict[str, int]:
+    """Return the digest of each group of values, unless it has been offloaded."""
+
+    def is_offloaded(values: list[Any]) -> bool:
+        # A use brings a parameter or a moment back. Buffers and step counters never leave.
+        kind = (
+            torch.nn.Parameter
+            if values and isinstance(values[0], torch.nn.Parameter)
+            else torch.Tensor
+        )
+        movable = [one for one in values if isinstance(one, kind) and not one.is_cpu]
+        return bool(movable) and all(map(is_watched, movable))
+
+    return {name: digest_of(values) for name, values in groups.items() if not is_offloaded(values)}
 
 
 def _has_own_hooks(optimizer: Any) -> bool:  # noqa: ANN401

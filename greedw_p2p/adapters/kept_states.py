@@ -8,6 +8,7 @@ from typing import Any, Final
 from greedw_p2p.adapters.recipe import Recipe, named_tensors
 from greedw_p2p.adapters.script_job import ScriptJob
 from greedw_p2p.programs.buffers import decode_buffer
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.flat_layout import PARAMETERS
 from greedw_p2p.programs.model_file import StoredTensor
 from greedw_p2p.pytorch.state.program_optimizer import OPTIMIZER
@@ -24,13 +25,14 @@ class KeptState:
     """One verified state. With local SGD, it has no moments of the optimizer."""
 
     def __init__(self, recipe: Recipe, job: ScriptJob, step: int) -> None:
-        """Wait for the state; raises GreedwError."""
+        """Wait for the state, and then for the turn on the device; raises GreedwError."""
         self._snapshot, model_file = job.state_after(step)
+        DEVICE_TURN.take()
         self._stored: Final = [one for one in model_file.tensors if one.start is not None]
         self._tensors: Final = named_tensors(recipe.module)
 
         def read(name: str) -> Any:  # noqa: ANN401
-            # The moments stay on the host, because the job's worker may use the same GPU.
+            # The moments stay on the host, because only the script's own steps use them.
             return read_tensor(self._snapshot, name, no_progress, "cpu")
 
         parts = decode_tree(self._snapshot.metadata[OPTIMIZER], read)

@@ -103,7 +103,7 @@ def _check_supported(trainer: LightningTrainer, module: Module) -> None:
     if trainer.world_size > 1:
         raise ProgramError(
             "the trainer would use several devices, but a daemon uses one",
-            hint="give it devices=1, and run a daemon for each GPU",
+            hint="give it devices=1: each GPU takes part as a member",
         )
     if "dataloader_iter" in inspect.signature(module.training_step).parameters:
         raise ProgramError("training_step(dataloader_iter) is not supported", hint="take a batch")
@@ -140,7 +140,7 @@ class _FitAdapter:
         self._recipe: Recipe | None = None
         self._no_loggers, self._has_begun = dummy_loggers(package), False
         self._batch_stamp: object = None
-        self._scaler: object = None
+        self._scaler: Any = None
         self._position, self._has_read_step = BatchPosition(0, 0), False
         self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
         self._values: Final = LightningValues(module, self._step_at)
@@ -160,7 +160,8 @@ class _FitAdapter:
         settings = self._settings()
         self._scaler = getattr(trainer.precision_plugin, "scaler", None)
         if self._scaler is not None:  # the members scale the loss
-            self.replacements.enter_context(assigned(trainer.precision_plugin, scaler=None))
+            passive = {"scaler": None, "state_dict": self._scaler.state_dict}
+            self.replacements.enter_context(assigned(trainer.precision_plugin, **passive))
         epoch = settings.steps_per_epoch
         self._recipe = Recipe(
             self._module,
@@ -264,7 +265,7 @@ class _FitAdapter:
         if self.remote_training is None:
             self._session.record_batch(batch)
             output = self._call_own_step(batch, batch_idx)
-            return self._recipe.substitute_loss() if output is None else output
+            return self._scaled(self._recipe.substitute_loss() if output is None else output)
         return self._followed_step(self._recipe, self.remote_training, batch, batch_idx)
 
     def _followed_step(
@@ -280,19 +281,26 @@ class _FitAdapter:
         ):
             remote_training.diverge("changed the optimizer, the accumulation or the clipping")
         if (total := remote_training.begin_batch(index)) is None:
-            return self._call_own_step(batch, index)
+            return self._scaled(self._call_own_step(batch, index))
         if remote_training.is_skipped:
             return None
 
         def backward() -> None:
             with torch.enable_grad():
                 if (own := self._loss(batch, BatchPosition(step, index))) is not None:
-                    (own / settings.accumulate).backward()
+                    recipe.scaled(own / settings.accumulate).backward()
 
         mean = total * settings.accumulate / settings.batches_in(step)
         loss = torch.tensor(mean, device=self._module.device, requires_grad=True)
         loss.register_hook(lambda _: remote_training.skip_backward(backward))  # pyright: ignore[reportUnknownLambdaType]
         return self._values.replay(loss, remote_training.values())
+
+    def _scaled(self, output: object) -> object:
+        """Scale a step's loss while the script's own scaler is disabled."""
+        is_disabled = self._scaler is not None and self._trainer.precision_plugin.scaler is None
+        if is_disabled and output is not None and self._recipe is not None:
+            self._recipe.scaled(loss_in(output))
+        return output
 
     def _save_checkpoint(
         self, filepath: object, weights_only: object = None, **more: object

@@ -9,14 +9,15 @@ import math
 import os
 import sys
 import zlib
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, cast
 
 import msgspec
 
+from greedw_p2p.adapters.failed_checks import overridable
 from greedw_p2p.adapters.first_step import check_first_step
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
@@ -25,6 +26,7 @@ from greedw_p2p.adapters.recipe import (
     step_schedulers,
 )
 from greedw_p2p.adapters.recipe_summary import ScriptLaunch
+from greedw_p2p.adapters.script_device import naming_unsuitable_device
 from greedw_p2p.adapters.script_thread import ScriptThread
 from greedw_p2p.adapters.start_state import load_start, optimizer_state_of, set_optimizer_state
 from greedw_p2p.adapters.step_values import GRADIENT_NORM, PartValues, RowLayout, collecting
@@ -41,7 +43,7 @@ from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.programs.batches import BatchSlice, SlicingError, WeightedBatches, rows_of
 from greedw_p2p.programs.observations import Inspection
-from greedw_p2p.programs.program import Batch, Functions, Program, SampleOrders
+from greedw_p2p.programs.program import AccumulatedBatch, Batch, Functions, Program, SampleOrders
 from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.model import label_means
 from greedw_p2p.pytorch.model.adapter_training import adapter_obstacle
@@ -89,6 +91,9 @@ class ScriptProgram(Program):
             self.batch_size = recipe.orders.batch_size
         settings = self._recipe_summary.settings
         self.first_step = settings.first_step
+        self.own_precision = recipe.settings.precision
+        if not (recipe.is_movable and recipe.device.type == "cpu"):
+            self.own_device = recipe.device
         self._is_verified = False
         self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
         self._is_dry_run = True
@@ -142,6 +147,10 @@ class ScriptProgram(Program):
         self._is_dry_run, self._is_whole_batch = False, len(part) == samples
         self._part, self._is_summed = part, kind is LossKind.SUM
         self._scale = self._recipe.batch_factor(-(-len(positions) // size))
+        earlier = part.start // size - positions.start // size
+        self.accumulated = AccumulatedBatch(
+            earlier, -(-len(positions) // size), samples / len(positions)
+        )
         if kind is LossKind.MEAN:
             self._scale *= len(positions) / samples
 
@@ -172,13 +181,17 @@ class ScriptProgram(Program):
         if self._is_verified:
             return
         with self.wrap_errors("the first step"):
-            self._recipe_summary.check_values(self._recipe)
+            self._recipe_summary.check_samples(self._recipe)
+            warn = self.warnings.append if self._recipe_summary.ignores_checks else None
+            with overridable(warn):
+                self._recipe_summary.check_values(self._recipe)
             settings = self._recipe_summary.settings
             self._recipe.orders.of(
                 min((settings.steps - 1) // settings.steps_per_epoch, _CHECKED_EPOCHS)
             )
             self.slicings = None, BatchSlicing()
-            check_first_step(self._recipe, self._thread.compute_first_step, self._find_labels)
+            with overridable(warn):
+                check_first_step(self._recipe, self._thread.compute_first_step, self._find_labels)
             self.obstacle = self._recipe.splitting_obstacle()
             if not self.obstacle and self._layout is not None:
                 self.obstacle = self._layout.obstacle
@@ -245,6 +258,12 @@ class ScriptProgram(Program):
         functions = self._functions._asdict().items()
         yield from ((self._functions, name, one) for name, one in functions if one is not None)
         yield from self._module_variables()
+
+    @contextmanager
+    def wrap_errors(self, operation: str, hint: str = "") -> Generator[None]:
+        """Convert the script's exceptions, and recognize those that the device causes."""
+        with naming_unsuitable_device(), super().wrap_errors(operation, hint):
+            yield
 
     def _own_prefix(self, name: str) -> str:
         del name

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.lightning_restart import LightningTrainer, Package
 from greedw_p2p.adapters.recipe import class_names
+from greedw_p2p.adapters.script_device import allow_cpu
 from greedw_p2p.adapters.session import ScriptSession
 
 _MEMBER_ARGUMENTS: Final = {"eval_on_start": False, "push_to_hub": False, "report_to": "none"}
@@ -22,16 +23,17 @@ _REPORTS: Final = (
 
 
 def install_arguments(session: ScriptSession, module: Package) -> None:
-    """On a member, override the training arguments that have outside effects."""
+    """Adapt the training arguments to this machine, and remove a member's outside effects."""
     finish = module.TrainingArguments.__post_init__
 
     @wraps(finish)
-    def finish_on_member(arguments: object) -> None:
-        vars(arguments).update(_MEMBER_ARGUMENTS)
+    def adapt_and_finish(arguments: object) -> None:
+        if session.is_member:
+            vars(arguments).update(_MEMBER_ARGUMENTS)
+        allow_cpu(arguments)
         finish(arguments)
 
-    if session.is_member:
-        module.TrainingArguments.__post_init__ = finish_on_member
+    module.TrainingArguments.__post_init__ = adapt_and_finish
 
 
 def silence_lightning(trainer: LightningTrainer, package: Package) -> None:

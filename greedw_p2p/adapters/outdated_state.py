@@ -4,25 +4,23 @@ import gc
 import inspect
 import traceback
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
+from functools import partial
 from types import FrameType
 from typing import Any, Final
 
 from greedw_p2p.adapters.contents import memory_of
 from greedw_p2p.adapters.own_code import is_own_module
 from greedw_p2p.adapters.recipe import Optimizer, class_names
-from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
+from greedw_p2p.pytorch.tensor_watch import unwatch, watch
+from greedw_p2p.pytorch.tensors import Tensor, torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 GRADIENTS: Final = "the gradients"
 
-_METADATA: Final = frozenset({
-    "__hash__", "__len__", "_version", "device", "dim", "dtype", "element_size", "get_device",
-    "grad_fn", "is_complex", "is_cpu", "is_cuda", "is_floating_point", "is_inference", "is_leaf",
-    "is_meta", "is_sparse", "layout", "ndim", "nelement", "numel", "requires_grad",
-    "requires_grad_", "shape", "size",
-})  # fmt: skip
-"""The attributes and methods of a tensor that neither read nor write its values."""
+_UNRELATED_READERS: Final = ("torch._dynamo", "torch._functorch", "torch._subclasses")
+"""Modules that read a parameter's gradient only to describe the parameter."""
 
 _FRAMEWORKS: Final = GREEDW_MODULES | {
     "accelerate",
@@ -52,20 +50,54 @@ class OutdatedState:
     def __init__(self, optimizer: Optimizer, on_use: Callable[[str], None]) -> None:
         """``on_use`` must call ``unlock``, or raise an exception."""
         self._optimizer, self._on_use = optimizer, on_use
-        self._locked: dict[int, tuple[str, Tensor, type]] = {}
-        self._classes: Final[dict[type, type]] = {}
+        self._locked: dict[int, tuple[str, Tensor]] = {}
         self._moments: Any = None
         self._watched_moments: object = None
-        self.has_gradients = False
+        self._without_gradient: frozenset[int] = frozenset()
+
+    @property
+    def has_gradients(self) -> bool:
         """Whether the parameters would have gradients under ``python``."""
+        return bool(self._without_gradient)
+
+    def watch_gradients(self, parameters: Iterable[Tensor]) -> None:
+        """Watch the gradients of exactly these parameters, until the next ``zero_grad``.
+
+        The parameters keep their class, because the script may evaluate or copy its model.
+        """
+        self._without_gradient, own = frozenset(map(id, parameters)), torch.Tensor.grad
+
+        def access(method: Callable[..., Any], parameter: Tensor, *value: object) -> Any:  # noqa: ANN401
+            if id(parameter) in self._without_gradient:
+                if (caller := self._caller()) == "zero_grad":
+                    self.watch_gradients(())
+                elif caller == "script":
+                    self._on_use(GRADIENTS)
+            return method(parameter, *value)
+
+        if self._without_gradient:
+            get, put, delete = (
+                partial(access, m) for m in (own.__get__, own.__set__, own.__delete__)
+            )
+            torch.nn.Parameter.grad = property(get, put, delete)
+        elif "grad" in vars(torch.nn.Parameter):
+            del torch.nn.Parameter.grad
+
+    @contextmanager
+    def ignoring_gradients(self) -> Generator[None]:
+        """Return a context for greedw's own backward passes."""
+        watched, self._without_gradient = self._without_gradient, frozenset()
+        try:
+            yield
+        finally:
+            self._without_gradient = watched
 
     def lock(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
         """Watch some tensors, and the optimizer's state."""
         for name, tensor in tensors:
             if id(tensor) not in self._locked:
-                kind: type = tensor.__class__
-                self._locked[id(tensor)] = name, tensor, kind
-                tensor.__class__ = self._locked_class(kind)
+                self._locked[id(tensor)] = name, tensor
+                watch(tensor, self._use_tensor)
         if self._moments is None:
             methods = {name: self._watched_method(name) for name in _MAPPING_METHODS}
             self._moments = self._optimizer.state
@@ -77,21 +109,15 @@ class OutdatedState:
         return None if self._optimizer.state is self._watched_moments else self._moments
 
     def unlock(self) -> None:
-        """Stop watching."""
-        for _, tensor, kind in self._locked.values():
-            tensor.__class__ = kind
+        """Stop watching, except for the gradients."""
+        for _, tensor in self._locked.values():
+            unwatch(tensor, self._use_tensor)
         if self._moments is not None and self._optimizer.state is self._watched_moments:
             self._optimizer.state = self._moments
-        self._locked, self._moments = {}, None
+        self._locked, self._moments, self._watched_moments = {}, None, None
 
-    def _locked_class(self, kind: type) -> type:
-        def intercept(_kind: type, *call: Any) -> object:  # noqa: ANN401
-            return self._intercept(*call)
-
-        if kind not in self._classes:
-            members: dict[str, object] = {"__torch_function__": classmethod(intercept)}
-            self._classes[kind] = type(kind.__name__, (kind,), members)
-        return self._classes[kind]
+    def _use_tensor(self, tensor: Tensor) -> None:
+        self._on_use(self._locked[id(tensor)][0])
 
     def _watched_method(self, name: str) -> Callable[..., object]:
         def call(state: Any, *args: object) -> object:  # noqa: ANN401
@@ -104,27 +130,6 @@ class OutdatedState:
 
         return call
 
-    def _intercept(
-        self,
-        function: Any,  # noqa: ANN401
-        types: object,
-        args: tuple[Any, ...] = (),
-        kwargs: dict[str, Any] | None = None,
-    ) -> object:
-        is_property = function.__name__ in {"__get__", "__set__"}
-        name, used = (function.__self__ if is_property else function).__name__, ""
-        if name == "grad":
-            caller = self._caller()
-            self.has_gradients &= caller != "zero_grad"
-            used = GRADIENTS if self.has_gradients and caller == "script" else ""
-        elif name not in _METADATA:
-            arguments = map(id, flatten_arguments((args, kwargs)))
-            used = next((self._locked[key][0] for key in arguments if key in self._locked), "")
-        if not used:
-            return torch.nn.Parameter.__torch_function__(function, types, args, kwargs or {})
-        self._on_use(used)
-        return function(*args, **kwargs or {})
-
     def _caller(self) -> str:
         """Return "script", "framework" or "zero_grad", for the code that has caused an access."""
         frame, optimizers = inspect.currentframe(), class_names(self._optimizer)
@@ -133,7 +138,10 @@ class OutdatedState:
             package = module.partition(".")[0]
             if code.co_name == "zero_grad":
                 return "zero_grad"
-            if code.co_qualname.partition(".")[0] in optimizers:
+            if module.startswith(_UNRELATED_READERS) or code.co_qualname == "Module._apply":
+                if not module.endswith(".eval_frame"):  # it also wraps an optimizer's methods
+                    return "framework"
+            elif code.co_qualname.partition(".")[0] in optimizers:
                 return "script" if "state_dict" in code.co_qualname else "framework"
             if module != __name__ and package != "torch" and not module.endswith(".grads"):
                 is_hook = "clip" in code.co_name and _is_in_hook(frame)

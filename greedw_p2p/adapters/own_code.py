@@ -3,8 +3,8 @@
 import dis
 import os
 import sys
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
@@ -102,3 +102,16 @@ class ReadNames:
             for code, module in called.items():
                 if is_own_module(module) and code.co_name not in {"<module>", "__init__"}:
                     self.add(code, module)
+
+
+def own_code() -> Iterator[CodeType]:
+    """Yield the code of the script's loaded modules, and of all their functions."""
+    pending: list[CodeType] = []
+    for name, module in list(sys.modules.items()):
+        if is_own_module(name):
+            with suppress(OSError, SyntaxError, ValueError, KeyError, TypeError):
+                file = vars(module)["__file__"]
+                pending.append(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True))
+    while pending:
+        yield (code := pending.pop())
+        pending += (constant for constant in code.co_consts if isinstance(constant, CodeType))

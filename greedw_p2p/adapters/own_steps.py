@@ -38,7 +38,6 @@ def compute_gradient(
     step: int,
     batches: Iterable[Batch],
     *,
-    loss_scale: float = 1.0,
     observe: Callable[[Batch], None] = lambda _: None,
 ) -> float:
     """Accumulate and clip the gradient of a step, and return its loss."""
@@ -57,9 +56,8 @@ def compute_gradient(
             loss, total = found[0] / (weight or 1.0), total * factor
         else:
             loss = found / divisor
-        (loss if loss_scale == 1 else loss * loss_scale).backward()
+        recipe.scaled(loss).backward()
         total += float(loss.detach())
-    _scale_gradients(recipe, 1 / loss_scale)
     recipe.clip()
     return total
 

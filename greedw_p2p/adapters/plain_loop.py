@@ -90,6 +90,7 @@ def step_losses(
         lambda batches: 1 / batches,
         {"the loss function": loss_function},
         lambda batch, _: to_device(batch, next(model.parameters()).device),
+        is_movable=True,
     )
     optimizer.zero_grad()
     if session is None or role is TrainingRole.OWN:

@@ -12,18 +12,22 @@ from typing import Any, Final, NamedTuple
 from greedw_p2p.adapters.debugging import without_breakpoints
 from greedw_p2p.adapters.loader_layers import base_of
 from greedw_p2p.adapters.loaders import Loader, collate_of, dataset_of
+from greedw_p2p.adapters.loss_scale import LossScale
 from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.side_effects import preserved, seeded
 from greedw_p2p.adapters.step_inputs import COLLATE_ROOT, DATA_ROOT, MODEL_ROOT, StepInputs
 from greedw_p2p.adapters.step_values import StepValues
 from greedw_p2p.adapters.step_writes import StepWrites
 from greedw_p2p.adapters.weight_averages import AverageRule, averages_of
-from greedw_p2p.description.program_settings import ScriptSettings
+from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.programs.type_guards import attributes_of, is_pair
+from greedw_p2p.pytorch.devices import Device, include_in_seeding
+from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.offloading import claim_device
 from greedw_p2p.pytorch.state.program_optimizer import averaging_obstacle
 from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
 
@@ -111,6 +115,27 @@ class Recipe:
 
     framework_averages: Callable[[], Mapping[int, Callable[[int], bool]]] = dict
     """Returns, by the id of an average, whether the framework updates it after a step."""
+
+    loss_scale: LossScale = field(default_factory=LossScale)
+    is_movable: bool = False
+    """Whether a member may move a model from the CPU to its own device."""
+
+    def __post_init__(self) -> None:
+        include_in_seeding(self.device)
+        claim_device(self.device)
+
+    @property
+    def device(self) -> Device:
+        """The device that the script has chosen. A ``device_map`` may also use the CPU."""
+        devices = (one.device for one in self.optimized if not (one.is_cpu or one.is_meta))
+        return next(devices, torch.device("cpu"))
+
+    def scaled(self, loss: Tensor) -> Tensor:
+        """Return a loss whose backward pass uses ``loss_scale``."""
+        if self.settings.precision is not Precision.FLOAT16:
+            return loss
+        parameters = {id(one): one for one in (*self.model.parameters(), *self.optimized)}
+        return self.loss_scale.apply(loss, parameters.values())
 
     @cached_property
     def writes(self) -> StepWrites:
@@ -238,7 +263,7 @@ class Recipe:
         """
 
         def compute() -> float:
-            with self.dry_run():
+            with self.dry_run(), uncompiled():
                 found = self._first_loss(self.dry_run_batches(step, data_seed, batched=batched))
                 observe()
             loss: Tensor = found[0] if is_pair(found) else found

@@ -3,21 +3,23 @@
 import math
 import os
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
 
 import msgspec
 
+from greedw_p2p.adapters.failed_checks import CheckError, overridable
 from greedw_p2p.adapters.invocation import EntryPointKind, Invocation
 from greedw_p2p.adapters.recipe import Optimizer, Recipe
 from greedw_p2p.adapters.side_effects import seeded
-from greedw_p2p.adapters.step_probe import probe_step
+from greedw_p2p.adapters.step_probe import NOISE_FACTOR, NOISE_SAMPLES, probe_step
 from greedw_p2p.adapters.weight_averages import AverageRule
 from greedw_p2p.analysis import fingerprint
 from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 from greedw_p2p.pytorch.tensors import projection
 from greedw_p2p.record import Record
@@ -27,6 +29,9 @@ _WEIGHTS_TOLERANCE: Final = 1e-3
 _NORM_TOLERANCE: Final = 0.05
 _LOSS_TOLERANCE: Final = 3e-3
 """Relative difference of a loss in bfloat16 between processes with unequal numbers of threads."""
+
+_NOISE_MAX: Final = 0.05
+"""A larger relative spread of a loss has another cause than the order of additions."""
 
 _DIFFERENCE_HINT: Final = (
     "the members run the script with the same arguments. Pass the environment variables that it "
@@ -40,7 +45,7 @@ class RecipeSummary(Record, frozen=True):
     ``names`` is a checksum of the trained parameters' names and shapes, and ``weights`` a scalar
     projection of all parameters. ``loss`` is the result of ``Recipe.probe``, and ``seed`` the
     script's PyTorch seed. ``gradient`` is that of ``probe_step``, if the script has taken steps
-    whose hooks a member has not run.
+    whose hooks a member has not run. With ``ignores_checks``, a CheckError is only a warning.
     """
 
     settings: ScriptSettings
@@ -55,21 +60,24 @@ class RecipeSummary(Record, frozen=True):
     value_names: tuple[str, ...] = ()
     average_rules: tuple[AverageRule, ...] = ()
     gradient: float = math.nan
+    ignores_checks: bool = False
 
     @classmethod
-    def of(cls, recipe: Recipe) -> Self:
+    def of(cls, recipe: Recipe, *, ignores_checks: bool = False) -> Self:
         """Summarize a recipe before its first step.
 
         Raises:
             ProgramError: the loss of a batch is not repeatable.
         """
         data, loss = recipe.dataset, recipe.first_probe.loss
-        if not is_same_loss(recipe.probe(), loss, _LOSS_TOLERANCE):
-            raise ProgramError(
-                "the loss of the same samples differs from one call to the next, with equal seeds",
-                hint="keep the loss's state in buffers of the model, and draw random numbers from "
-                "random, numpy or torch",
-            )
+        with overridable(print_warning if ignores_checks else None):
+            if not _is_repeated(recipe, recipe.probe, loss, _LOSS_TOLERANCE):
+                raise CheckError(
+                    "the loss of the same samples differs from one call to the next, with equal "
+                    "seeds",
+                    hint="keep the loss's state in buffers of the model, and draw random numbers "
+                    "from random, numpy or torch",
+                )
         with seeded(0), recipe.generators.restoring():
             data_fingerprint = fingerprint.fingerprint_of(partial(_read, recipe, []), len(data))
         return cls(
@@ -85,6 +93,7 @@ class RecipeSummary(Record, frozen=True):
             recipe.values.names,
             tuple(recipe.average_rules),
             probe_step(recipe, 0).gradient if recipe.settings.first_step else math.nan,
+            ignores_checks,
         )
 
     def check_structure(self, recipe: Recipe) -> None:
@@ -117,16 +126,35 @@ class RecipeSummary(Record, frozen=True):
             raise errors[0] if errors else _difference_error("its samples differ")
 
     def check_values(self, recipe: Recipe) -> None:
-        """Raise ProgramError if a recipe has other samples, initial weights or losses."""
-        self.check_samples(recipe)
+        """Raise CheckError if a recipe has other initial weights, losses or gradients."""
         weights = projection(recipe.module.parameters())
         if not math.isclose(weights, self.weights, abs_tol=_WEIGHTS_TOLERANCE):
-            raise _difference_error("its initial weights differ")
-        if not is_same_loss(loss := recipe.probe(), self.loss, _LOSS_TOLERANCE):
-            raise _difference_error(f"the loss of a batch is {loss:.5g} instead of {self.loss:.5g}")
-        norm = math.nan if math.isnan(self.gradient) else probe_step(recipe, 0).gradient
-        if not math.isnan(norm) and not math.isclose(norm, self.gradient, rel_tol=_NORM_TOLERANCE):
-            raise _difference_error(f"a gradient has the norm {norm:.4g}, not {self.gradient:.4g}")
+            raise _difference_error("its initial weights differ", CheckError)
+        if not _is_repeated(recipe, recipe.probe, self.loss, _LOSS_TOLERANCE):
+            text = f"the loss of a batch is {recipe.probe():.5g} instead of {self.loss:.5g}"
+            raise _difference_error(text, CheckError)
+
+        def norm() -> float:
+            return self.gradient if math.isnan(own := probe_step(recipe, 0).gradient) else own
+
+        if not (
+            math.isnan(self.gradient) or _is_repeated(recipe, norm, self.gradient, _NORM_TOLERANCE)
+        ):
+            text = f"a gradient has the norm {norm():.4g}, not {self.gradient:.4g}"
+            raise _difference_error(text, CheckError)
+
+
+def _is_repeated(
+    recipe: Recipe, compute: Callable[[], float], expected: float, tolerance: float
+) -> bool:
+    """Return whether a value is the expected one, within a tolerance and a GPU's measured noise."""
+    values: list[float] = []
+    for _ in range(1 if recipe.device.type == "cpu" else NOISE_SAMPLES):
+        values.append(compute())
+        noise = NOISE_FACTOR * (max(values) - min(values)) / (abs(expected) or 1)
+        if is_same_loss(values[-1], expected, tolerance + min(_NOISE_MAX, noise)):
+            return True
+    return False
 
 
 class ScriptLaunch(Record, frozen=True):
@@ -234,8 +262,8 @@ def _names_checksum(recipe: Recipe) -> int:
     return zlib.crc32(repr([(n, tuple(p.shape)) for n, p in named if id(p) in trained]).encode())
 
 
-def _difference_error(difference: str) -> ProgramError:
-    return ProgramError(
+def _difference_error(difference: str, kind: type[ProgramError] = ProgramError) -> ProgramError:
+    return kind(
         f"the script does not repeat the training that was submitted: {difference}",
         hint=_DIFFERENCE_HINT,
     )

@@ -28,6 +28,7 @@ from greedw_p2p.adapters.script_job import ScriptJob, ScriptRun
 from greedw_p2p.adapters.weight_averages import INTERCEPTORS, AverageRule
 from greedw_p2p.description.program_settings import ZERO_LOSS, Precision
 from greedw_p2p.errors import CheckpointError, GreedwError
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.reduction.faults import NOT_FINITE
 
@@ -143,6 +144,8 @@ class RemoteTraining:
         elif index is not None and index not in batches:
             self.diverge("skipped batches")
         elif self._follower is not None:
+            if index in {None, first} and not self.is_outdated:
+                DEVICE_TURN.take()
             self._diverge(self._follower.check(is_quick=index not in {None, first, batches[-1]}))
         elif self._watch is not None and index in {None, first}:
             self._consider_further_job(self._watch)
@@ -234,6 +237,9 @@ class RemoteTraining:
         for key in self._averages:
             INTERCEPTORS.pop(key, None)
         self._run.end_job()
+        DEVICE_TURN.take()
+        if self._follower is not None:
+            self._follower.forget_gradients()
         if self._follower is not None and self.is_outdated:
             self._follower.lock()
         elif self._follower is not None:

@@ -16,11 +16,16 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
+from greedw_p2p.adapters.device_use import claim_before_first_model
 from greedw_p2p.adapters.invocation import EntryPointKind, is_installed
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.import_hooks import after_import, before_import
-from greedw_p2p.programs.seeding import seed_future_generators, seed_global_generators
+from greedw_p2p.programs.seeding import (
+    seed_future_generators,
+    seed_global_generators,
+    seed_unused_devices,
+)
 
 if TYPE_CHECKING:
     from greedw_p2p.adapters.recipe_summary import ScriptLaunch
@@ -62,6 +67,7 @@ def seed_script(seed: int) -> None:
     """Make a script's set-up draw the same numbers in the user's process and on the members."""
     seed_future_generators()
     seed_global_generators(seed)
+    seed_unused_devices()
     after_import("numpy.random", partial(_separate_library_entropy, seed))
     if _DRAWING_MODULE not in sys.modules:
         states: list[Any] = []
@@ -109,6 +115,7 @@ def run_on_member(session: ScriptSession, launch: "ScriptLaunch", directory: Pat
         os.environ["PYTHONPATH"] = os.pathsep.join([*entries, *inherited])
     session.earlier_trainings[:] = launch.earlier_trainings
     install_adapters(session)
+    claim_before_first_model(lambda: True)
     seed_script(launch.seed)
     if launch.search_path is None:  # version 0.3 also counted the generators of libraries
         seed_future_generators()

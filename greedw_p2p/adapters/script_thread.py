@@ -24,10 +24,12 @@ from greedw_p2p.adapters.recipe_summary import (
     ScriptLaunch,
 )
 from greedw_p2p.adapters.running import run_on_member
+from greedw_p2p.adapters.script_device import share_cuda_graphs
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.side_effects import assigned
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.pytorch.tensors import torch
@@ -42,6 +44,7 @@ class ScriptThread:
         self._may_continue = threading.Event()
         self._batches: list[Batch] = []
         self._hook: Any = None
+        self._default_device = torch.device("cpu")
         self._seed_batch: Callable[[int], None] = seed_global_generators
 
     def start(self) -> Recipe:
@@ -49,12 +52,15 @@ class ScriptThread:
         os.environ.update(MEMBER_VARIABLES)
         disable_interaction()
         disable_loader_workers()
+        after_import("torch._inductor.cudagraph_trees", share_cuda_graphs)
         # A worker has a permanent overlay, but greedw export also runs scripts.
         with temporary_overlay(self._directory):
             threading.Thread(target=self._run, name="script", daemon=True).start()
             recipe = self._wait()
         assert recipe is not None, "a recipe precedes the first optimizer step"
         self._hook.remove()
+        if self._default_device.type != "cpu":  # each thread has its own
+            torch.set_default_device(self._default_device)
         return recipe
 
     def compute_first_step(self, optimizer: Optimizer) -> list[Batch]:
@@ -92,7 +98,7 @@ class ScriptThread:
             self._events.put(ProgramError(f"{self._launch.name} has ended without training"))
 
     def _begin(self, recipe: Recipe) -> None:
-        self._seed_batch = recipe.seed
+        self._seed_batch, self._default_device = recipe.seed, torch.empty(0).device
         self._events.put(recipe)
         self._may_continue.wait()
 

@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 
 import numpy as np
 
-from greedw_p2p.programs.seeding import seed_global_generators
+from greedw_p2p.programs.seeding import seed_global_generators, seeded_device_module
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Module, torch
 
@@ -29,11 +29,15 @@ def seeded(seed: int) -> Generator[None]:
     """Seed the global generators, and restore their states afterward."""
     states = random.getstate(), np.random.get_state()  # noqa: NPY002
     devices = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else ()
+    other = seeded_device_module()
+    other_state = None if other is None else other.get_rng_state()
     try:
         with torch.random.fork_rng(list(devices), device_type="cuda"):
             seed_global_generators(seed)
             yield
     finally:
+        if other is not None:
+            other.set_rng_state(other_state)
         random.setstate(states[0])
         np.random.set_state(states[1])  # noqa: NPY002
 

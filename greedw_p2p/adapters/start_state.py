@@ -8,10 +8,11 @@ from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
-from greedw_p2p.adapters.recipe import Recipe, named_tensors
+from greedw_p2p.adapters.recipe import Optimizer, Recipe, named_tensors
 from greedw_p2p.adapters.script_changes import apply_changes
 from greedw_p2p.adapters.side_effects import same_groups
 from greedw_p2p.adapters.weight_averages import averages_of, load_average, tensors_of
+from greedw_p2p.pytorch.state.paged_state import clear_moments
 from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
 from greedw_p2p.pytorch.tensors import torch
 
@@ -24,7 +25,7 @@ def optimizer_state_of(recipe: Recipe) -> dict[str, Any]:
 
 def set_optimizer_state(recipe: Recipe, state: dict[str, Any]) -> None:
     """Load the result of ``optimizer_state_of``. The optimizer takes over its tensors."""
-    recipe.optimizer.state.clear()
+    clear_moments(recipe.optimizer)
     with same_groups(recipe.optimizer):
         load_optimizer(recipe.optimizer, state["optimizer"], keeps_rates=False)
     for (scheduler, _), stored in zip(recipe.schedulers, state["schedulers"], strict=True):
@@ -63,6 +64,10 @@ def load_start(recipe: Recipe, path: Path, *, with_model: bool) -> None:
             if number in state.get("averages", ()):
                 load_average(average, state["averages"][number])
     set_optimizer_state(recipe, state)
-    # PyTorch moves the moments to their parameters' devices.
-    with same_groups(recipe.optimizer):
-        recipe.optimizer.load_state_dict(recipe.optimizer.state_dict())
+    place_moments(recipe.optimizer)
+
+
+def place_moments(optimizer: Optimizer) -> None:
+    """Move an optimizer's state to the devices of its parameters."""
+    with same_groups(optimizer):
+        optimizer.load_state_dict(optimizer.state_dict())

@@ -30,6 +30,7 @@ from greedw_p2p.adapters.contents import (
     version_of,
 )
 from greedw_p2p.adapters.own_code import ReadNames, is_own_module
+from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
@@ -111,7 +112,8 @@ class Input:
         value = self.value
         if is_a(value, torch.Tensor):
             is_tiny = value.numel() <= (_TINY_ELEMENTS_MAX if value.is_cpu else 1)
-            is_hashed = is_thorough or is_tiny or version_of(value) != self.version
+            is_hashed = (is_thorough or is_tiny) and not is_watched(value)
+            is_hashed |= version_of(value) != self.version
         elif is_a(value, CONTAINERS):
             now, before = (v.values() if is_a(v, dict) else v for v in (value, self.content))
             is_scanned = is_thorough or len(now) <= _SCANNED_ITEMS_MAX

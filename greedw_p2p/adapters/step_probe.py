@@ -8,13 +8,17 @@ from typing import Any, Final, NamedTuple
 from greedw_p2p.adapters.contents import ARRAYS, SCALARS, digest_of, is_a
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.step_inputs import InputChange, StepInputs
+from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, projection, torch
 
 _SAMPLES_READ: Final = 16
 _TOLERANCE: Final = 1e-4
-_DEVICE_TOLERANCE: Final = 1e-2
-"""Relative error of a gradient on a GPU, whose kernels may add in any order."""
+NOISE_FACTOR: Final = 3
+"""A difference counts only above this multiple of the measured noise."""
+
+NOISE_SAMPLES: Final = 8
+"""Repetitions that measure the noise of a GPU, whose kernels may add in any order."""
 
 
 class StepOutcome(NamedTuple):
@@ -30,7 +34,11 @@ class StepOutcome(NamedTuple):
 
 
 def probe_step(
-    recipe: Recipe, step: int, observe: Callable[[], None] = lambda: None
+    recipe: Recipe,
+    step: int,
+    observe: Callable[[], None] = lambda: None,
+    *,
+    is_scaled: bool = False,
 ) -> StepOutcome:
     """Compute a probe after ``step`` steps. ``observe`` is called before its effects are undone."""
     samples = loss = gradient = written = math.nan
@@ -42,9 +50,15 @@ def probe_step(
         with suppress(Exception):
             value = recipe.small_loss(step)
             loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
-            gradient = _gradient_norm(recipe, value)
+            gradient = _gradient_norm(recipe, recipe.scaled(value) if is_scaled else value)
         observe()
     return StepOutcome(samples, loss, gradient, written)
+
+
+def calibrate_loss_scale(recipe: Recipe, step: int) -> None:
+    """Choose ``recipe.loss_scale`` for the current weights, if the script scales its loss."""
+    if recipe.settings.precision is Precision.FLOAT16:
+        recipe.loss_scale.calibrate(lambda: probe_step(recipe, step, is_scaled=True).gradient)
 
 
 class StepProbe:
@@ -70,20 +84,25 @@ class StepProbe:
 
     def differs(self) -> bool:
         """Return whether a probe gives another result now."""
-        return bool(self._differences() - self._unsteady)
+        return bool(self._differences())
 
     def _differences(self) -> set[int]:
-        found = probe_step(self._recipe, self._step)
-        is_on_cpu = all(parameter.is_cpu for parameter in self._recipe.trained)
-        tolerances = 0.0, _TOLERANCE, _TOLERANCE if is_on_cpu else _DEVICE_TOLERANCE, _TOLERANCE
-        triples = enumerate(zip(found, self._recorded, tolerances, strict=True))
-        return {
-            index
-            for index, (one, other, tolerance) in triples
-            # A backward pass may lack memory only at times.
-            if not math.isnan(one + other) or (index == 1 and math.isnan(one) != math.isnan(other))
-            if not math.isclose(one, other, rel_tol=tolerance)
-        }
+        """Return the steady fields that differ by more than the spread of repeated probes."""
+        fields = set(range(len(self._recorded))) - self._unsteady
+        probes: list[StepOutcome] = []
+        while fields and len(probes) < (1 if self._recipe.device.type == "cpu" else NOISE_SAMPLES):
+            probes.append(probe_step(self._recipe, self._step))
+            fields = {n for n in fields if self._is_different(n, [probe[n] for probe in probes])}
+        return fields
+
+    def _is_different(self, field: int, values: list[float]) -> bool:
+        name, found, recorded = StepOutcome._fields[field], values[-1], self._recorded[field]
+        if math.isnan(found + recorded):  # a backward pass may lack memory only at times
+            return name == "loss" and math.isnan(found) != math.isnan(recorded)
+        if name == "samples":
+            return found != recorded
+        noise = NOISE_FACTOR * (max(values) - min(values))
+        return not math.isclose(found, recorded, rel_tol=_TOLERANCE, abs_tol=noise)
 
 
 def _samples_digest(recipe: Recipe) -> float:

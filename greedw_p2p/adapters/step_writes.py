@@ -48,7 +48,7 @@ class StepWrites:
         room, backups = max(_BACKUP_ELEMENTS_MIN, 2 * sum(trained.values())), dict[Input, Any]()
         for one in found:
             if (room := room - one.value.numel()) >= 0:
-                backups[one] = one.value.detach().clone()
+                backups[one] = one.value.detach().to("cpu", copy=True)
         stamps = {one: _stamp(one.value) for one in found}
         aliases: list[tuple[int, Tensor]] = []
 
@@ -70,7 +70,7 @@ class StepWrites:
                 for one in found
                 if id(one.value) in aliased
                 or _stamp(one.value) != stamps[one]
-                or (one in backups and not are_same(one.value.detach(), backups[one]))
+                or (one in backups and not are_same(one.value.detach().cpu(), backups[one]))
             ]
             self.tensors = [one for one in found if one in changed or _is_replaced(one)]
             self.variables = inputs.changed_parts()

@@ -1,19 +1,16 @@
 """Refuses a script whose step writes something that the job cannot reproduce."""
 
 import dis
-import sys
-from collections.abc import Iterator
-from contextlib import suppress
-from pathlib import Path
-from types import CellType, CodeType, FunctionType, ModuleType
+from types import CellType, FunctionType, ModuleType
 from typing import Final
 
 from greedw_p2p.adapters.contents import CONTAINERS, MISSING, digest_of, is_a
-from greedw_p2p.adapters.own_code import is_own_module
+from greedw_p2p.adapters.own_code import own_code
 from greedw_p2p.adapters.recipe import NORMALIZATION_BUFFERS, Recipe
 from greedw_p2p.adapters.step_inputs import MODEL_ROOT, InputChange, name_of, resolve
 from greedw_p2p.adapters.step_writes import current_of
 from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.pytorch.model.replicated_slots import is_normalization
 
 _ATTRIBUTE_READS: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
 _VARIABLE_READS: Final = frozenset({"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"})
@@ -27,8 +24,16 @@ def check_step_writes(recipe: Recipe) -> None:
 
 
 def _check_accumulated_tensors(recipe: Recipe) -> None:
-    """Refuse a tensor that each batch advances, because a job advances it once per step."""
-    inputs = [one for one in recipe.writes.tensors if one.path[-1] not in NORMALIZATION_BUFFERS]
+    """Refuse a tensor that each batch advances, because a job advances it once per step.
+
+    The job weights the running statistics of the model's normalization layers by their batches.
+    """
+    tables = {id(one._buffers) for one in recipe.model.modules() if is_normalization(one)}  # noqa: SLF001
+    inputs = [
+        one
+        for one in recipe.writes.tensors
+        if one.path[-1] not in NORMALIZATION_BUFFERS or id(one.holder) not in tables
+    ]
     if not inputs:
         return
     with recipe.dry_run():
@@ -73,7 +78,7 @@ def _check_variables(recipe: Recipe) -> None:
     step_code = {(code.co_filename, code.co_qualname) for code in writes.names.functions}
     readers = {
         (instruction.argval, instruction.opname in _ATTRIBUTE_READS): code.co_qualname
-        for code in _own_code()
+        for code in own_code()
         if (code.co_filename, code.co_qualname) not in step_code and code.co_name != "__init__"
         for instruction in dis.get_instructions(code)
         if instruction.opname in _ATTRIBUTE_READS | _VARIABLE_READS
@@ -106,15 +111,3 @@ def _variable_of(recipe: Recipe, change: InputChange) -> tuple[object, bool]:
         path.pop()
     owner = resolve(recipe.roots, (*path[:-1],)) if len(path) > 1 else None
     return path[-1], not is_a(owner, FunctionType | ModuleType)
-
-
-def _own_code() -> Iterator[CodeType]:
-    pending: list[CodeType] = []
-    for name, module in list(sys.modules.items()):
-        if is_own_module(name):
-            with suppress(OSError, SyntaxError, ValueError, KeyError, TypeError):
-                file = vars(module)["__file__"]
-                pending.append(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True))
-    while pending:
-        yield (code := pending.pop())
-        pending += (constant for constant in code.co_consts if isinstance(constant, CodeType))

@@ -39,6 +39,13 @@ _NOISE_FACTOR: Final = 5
 """If random draws cannot be held fixed, a deviation counts only if it exceeds this multiple of the
 deviation between two seeds."""
 
+_ROUNDING_FACTOR: Final = 2
+"""A GPU chooses its kernels by shape. In half precision, the gradient of the halves may therefore
+deviate by this multiple of the measured effect of other rounding errors."""
+
+_ROUNDING_MAX: Final = 0.1
+"""A larger relative effect could hide a dependence between the samples."""
+
 _NOISY_LOSS_NOTE: Final = "loss() has state or random numbers that greedw cannot hold fixed"
 
 _WEIGHT_TEST_PAIRS: Final = 8
@@ -108,7 +115,8 @@ def analyze_splitting(
         ProgramError: the loss returns two values whose meaning is ambiguous.
     """
     samples, name = program.epoch_samples, program.name
-    largest = min(max(batch, _FIRST_GROUP_SIZE), samples)
+    # More samples than a script's batch may not fit on its device.
+    largest = min(program.batch_size or max(batch, _FIRST_GROUP_SIZE), samples)
     groups: list[_GroupComparison] = []
     # Perturbed parameters may be outside the domain of a root or a logarithm.
     for is_initial in (False, True):
@@ -256,10 +264,16 @@ def _compare_group(observe: Observe, positions: range, call: LossCall) -> _Group
             return None
         one = observe(positions[:middle], replace(call, part=range(middle)))
         other = observe(positions[middle:], replace(call, part=range(middle, size)))
-        deviation = {
-            LossKind.MEAN: _deviation(whole, one, other, 0.5),
-            LossKind.SUM: _deviation(whole, one, other, 1.0),
-        }
+        deviation = _deviations(whole, one, other)
+        if whole.has_half_precision and min(map(max, deviation.values())) > 1:
+            rounded = observe(positions, replace(call, part=range(size), rerounds=True))
+            rounding = max(_deviation(whole, rounded, rounded, 0.5)) * whole.tolerance
+            if rounding <= _ROUNDING_MAX:
+                tolerance = max(whole.tolerance, _ROUNDING_FACTOR * rounding)
+                deviation = {
+                    kind: (loss, gradient * whole.tolerance / tolerance)
+                    for kind, (loss, gradient) in deviation.items()
+                }
         written, noise = _find_unsplittable_write(whole, one, other), (0.0, 0.0)
         if written or min(map(max, deviation.values())) > 1:
             again = observe(
@@ -286,6 +300,13 @@ def _compare_group(observe: Observe, positions: range, call: LossCall) -> _Group
         positions,
         one.loss + other.loss,
     )
+
+
+def _deviations(
+    whole: Observation, one: Observation, other: Observation
+) -> dict[LossKind, tuple[float, float]]:
+    factors = {LossKind.MEAN: 0.5, LossKind.SUM: 1.0}
+    return {kind: _deviation(whole, one, other, factor) for kind, factor in factors.items()}
 
 
 def _deviation(

@@ -23,7 +23,7 @@ class LossCall:
     recorded draws, and ``part`` is the position of its samples among the recorded ones.
     ``step_offset`` is added to the model's step counters. ``is_negated`` flips the signs of the
     parameters, and ``is_initial`` omits their perturbation. With ``is_forward_only``, the
-    observation needs no gradient.
+    observation needs no gradient. A call that ``rerounds`` has other rounding errors.
     """
 
     seed: int
@@ -32,6 +32,7 @@ class LossCall:
     is_negated: bool = False
     is_initial: bool = False
     is_forward_only: bool = False
+    rerounds: bool = False
 
 
 class LossStructure:
@@ -83,6 +84,7 @@ class Observation:
     has_class_weights: bool = False
     has_extra_values: bool = False
     second_has_gradient: bool = False
+    has_half_precision: bool = False
 
     @property
     def is_finite(self) -> bool:

@@ -18,7 +18,12 @@ from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 import msgspec
 
-from greedw_p2p.description.program_settings import BatchSlicing, LossKind, ProgramFindings
+from greedw_p2p.description.program_settings import (
+    BatchSlicing,
+    LossKind,
+    Precision,
+    ProgramFindings,
+)
 from greedw_p2p.program_errors import ProgramError, wrap_user_errors
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.observations import Inspection
@@ -61,6 +66,14 @@ class SampleOrders(Protocol):
     def at(self, epoch: int, positions: range) -> list[int]:
         """Return the samples at the given positions of an epoch."""
         ...
+
+
+class AccumulatedBatch(NamedTuple):
+    """A batch's position among those of its step, and its fraction of the step's samples."""
+
+    position: int = 0
+    batches: int = 1
+    fraction: float = 1.0
 
 
 class Functions(NamedTuple):
@@ -118,6 +131,14 @@ class Program(ABC):
         self.first_step = 0
         """The steps that the optimizer and the schedulers have taken before the job."""
 
+        self.own_device: Any = None
+        self.own_precision: Precision | None = None
+        """The choices of a script on this machine, which replace the machine's and the job's."""
+
+        self.accumulated = AccumulatedBatch()
+        """The program's own batch to which the next loss belongs."""
+
+        self.warnings: Final[list[str]] = []
         self.obstacle = ""
         """A known reason why batches cannot be split, or empty."""
 
@@ -204,7 +225,7 @@ class Program(ABC):
 
     def reset(self) -> None:
         """Undo the settings of a job, such as those of ``locate``."""
-        self.metrics = self._functions.metrics
+        self.metrics, self.accumulated = self._functions.metrics, AccumulatedBatch()
 
     def verify(self) -> None:  # noqa: B027
         """Run the checks that only the submitting machine needs; raises ProgramError."""

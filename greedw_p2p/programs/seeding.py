@@ -7,7 +7,6 @@ import hashlib
 import os
 import random
 import sys
-from collections.abc import Callable
 from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Final
@@ -21,7 +20,7 @@ class _SeedState:
 
     seed: int = 0
     unseeded_generators: int = 0
-    seed_device: Callable[[int], object] | None = None
+    device_module: Any = None
     device_process: int = 0
     """The id of the process that uses the device. Forked loader processes cannot use it."""
 
@@ -48,10 +47,26 @@ def seed_libraries(seed: int) -> None:
     _seed_torch()
 
 
-def add_device_generator(seed_device: Callable[[int], object]) -> None:
-    """Seed an accelerator with this function, now and whenever PyTorch is seeded."""
-    _SEED_STATE.seed_device, _SEED_STATE.device_process = seed_device, os.getpid()
-    seed_device(_SEED_STATE.seed)
+def add_device_generator(module: Any) -> None:  # noqa: ANN401
+    """Seed the accelerator of a module such as ``torch.xpu`` whenever PyTorch is seeded."""
+    _SEED_STATE.device_module, _SEED_STATE.device_process = module, os.getpid()
+
+
+def seeded_device_module() -> Any:  # noqa: ANN401
+    """Return the module of ``add_device_generator``; None if this process has none."""
+    return _SEED_STATE.device_module if _SEED_STATE.device_process == os.getpid() else None
+
+
+def seed_device() -> None:
+    """Give that module's accelerator the latest seed."""
+    if (module := seeded_device_module()) is not None:
+        (getattr(module, "manual_seed_all", None) or module.manual_seed)(_SEED_STATE.seed)
+
+
+def seed_unused_devices() -> None:
+    """Give the latest seed to the GPUs that are not initialized yet, which would draw their own."""
+    if (torch := sys.modules.get("torch")) is not None:
+        _seed_imported_torch(torch)
 
 
 def seed_future_generators() -> None:
@@ -82,8 +97,7 @@ def _seed_torch() -> None:
         if torch.cuda.is_initialized():
             for generator in torch.cuda.default_generators:
                 generator.manual_seed(_SEED_STATE.seed)
-        if _SEED_STATE.seed_device is not None and _SEED_STATE.device_process == os.getpid():
-            _SEED_STATE.seed_device(_SEED_STATE.seed)
+        seed_device()
 
 
 def _seed_imported_torch(torch: Any) -> None:  # noqa: ANN401

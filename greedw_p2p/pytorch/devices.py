@@ -11,7 +11,7 @@ from greedw_p2p.errors import DataSetError
 from greedw_p2p.program_errors import ProgramError, is_out_of_memory
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.seeding import add_device_generator
+from greedw_p2p.programs.seeding import add_device_generator, seed_device
 from greedw_p2p.pytorch.tensors import Tensor, torch
 from greedw_p2p.sizes import format_size
 
@@ -69,7 +69,7 @@ def _select_automatically(host: ProgramHost) -> Device:
     # PyTorch reports a driver that is too old as a warning, and then finds no GPU.
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
-        available = _available_types()
+        available = available_types()
     failures = [_first_line(warning.message) for warning in caught]
     for name in available:
         try:
@@ -86,7 +86,7 @@ def _select_automatically(host: ProgramHost) -> Device:
     return torch.device("cpu")
 
 
-def _available_types() -> list[str]:
+def available_types() -> list[str]:
     """Return the types of the devices that PyTorch finds, including a plug-in's accelerator."""
     names = [name for name in _GPU_TYPES if torch.get_device_module(name).is_available()]
     if torch.accelerator.is_available():
@@ -117,10 +117,25 @@ def _activate(name: str, host: ProgramHost) -> Device:
     if device.index is not None and hasattr(module, "set_device"):
         module.set_device(device.index)
     device = _run_kernel(device)
-    if device.type != "cuda":  # ``seeding.py`` always seeds CUDA
-        add_device_generator(getattr(module, "manual_seed_all", None) or module.manual_seed)
+    include_in_seeding(device)
+    seed_device()
     host.device_description = _describe(device, module)
     return device
+
+
+def include_in_seeding(device: Device) -> None:
+    """Seed a device from now on whenever the global generators are seeded, as CUDA always is."""
+    if device.type not in {"cpu", "cuda"}:
+        add_device_generator(torch.get_device_module(device))
+
+
+def use_script_device(device: Device, host: ProgramHost) -> Device:
+    """Return the device that a script has chosen, and make it current in this thread."""
+    if device.type == "cpu" and select_device(host).type == "cpu":
+        return device
+    if device.type == "cpu":
+        host.warn("has a GPU, but the script chooses the CPU, as use_cpu=True does")
+    return _activate(str(device), host)
 
 
 def _run_kernel(device: Device) -> Device:

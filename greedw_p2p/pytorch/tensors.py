@@ -81,7 +81,10 @@ class TensorSlot:
         if current is not self.tensor:
             return id(current), -1, 0
         version = 0 if current.is_inference() else current._version  # noqa: SLF001
-        return id(current), version, current.data_ptr() if self.is_dense else 0
+        if not self.is_dense:
+            return id(current), version, 0
+        # The address would change when the tensor is offloaded and restored.
+        return id(current), version, current.untyped_storage()._cdata + current.storage_offset()  # noqa: SLF001
 
     def set(self, values: Tensor) -> None:
         """Restore the original tensor and copy ``values`` into it."""

@@ -8,6 +8,7 @@ Rules:
 3. The program's own writes to tensors are summed as changes (``replicated_tensors.py``).
 """
 
+import math
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -98,7 +99,7 @@ class TorchBackend:
         )
         flat = FlatLayout.from_arrays(self.buffers, self.trained)
         self.state: Final = ModelState(dry_run, flat, program.directory)
-        self.sums: Final = ShareSums(self.state)
+        self.sums: Final = ShareSums(self.state, keeps_bfloat16=program.own_precision is not None)
         self.rounds_done = 0
         """The value of the batch counters in a job of version 0.2.0."""
 
@@ -195,15 +196,20 @@ class TorchBackend:
         sums.gradients.add_all(factor)  # gradients from a backward pass inside the loss
         sums.add_forward(samples, weight)
         if not self._dry_run.writes.in_backward:
-            sums.add_changes(samples, sink)
-        if self._loss.precision is Precision.FLOAT16:
-            recompute = lambda: self._forward(batch, seed)[0] * (factor / divisor)  # noqa: E731
-            sums.gradients.add_scaled(loss * factor, self._loss.backward, recompute)
-        else:
-            self._backward(loss, factor, sink)
+            sums.add_changes(samples, self._program.accumulated, sink)
+        self._backward(loss, factor, sink)
         if self._dry_run.writes.in_backward:
-            sums.add_changes(samples, sink)
+            sums.add_changes(samples, self._program.accumulated, sink)
         return result
+
+    def has_overflowed(self, loss: float) -> bool:
+        """Return whether the sums must be computed again, with the loss scale that is now set."""
+        # A loss that is not finite has no finite gradient at any scale.
+        return (
+            self._loss.needs_scaling
+            and math.isfinite(loss)
+            and self.sums.gradients.has_overflowed()
+        )
 
     def total_of(self, losses: Sequence[MicroBatchLoss]) -> BatchScore:
         """Return the sum of the losses, which takes one copy from the device."""
@@ -226,6 +232,9 @@ class TorchBackend:
             counter.tensor.fill_(self.rounds_done)
 
     def _backward(self, loss: Tensor, factor: float, sink: BucketSink | None) -> None:
+        if self._loss.needs_scaling:  # no bucket is final before the check for an overflow
+            scale = self.sums.gradients.scale
+            loss, factor, sink = loss.float() * scale, factor / scale, None
         self._backward_target, self._accumulation_counts = (factor, sink), [0] * len(self.trained)
         try:
             self._loss.backward(loss)
@@ -355,7 +364,7 @@ class TorchBackend:
         if call.part is None:
             recording.samples, recording.draws, recording.is_usable = samples, [], True
         draws, replicated = (
-            FixedDraws(self._dry_run.model, recording, call.part),
+            FixedDraws(self._dry_run.model, recording, call.part, rerounds=call.rerounds),
             self._dry_run.replicated,
         )
         self.sums.clear()
@@ -369,11 +378,15 @@ class TorchBackend:
                 self._backward(loss, 1.0, None)
         self.sums.gradients.add_all(1.0)
         self.state.guard.check()
+        if self.has_overflowed(float(loss.detach())):
+            return self._observe(perturbed_values, recording, batch, samples, call)
         gradients: list[Floats] = []
         for number, array in enumerate(self.trained):
-            total, _ = self.sums.gradients.pop(number)
-            values = np.zeros(array.shape, np.float32) if total is None else total.cpu().numpy()
-            gradients.append(subsample(values))
+            total, factor = self.sums.gradients.pop(number)
+            values = (
+                np.zeros(array.shape, np.float32) if total is None else total.cpu().float().numpy()
+            )
+            gradients.append(subsample(values) * np.float32(factor))
         writes = {
             slot.name: (values, floats_of(slot.current))
             for slot, values in zip(replicated, before, strict=True)
@@ -390,6 +403,7 @@ class TorchBackend:
             tolerance,
             *uses,
             self._loss.second_has_gradient,
+            draws.has_half_precision,
         )
 
     def model_file(self, locations: Sequence[ArrayLocation]) -> ModelFile:

@@ -126,6 +126,12 @@ def test_script_that_uses_a_gradient_computes_the_rest_itself(compare, name, fea
     assert max(steps) == 9
 
 
+@pytest.mark.parametrize("features", [[], ["accumulation", "normalization", "average"]])
+def test_hook_gets_the_gradients_of_a_kept_step(compare, features):
+    (warning,), _ = compare("lightning", "kept-gradient-log", *features)
+    assert "the script has used the gradients" in warning
+
+
 def test_members_update_the_average_of_lightnings_callback(compare):
     callbacks = pytest.importorskip("lightning.pytorch.callbacks", reason="pip install lightning")
     pytest.importorskip(f"{callbacks.__name__}.weight_averaging", reason="it is new in 2.6")

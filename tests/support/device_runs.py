@@ -18,15 +18,20 @@ greedw would otherwise require an installed package ``tests``."""
 
 DEVICE_VARIABLE = "PYTEST_DEVICE"
 
+_SOURCES = {
+    name: Path(__file__).with_name(f"{name}.py").read_bytes().hex()
+    for name in ("strict_device", "script_device")
+}
+
 ON_SCRIPT_DEVICE = f"""
-import importlib, os, sys
-sys.path.append({str(_ROOT)!r})
+import os, sys, types
 if any(name.lower() == {DEVICE_VARIABLE.lower()!r} for name in os.environ):
-    importlib.import_module(".script_device", "tests.support")
-sys.path.pop()
+    for name, source in {_SOURCES!r}.items():
+        name = "tests.support." + name
+        exec(bytes.fromhex(source), vars(sys.modules.setdefault(name, types.ModuleType(name))))
 """
-"""The first lines of a script that has a GPU in the processes with ``DEVICE_VARIABLE``. It does not
-spell the variable, because greedw would send its value to the members."""
+"""The first lines of a script that has a GPU in the processes with ``DEVICE_VARIABLE``. They name
+no file and no variable, because greedw would treat those as parts of the script."""
 
 
 def peak_bytes(device: Path) -> int:

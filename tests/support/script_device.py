@@ -1,10 +1,12 @@
 """Makes the strict device this process's GPU for a script. Import it before the script's set-up.
 
-``PYTEST_DEVICE`` names a file that stands for one machine's GPU. Its processes record their reserved
-memory there, and ``device_runs.peak_bytes`` reads the peak of their sum.
+``PYTEST_DEVICE`` names a file that stands for one machine's GPU. Its processes record their
+reserved memory there, and ``device_runs.peak_bytes`` reads the peak of their sum.
 """
 
 import fcntl
+import importlib
+import inspect
 import mmap
 import os
 import secrets
@@ -13,13 +15,13 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from greedw_p2p.programs.import_hooks import after_import
-from tests.support import strict_device
-from tests.support.device_runs import DEVICE_VARIABLE
+
+strict_device = importlib.import_module("tests.support.strict_device")
 
 _SLOTS = 64
 """The file has the peak, and then one number per process, which locks the byte of that index."""
 
-_FILE = os.open(os.environ[DEVICE_VARIABLE], os.O_RDWR | os.O_CREAT)
+_FILE = os.open(os.environ["PYTEST_DEVICE"], os.O_RDWR | os.O_CREAT)
 os.ftruncate(_FILE, 8 * _SLOTS)
 _SIZES = memoryview(mmap.mmap(_FILE, 8 * _SLOTS)).cast("q")
 
@@ -53,13 +55,19 @@ def _load(file, map_location=None, _own=torch.load, **kwargs):
     return _own(file, "cpu", **kwargs)
 
 
+def _initial_seed():
+    """Return the seed that CUDA would start with: the newest queued one, or else a random one."""
+    queued = torch.cuda._lazy_seed_tracker.manual_seed_all_cb
+    return inspect.getclosurevars(queued[0]).nonlocals["seed"] if queued else secrets.randbits(63)
+
+
 def _support_bfloat16(module):
     is_supported = "PYTEST_DEVICE_LACKS_BFLOAT16" not in os.environ
     module.is_torch_bf16_gpu_available = module.is_bf16_available = lambda *_: is_supported
 
 
 strict_device.STATE.on_reserve = _record
-strict_device._GENERATOR.manual_seed(secrets.randbits(63))  # as CUDA does without a seed
+strict_device._GENERATOR.manual_seed(_initial_seed())
 torch.save, torch.load = _save, _load
 torch.accelerator.empty_cache = torch.strict.empty_cache
 torch.Tensor.pin_memory = lambda tensor, *_: tensor

@@ -5,11 +5,12 @@ Its tensors live in ordinary memory, and CPU kernels compute them. Like a GPU, i
 - rejects ``numpy()``, and operations that mix its tensors with CPU tensors other than scalars;
 - runs ``backward()`` and its hooks on its own thread;
 - has its own generator, which draws the same numbers as the CPU's for the same seed;
+- adds in a random order in a half-precision ``index_add_``;
 - is unusable in a forked child, and after an index or a label out of range;
 - raises ``torch.OutOfMemoryError`` above ``STATE.limit_bytes``;
 - keeps freed memory reserved until ``empty_cache()``, and fails on a storage that was resized to 0.
 
-It does not imitate speed, streams, pinned memory, a GPU's rounding, sparse tensors, recurrent
+It does not imitate speed, streams, pinned memory, a GPU's other rounding, sparse tensors, recurrent
 layers or ``torch.compile``.
 
 Usage: the device cannot be unregistered, and must be registered before the first ``backward()``,
@@ -27,6 +28,7 @@ so never import this module in pytest's process. ``device_runs`` has both altern
 """
 
 import os
+import random
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -209,6 +211,11 @@ def _run_on_host(operation: Any, args: Any, kwargs: Any) -> Any:
         isinstance(value, int | float) and isinstance(declared.type, torch.TensorType)
         for value, declared in zip(args, operation._schema.arguments, strict=False)
     )
+    if operation is _ATEN.index_add_.default and args[0].element_size() == 2:
+        total, dimension, indices, values = args
+        for at in random.SystemRandom().sample(range(len(indices)), len(indices)):
+            total.select(dimension, indices[at]).add_(values.select(dimension, at), **kwargs)
+        return total
     if operation in _PRODUCTS and args[0].element_size() == 2:
         return operation(*(one.float() for one in args), **kwargs).to(args[0].dtype)
     if is_random:

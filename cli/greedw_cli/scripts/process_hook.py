@@ -16,10 +16,12 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from greedw_cli.scripts.device_sharing import DeviceSharing
 from greedw_cli.scripts.execution import CommandExecution, stdin_identity
 from greedw_cli.scripts.hook_variables import pass_to_children, take_execution
 from greedw_cli.scripts.script_input import use_attached_input
 from greedw_p2p.adapters import running
+from greedw_p2p.adapters.device_use import claim_before_first_model
 from greedw_p2p.adapters.invocation import EntryPointKind, Invocation, is_installed
 from greedw_p2p.adapters.library_imports import ImportWatcher
 from greedw_p2p.adapters.local_training import LocalTrainingDetector
@@ -103,6 +105,7 @@ class _CommandProcess:
         self._recorder: FileRecorder | None = None
         self._submitted: SubmittedFiles | None = None
         self._training: TrainingProcess | None = None
+        self._device = DeviceSharing(execution)
         self._imports = ImportWatcher(execution.record_imports)
         name = "a process of multiprocessing" if self._is_spawned else invocation.name
         self._detector = LocalTrainingDetector(name, execution.is_claimed, self._warn, self._refuse)
@@ -126,6 +129,7 @@ class _CommandProcess:
             session.resume_point = point if any(point) else None
             if not self._is_first:
                 after_import("numpy.random", _keep_forks_random)
+            claim_before_first_model(self._device.begin_set_up)
             running.seed_script(self._seed)
             if not settings.is_restart:
                 self._imports.start()
@@ -160,7 +164,7 @@ class _CommandProcess:
                     f"{subject} starts a process for each device, which is not supported",
                     hint="greedw distributes the training of one process: greedw run SCRIPT. If "
                     "the command starts the launcher itself, select one GPU with "
-                    "CUDA_VISIBLE_DEVICES. To use several GPUs, run a daemon for each",
+                    "CUDA_VISIBLE_DEVICES. Each GPU takes part as a member",
                 )
             )
 
@@ -189,7 +193,7 @@ class _CommandProcess:
                 f"the command has ended before {self._invocation.name} called {call}",
                 hint="let it wait for the training. greedw run continues in the background anyway",
             )
-        if self._recorder is None or not self._execution.claim():
+        if self._recorder is None or not self._device.claim_training():
             self._warn_of_second_process(call)
             return False
         self._detector.stop()

@@ -16,6 +16,7 @@ from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import read_status
 from greedw_cli.jobs.member_notices import MemberNotices
+from greedw_cli.scripts.device_sharing import DEVICE_WAIT
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_members
 from greedw_cli.waiting import reporting_wait
@@ -34,6 +35,7 @@ from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.history import RunTimes
 from greedw_p2p.node.status import JobStage, NodeState
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.stored_model import read_model_file
 from greedw_p2p.record import unpack
@@ -124,6 +126,7 @@ class RemoteJob:
             DaemonError: the job has ended before the step, or has skipped it.
         """
         self.clock.pause()
+        DEVICE_TURN.release()
         loss = self._wait_for(StepResult.LOSS, step, lambda: self._read_loss(step))
         if not math.isfinite(loss):  # from version 0.3.0; later ones fail the job before the step
             job = self._status()
@@ -150,6 +153,7 @@ class RemoteJob:
             return gradient_norm_in(self.state_after(step)[0], step)
         next_status_s = time.monotonic() + _STATUS_INTERVAL_S
         while self._files.loss_of(step + 1) is None:
+            DEVICE_TURN.release()
             if time.monotonic() > next_status_s:
                 if not self._is_computing(step + 1):
                     break
@@ -233,6 +237,7 @@ class RemoteJob:
         if not (self.is_trained or self.keeps_job or self.is_abandoned):
             self._last_step = self.settings.steps
             with (
+                DEVICE_TURN.released(),
                 contextlib.suppress(DaemonError),  # the job may have ended by itself
                 reporting_wait(lambda: "the job must finish its current round"),
             ):
@@ -297,6 +302,7 @@ class RemoteJob:
         next_status_s = started_s + (_STATUS_INTERVAL_S if step > self._steps_done else 0)
         self._members.poll(self._status)
         while (found := read()) is None:
+            DEVICE_TURN.release()
             self._members.poll(self._status)
             if time.monotonic() < next_status_s:
                 time.sleep(_POLL_S)
@@ -357,6 +363,8 @@ class RemoteJob:
             raise DaemonError(f"the job {job.id} is {job.state} before step {step:,}{reason}")
         if run is not None and run.waits_for:
             return _Wait(run.waits_for)
+        if DEVICE_TURN.is_wanted():
+            return _Wait(DEVICE_WAIT, is_local=True)
         return _Wait(_ROUTINE_WAITS[job.mode is not None and bool(job.mode.solo_trainer)])
 
     def _fetch(self, subject: StepResult, step: int) -> _Wait | None:

@@ -28,6 +28,7 @@ from greedw_daemon.worker.calibration import (
 )
 from greedw_daemon.worker.child_processes import stoppable_children
 from greedw_daemon.worker.device_loss import DeviceGuard
+from greedw_daemon.worker.duty_cycle import KEEPALIVE_US
 from greedw_daemon.worker.messages import (
     JobOpened,
     LoadProgram,
@@ -63,6 +64,7 @@ from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.loading import registry
 from greedw_p2p.plan.mode_records import StepTime
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import ProgramHost
 
 if TYPE_CHECKING:
@@ -110,6 +112,7 @@ class JobLoader:
         self._early_imports: EarlyImports | None = None
         self._load_error: DataSetError | None = None
         self._is_isolated = False
+        self._keepalive_ns = 0
         self._labels = ""
         self._costs: dict[tuple[object, ...], Calibration] = {}
         """The timings so far, by the parts of a mode that affect them."""
@@ -224,10 +227,18 @@ class JobLoader:
         if Path(path).name == SCRIPT_FILE and not self._is_isolated:
             from greedw_daemon.worker.script_isolation import isolate_script  # noqa: PLC0415
 
-            isolate_script(Path(path).absolute().parent)
+            directory = Path(path).absolute().parent
+            DEVICE_TURN.open(directory.parents[2], self._keep_alive)
+            isolate_script(directory)
             self._is_isolated = True
         with stoppable_children():
             self._programs.load(path)
+
+    def _keep_alive(self, _waited_s: float) -> None:
+        """Keep the watchdog from counting a wait for the device as a stall."""
+        if (now_ns := time.perf_counter_ns()) - self._keepalive_ns > 500 * KEEPALIVE_US:
+            self._keepalive_ns = now_ns
+            self._report(StageReached(Stage.LOADING))
 
     @contextmanager
     def _timing_load(self) -> Generator[None]:
@@ -237,6 +248,7 @@ class JobLoader:
 
     def _begin_loading(self, kind: str) -> None:
         """Set the number of compute threads, and report the stage."""
+        DEVICE_TURN.take()
         threads = self._threads
         # Environment variables limit most libraries, including numba. This call also limits a BLAS
         # that ignores those variables. Each of greedw's threads may call that BLAS.

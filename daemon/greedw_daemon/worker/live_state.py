@@ -8,6 +8,7 @@ Rules:
    it starts. Loading that snapshot is the rollback.
 3. The replica's digest counts as unknown while its state changes, so that a partial state after an
    exception is never mistaken for the committed one.
+4. Only a request that uses the replica waits for the turn on the device (``device_turn.py``).
 """
 
 import time
@@ -26,6 +27,7 @@ from greedw_daemon.worker.snapshot_files import store_snapshot
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import EntryId, StateDigest
 from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.snapshot import HEADER_BYTES_MAX, OnPiece, Snapshot
 
 _LABELS_BYTES_MAX: Final = HEADER_BYTES_MAX * 9 // 10
@@ -79,6 +81,7 @@ class LiveState:
 
     def restore(self) -> None:
         """Load the committed state, unless the replica holds it; raises CheckpointError."""
+        DEVICE_TURN.take()
         if self._replica_digest != self.digest:
             assert self._snapshot is not None, "a state outside the replica has a snapshot"
             self._load(self._snapshot, parameters_only=False)
@@ -120,6 +123,7 @@ class LiveState:
 
     def save_replica(self, rounds_done: int) -> Snapshot:
         """Write a snapshot of the replica's state, committed or not; raises CheckpointError."""
+        DEVICE_TURN.take()
         if self._replica_digest is None:
             self._replica_digest = self._replica.digest()
         metadata = self._metadata | {"round": str(rounds_done)}

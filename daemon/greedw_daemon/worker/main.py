@@ -17,6 +17,7 @@ only when a job needs it.
 
 import faulthandler
 import os
+import select
 import socket
 import sys
 import threading
@@ -78,6 +79,7 @@ from greedw_daemon.worker.speculation import SpeculationCanceledError, Speculati
 from greedw_p2p.errors import CheckpointError, DataSetError, GreedwError
 from greedw_p2p.ids import NO_STATE
 from greedw_p2p.jobs.replica import SpeculativeReplica
+from greedw_p2p.programs.device_turn import DEVICE_TURN, POLL_S
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, HeldOutLoss
 from greedw_p2p.snapshot import Snapshot
 
@@ -158,11 +160,16 @@ def _serve(runner: "JobRunner") -> None:
     Solo training and overlapped local steps run between the requests.
     """
     while runner.device_loss is None:
-        request = runner.inbox.poll() if runner.has_background_work else runner.inbox.next()
+        if DEVICE_TURN.is_held and DEVICE_TURN.is_wanted():
+            DEVICE_TURN.release()
+        is_polling = runner.has_background_work or DEVICE_TURN.is_held
+        request = runner.inbox.poll() if is_polling else runner.inbox.next()
         if request is not None:
             runner.handle(request)
         elif runner.has_background_work:
             runner.step_background()
+        elif is_polling:
+            runner.wait_for_request(POLL_S)
         else:
             return
     runner.wait_for_skipped_round()
@@ -223,6 +230,12 @@ class JobRunner:
     def device_loss(self) -> DeviceLost | None:
         """The report that the job's device is unusable, if any. The worker must then exit."""
         return None if self._share_computer is None else self._share_computer.opened.guard.loss
+
+    def wait_for_request(self, timeout_s: float) -> None:
+        """Return when the daemon sends a request, or after a timeout."""
+        poller = select.poll()
+        poller.register(self._channel, select.POLLIN)
+        poller.poll(1000 * timeout_s)
 
     def wait_for_skipped_round(self) -> None:
         """After losing the device in a data-parallel round, wait for the next entry's request.

@@ -28,6 +28,7 @@ from greedw_daemon.worker.messages import (
 from greedw_daemon.worker.share_computer import ComputedPrefix
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.replica import OverlappingReplica
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 OVERLAP_PERCENT_MAX: Final = 75
@@ -66,6 +67,7 @@ class OverlappedSteps:
     def step(self) -> None:
         """Take one step."""
         opened = self._opened
+        DEVICE_TURN.take()
         if not self._units:
             assert isinstance(opened.replica, OverlappingReplica)
             opened.replica.begin_overlap(self._share.units)

@@ -48,6 +48,7 @@ from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, StateDigest
 from greedw_p2p.limits import KIB
 from greedw_p2p.log.entry import EVALUATIONS_MAX
 from greedw_p2p.log.entry import SEGMENT_ROUNDS_MAX as ROUNDS_MAX
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.reduction.parts import Evaluation, HeldOutLoss, MetricSums
 from greedw_p2p.snapshot import Snapshot
 
@@ -180,6 +181,7 @@ class SoloTrainer:
         """Compute one round, and apply it if its loss and gradient are finite."""
         opened, spec, number = self._opened, self._opened.spec, self._round
         start, stop = spec.batch_range(number)
+        DEVICE_TURN.take()
         started_ns = opened.run_queue.begin()
         self._state.begin_change()
         if spec.mode.local is not None:  # such a round may outlast the watchdog's timeout

@@ -5,14 +5,14 @@ from functools import partial
 from typing import Final
 
 from greedw_p2p.description.program_settings import Precision
-from greedw_p2p.program_errors import LossError, ProgramError, format_names
+from greedw_p2p.program_errors import LossError, ProgramError, UnsuitableDeviceError, format_names
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.flat_layout import GroupSettings, TrainedArray
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.model_backend import NOT_REPEATABLE_NOTE
 from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Program
-from greedw_p2p.pytorch.devices import place_model, select_device
+from greedw_p2p.pytorch.devices import place_model, select_device, use_script_device
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.model.loss import LossFunction, leaves_of
 from greedw_p2p.pytorch.model.modes import ModuleModes
@@ -22,6 +22,7 @@ from greedw_p2p.pytorch.model.replicated_slots import (
     replicated_slots_0_2,
 )
 from greedw_p2p.pytorch.model.write_detection import detect_writes
+from greedw_p2p.pytorch.offloading import claim_device
 from greedw_p2p.pytorch.tensors import (
     Module,
     Role,
@@ -77,8 +78,12 @@ class ModelDryRun:
             DataSetError: this machine does not have the configured device.
         """
         self._program, self._seed = program, seed
-        self.device: Final = select_device(host)
-        self.model: Final = place_model(program, model, self.device)
+        chosen = program.own_device
+        self.device: Final = (
+            select_device(host) if chosen is None else use_script_device(chosen, host)
+        )
+        claim_device(self.device)
+        self.model: Final = place_model(program, model, self.device) if chosen is None else model
         self.modes: Final = ModuleModes(
             self.model, keeps_evaluation=not is_from_0_2, keeps_all=program.sets_module_modes
         )
@@ -134,7 +139,8 @@ class ModelDryRun:
         try:
             loss, _ = self.loss(self.batch, self._seed)
         except ProgramError as error:
-            if error.__cause__ is None:  # greedw rejected the loss's return value
+            # Without a cause, greedw has rejected the loss's return value.
+            if error.__cause__ is None or isinstance(error, UnsuitableDeviceError):
                 raise
             raise LossError(str(error), hint=error.hint) from error
         self.loss.check_gradient(loss)

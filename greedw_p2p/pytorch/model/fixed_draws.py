@@ -20,6 +20,11 @@ _RANDOM_FUNCTIONS: Final = {
     "bernoulli", "bernoulli_", "exponential_", "multinomial", "normal", "normal_", "poisson",
     "rand", "rand_like", "randint", "randint_like", "randn", "randn_like", "random_", "uniform_",
 }  # fmt: skip
+_PRODUCTS: Final = {
+    "addmm", "bmm", "conv1d", "conv2d", "conv3d", "linear", "matmul",
+    "scaled_dot_product_attention",
+}  # fmt: skip
+_REROUNDING_FACTOR: Final = 0.73
 
 
 @dataclass(slots=True)
@@ -37,8 +42,14 @@ class FixedDraws:
     It also records whether the call uses batch normalization, class weights or half precision.
     """
 
-    def __init__(self, model: Module, recording: DrawRecording, part: range | None) -> None:
-        """Replay the draws for ``part`` of the recorded samples. If it is None, record them."""
+    def __init__(
+        self, model: Module, recording: DrawRecording, part: range | None, *, rerounds: bool = False
+    ) -> None:
+        """Replay the draws for ``part`` of the recorded samples. If it is None, record them.
+
+        With ``rerounds``, matrix products get other rounding errors, as from another kernel.
+        """
+        self._rerounds = rerounds
         self._model, self._recording, self._part = model, recording, part
         self._draw_count = 0
         self.has_batch_norm = False
@@ -56,8 +67,14 @@ class FixedDraws:
         ]
         with ExitStack() as stack:
             for module in layers:
-                module.training = False
-                stack.callback(setattr, module, "training", True)  # noqa: FBT003
+                # cuDNN cannot differentiate a recurrent layer in evaluation mode.
+                name, value = (
+                    ("dropout", 0.0)
+                    if isinstance(module, torch.nn.RNNBase)
+                    else ("training", False)
+                )
+                stack.callback(setattr, module, name, getattr(module, name))
+                setattr(module, name, value)
             with intercepting(self._call):
                 yield
         self._recording.is_usable &= self._draw_count == len(self._recording.draws)
@@ -92,6 +109,8 @@ class FixedDraws:
         if not isinstance(result, torch.Tensor):
             return result
         self.has_half_precision |= result.dtype in {torch.float16, torch.bfloat16}
+        if self._rerounds and name in _PRODUCTS and result.is_floating_point():
+            return result * _REROUNDING_FACTOR / _REROUNDING_FACTOR
         if name == "randperm":  # a group's permutation cannot be split between its halves
             result.copy_(torch.arange(len(result)))
         elif name in _RANDOM_FUNCTIONS:

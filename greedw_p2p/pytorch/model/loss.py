@@ -24,7 +24,9 @@ class LossFunction:
         self._program: Final = program
         self._model: Final = model
         self._device: Final = device
-        self.precision = precision
+        self.precision = precision if program.own_precision is None else Precision.FLOAT32
+        """The precision of the autocast around the loss. A script has its own autocast."""
+
         self.kind = LossKind.MEAN
         self.returns_pair = False
         """Whether the loss returns two numbers."""
@@ -68,6 +70,11 @@ class LossFunction:
         if self.kind is LossKind.WEIGHTED and (second is None or not 0 <= second < math.inf):
             raise ProgramError(f"loss() in {name} returned the weight {second}")
         return loss, second
+
+    @property
+    def needs_scaling(self) -> bool:
+        """Whether gradients could underflow without loss scaling on this machine."""
+        return Precision.FLOAT16 in {self.precision, self._program.own_precision}
 
     def _compute(self, batch: Batch) -> Any:  # noqa: ANN401
         if isinstance(batch, TracedBatch):

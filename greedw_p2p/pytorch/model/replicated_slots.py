@@ -36,6 +36,11 @@ def is_of_batch_norm(slot: TensorSlot) -> bool:
     return is_statistic(slot) and isinstance(slot.owner, torch.nn.modules.batchnorm._BatchNorm)  # noqa: SLF001
 
 
+def is_normalization(module: object) -> bool:
+    """Return whether a module is one of PyTorch's batch or instance normalization layers."""
+    return isinstance(module, torch.nn.modules.batchnorm._NormBase)  # noqa: SLF001
+
+
 def replicated_slots(writes: DetectedWrites, trained: Sequence[TensorSlot]) -> list[TensorSlot]:
     """Return the tensors whose changes are sent in each round.
 

@@ -166,11 +166,11 @@ def detect_writes(
 
 
 def _back_up(slots: list[TensorSlot]) -> dict[TensorSlot, Tensor]:
-    """Back up the tensors, except the parameters of a large frozen model."""
+    """Back up the tensors on the host, except the parameters of a large frozen model."""
     frozen = {s for s in slots if s.role is Role.PARAMETER and not s.tensor.requires_grad}
     trained = sum(slot.tensor.numel() for slot in slots if slot.tensor.requires_grad)
     is_large = sum(s.tensor.numel() for s in frozen) > max(_BACKUP_ELEMENTS_MAX, 2 * trained)
-    return {s: s.storage.clone() for s in slots if not (is_large and s in frozen)}
+    return {s: s.storage.to("cpu", copy=True) for s in slots if not (is_large and s in frozen)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,7 +252,8 @@ def _program_values(program: Program, model: Module) -> dict[str, object]:
 
 
 def _is_unchanged(slot: TensorSlot, values: Tensor) -> bool:
-    return isinstance(slot.current, torch.Tensor) and are_same(values, slot.current.detach())
+    current = slot.current
+    return torch.is_tensor(current) and are_same(values, current.detach().to(values.device))
 
 
 def _is_step_counter(before: Tensor, after: Tensor) -> bool:

@@ -5,28 +5,36 @@ starts with an empty ``.grad``, as after the ``zero_grad()`` of a plain loop, an
 then moved into the sums.
 
 Float16 uses dynamic loss scaling: the loss is multiplied by a large power of two before the
-backward pass, so that small gradients do not underflow. If a gradient overflows, the micro-batch is
+backward pass, so that small gradients do not underflow. If a gradient overflows, the share is
 recomputed with half the scale, so no round is skipped. Each machine has its own scale, because it
 sends unscaled sums.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
-_INITIAL_SCALE: Final = 2.0**14
+_INITIAL_SCALE: Final = 2.0**16
+_SCALE_MIN: Final = 2.0**-8
+"""A loss that is a sum over many elements may need a scale below 1."""
+
 _SCALE_MAX: Final = 2.0**24
 _GROWTH_INTERVAL: Final = 1000
-"""Consecutive micro-batches without an overflow after which the loss scale is doubled."""
+"""Consecutive checks without an overflow after which the loss scale is doubled."""
 
 
 class GradientSums:
-    """One float32 sum for each parameter; None for a parameter without a gradient so far."""
+    """One sum for each parameter; None for a parameter without a gradient so far."""
 
-    def __init__(self, parameters: Sequence[Tensor]) -> None:
+    def __init__(self, parameters: Sequence[Tensor], *, keeps_bfloat16: bool) -> None:
+        """Sums are float32, unless ``keeps_bfloat16`` asks for the memory use of a plain loop."""
         self._parameters = parameters
+        self.dtypes: Final = [
+            one.dtype if keeps_bfloat16 and one.dtype is torch.bfloat16 else torch.float32
+            for one in parameters
+        ]
         self._sums: list[Tensor | None] = [None] * len(parameters)
         self._factors = [1.0] * len(parameters)
         """Each sum's pending scale factor, which is applied when the sum is copied out."""
@@ -35,8 +43,7 @@ class GradientSums:
 
     def reset_scale(self) -> None:
         """Set the initial loss scale."""
-        self._scale = _INITIAL_SCALE
-        self._batches_since_rescale = 0
+        self.scale, self._checks_passed = _INITIAL_SCALE, 0
 
     def clear(self) -> None:
         """Reset the sums for a new share."""
@@ -54,8 +61,8 @@ class GradientSums:
         gradient, parameter.grad = parameter.grad, None
         if gradient is None:
             return
-        if gradient.dtype is not torch.float32 or gradient.requires_grad:
-            gradient = gradient.detach().float()
+        if gradient.dtype is not self.dtypes[number] or gradient.requires_grad:
+            gradient = gradient.detach().to(self.dtypes[number])
         if total is None:
             self._sums[number], self._factors[number] = gradient, factor
         else:
@@ -68,28 +75,15 @@ class GradientSums:
             if parameter.grad is not None:
                 self.add(number, factor)
 
-    def add_scaled(
-        self, loss: Tensor, backward: Callable[[Tensor], None], recompute: Callable[[], Tensor]
-    ) -> None:
-        """Add the gradients of a loss that was computed in float16.
-
-        Args:
-            loss: the sum over a micro-batch.
-            backward: runs the backward pass on its argument.
-            recompute: recomputes the loss.
-        """
-        while True:
-            backward(loss * self._scale)
-            # A non-finite loss has no finite gradient at any scale, so its round is skipped.
-            if self._are_finite() or self._scale <= 1 or not math.isfinite(float(loss.detach())):
-                break
-            self._scale, self._batches_since_rescale = self._scale / 2, 0
-            loss = recompute()
-            self.discard()
-        self.add_all(1 / self._scale)
-        self._batches_since_rescale += 1
-        if self._batches_since_rescale >= _GROWTH_INTERVAL and self._scale < _SCALE_MAX:
-            self._scale, self._batches_since_rescale = self._scale * 2, 0
+    def has_overflowed(self) -> bool:
+        """Adapt the loss scale, and return whether the sums must be computed again with it."""
+        if self.scale > _SCALE_MIN and not self._are_finite():
+            self.scale, self._checks_passed = self.scale / 2, 0
+            return True
+        self._checks_passed += 1
+        if self._checks_passed >= _GROWTH_INTERVAL and self.scale < _SCALE_MAX:
+            self.scale, self._checks_passed = self.scale * 2, 0
+        return False
 
     def pop(self, number: int) -> tuple[Tensor | None, float]:
         """Release a parameter's sum; return it as a dense tensor, with its pending factor."""
@@ -98,6 +92,6 @@ class GradientSums:
 
     def _are_finite(self) -> bool:
         # Check a single total, so that the GPU is synchronized once and not per parameter.
-        found = [p.grad for p in self._parameters if p.grad is not None]
+        found = [total for total in self._sums if total is not None]
         sums = [(part.coalesce().values() if part.is_sparse else part).sum() for part in found]
         return math.isfinite(float(sum(sums)))

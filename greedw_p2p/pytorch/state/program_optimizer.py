@@ -24,6 +24,7 @@ from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 from greedw_p2p.pytorch.state.model_state import ModelState
+from greedw_p2p.pytorch.state.paged_state import clear_moments, page_moments
 from greedw_p2p.pytorch.state.state_tree import decode_tree, encode_tree
 from greedw_p2p.pytorch.tensor_io import Placement, array_of, pieces_of, read_tensor
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
@@ -118,11 +119,13 @@ class ProgramOptimizer:
         self.steps = program.first_step
         self._last_evaluation, self._pending_evaluation = 0, None
         self._check_parts()
+        for optimizer in self._optimizers:  # a script may have resumed from a checkpoint
+            page_moments(optimizer)
 
     def clear(self) -> None:
         """Discard the optimizers' moments, but not the schedulers' positions."""
         for optimizer in self._optimizers:
-            optimizer.state.clear()
+            clear_moments(optimizer)
 
     def observe(self, evaluation: HeldOutLoss | None) -> None:
         """Record the newest held-out loss, which the next step passes to the schedulers."""
@@ -230,6 +233,7 @@ class ProgramOptimizer:
                 if isinstance(part, torch.optim.Optimizer):
                     is_replayed = any(scheduler.optimizer is part for scheduler in replayed)
                     load_optimizer(part, state, keeps_rates=is_replayed)
+                    page_moments(part)
                 elif part not in replayed:
                     part.load_state_dict(state)
             if replayed:
@@ -247,7 +251,7 @@ class ProgramOptimizer:
         """
         state, rng = self._state, np.random.default_rng(0)
         integers = rng.integers(-(2**23), 2**23, _PROBE_PATTERN_ELEMENTS)
-        pattern = torch.from_numpy((integers * 2.0**-26).astype(np.float32)).to(state.device)
+        pattern = torch.from_numpy((integers * 2.0**-26).astype(np.float32))
 
         def filled(first: int, count: int) -> Tensor:
             first %= len(pattern)
@@ -259,7 +263,8 @@ class ProgramOptimizer:
             if isinstance(group.get("lr"), int | float):  # a warm-up may start at 0
                 group["lr"] = max(group["lr"], _PROBE_RATE_MIN)
         for number in range(1, _PROBE_STEPS + 1):
-            self._probe_step([filled(p.start + number, p.stop - p.start) for p in state.locations])
+            pairs = zip(state.locations, self._parameters, strict=True)
+            self._probe_step([filled(at.start + number, one.numel()).to(one) for at, one in pairs])
         # Half-precision parameters may hide a difference that the moments show.
         signature = xxhash.xxh3_64(state.fingerprint())
         for optimizer in self._optimizers:

@@ -10,9 +10,15 @@ from typing import Final
 
 from greedw_p2p.programs.buffers import HUGE_MIN, INFINITY_SENTINEL, NAN_SENTINEL, ZERO_SENTINEL
 from greedw_p2p.programs.flat_layout import ArrayLocation
+from greedw_p2p.programs.program import AccumulatedBatch
 from greedw_p2p.pytorch.model.dry_run import ModelDryRun
-from greedw_p2p.pytorch.model.replicated_slots import is_statistic, resize_error
-from greedw_p2p.pytorch.tensors import Tensor, TensorSlot, torch
+from greedw_p2p.pytorch.model.replicated_slots import (
+    BATCH_COUNTER,
+    is_normalization,
+    is_statistic,
+    resize_error,
+)
+from greedw_p2p.pytorch.tensors import Module, Tensor, TensorSlot, torch
 
 _EXACT_INTEGER_MAX: Final = 2**24
 """float32 represents every integer up to this value."""
@@ -56,6 +62,10 @@ class ReplicatedTensors:
             if slot.tensor.is_floating_point() and slot.tensor.element_size() < 4
         ]
         self._expected = {s for s in self._slots if s in dry_run.writes.written or is_statistic(s)}
+        self._statistics: Final[dict[Module, dict[str, slice]]] = {}
+        for slot, span in self._spans.items():
+            if is_statistic(slot) and is_normalization(slot.owner):
+                self._statistics.setdefault(slot.owner, {})[slot.key] = span
         self._warned: set[TensorSlot] = set()
         self._set_warning_masks()
         self.refresh()
@@ -107,6 +117,22 @@ class ReplicatedTensors:
         if self._overflow_mask is not None:
             self._needs_warning |= self._overflow_mask & (values.abs() > _EXACT_INTEGER_MAX)
         return change
+
+    def weight_statistics(self, change: Tensor, batch: AccumulatedBatch) -> None:
+        """Scale a batch's change, so that a step's mean change equals its batches' in sequence.
+
+        Each later update of a running statistic multiplies an earlier one by 1 - momentum.
+        """
+        for layer, spans in self._statistics.items():
+            counter = spans[BATCH_COUNTER]
+            calls = change[counter].clamp(min=1)  # instance normalization counts none
+            if layer.momentum is None:  # a cumulative mean
+                earlier = self._decoded[counter]
+                factor = (earlier + calls) / (earlier + calls * batch.batches)
+            else:
+                factor = (1.0 - layer.momentum) ** (calls * (batch.batches - 1 - batch.position))
+            for span in spans.values():
+                change[span].mul_((1 if span is counter else factor) / batch.fraction)
 
     def written(self) -> list[TensorSlot]:
         """Return the tensors that have changed since ``reset``."""

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Final, Protocol, TypeAlias
 
 from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, FlatLayout
+from greedw_p2p.programs.program import AccumulatedBatch
 from greedw_p2p.pytorch.state.gradient_sums import GradientSums
 from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.tensors import Tensor, torch
@@ -40,8 +41,10 @@ class BucketSink(Protocol):
 class ShareSums:
     """The gradients, buffer changes, samples and loss weights of the micro-batches so far."""
 
-    def __init__(self, state: ModelState) -> None:
-        self.gradients: Final = GradientSums([slot.tensor for slot in state.slots])
+    def __init__(self, state: ModelState, *, keeps_bfloat16: bool) -> None:
+        self.gradients: Final = GradientSums(
+            [slot.tensor for slot in state.slots], keeps_bfloat16=keeps_bfloat16
+        )
         self._state, self._flat = state, state.flat
         self._numbers: Final = [
             [n for n, location in enumerate(state.locations) if location.bucket == bucket]
@@ -64,11 +67,14 @@ class ShareSums:
         self.samples, self.micro_batches = self.samples + samples, self.micro_batches + 1
         self._weight += weight * WEIGHT_UNIT
 
-    def add_changes(self, samples: int, sink: BucketSink | None) -> None:
+    def add_changes(self, samples: int, batch: AccumulatedBatch, sink: BucketSink | None) -> None:
         """Accumulate a micro-batch's buffer changes; a sink marks the last micro-batch."""
         if not self._flat.buffer_elements:
             return
-        change = self._state.buffers.change() * samples
+        change = self._state.buffers.change()
+        if batch.batches > 1:
+            self._state.buffers.weight_statistics(change, batch)
+        change = change * samples
         self._changes = change if self._changes is None else self._changes.add_(change)
         if sink is not None:
             self._pending[0].clear()
@@ -125,7 +131,7 @@ class ShareSums:
             if total is None:
                 target[start:end].zero_()
                 continue
-            sink.write(number, total, factor, target[start:stop].view(location.shape))
+            sink.write(number, total.float(), factor, target[start:stop].view(location.shape))
             target[stop:end].zero_()
             target[stop].fill_(self.samples)
         weight_index = flat.weight_index(bucket) - first

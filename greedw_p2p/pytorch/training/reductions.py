@@ -4,7 +4,7 @@ Each bucket crosses between host and device in one copy. On the CPU, there is no
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import numpy as np
@@ -143,7 +143,12 @@ class FixedPointSink:
 
 
 def split_result(
-    state: ModelState, flat: FlatLayout, buckets: Iterable[Tensor], *, must_copy: bool
+    state: ModelState,
+    flat: FlatLayout,
+    buckets: Iterable[Tensor],
+    *,
+    must_copy: bool,
+    dtypes: Sequence[object] = (),
 ) -> tuple[Tensor, list[Tensor | None]]:
     """Return the mean change of the buffers, and each parameter's gradient on the device.
 
@@ -152,8 +157,10 @@ def split_result(
         flat: the layout of the mean.
         buckets: the buckets of the mean, on the host or on the device.
         must_copy: whether the gradients must not share memory with the buckets.
+        dtypes: the dtype of each gradient, if not all are float32.
     """
-    change = state.buffers.stored
+    dtype_at = {one.start: dtype for one, dtype in zip(flat.trained, dtypes, strict=False)}
+    change, has_halves = state.buffers.stored, torch.bfloat16 in dtypes
     gradients: dict[int, Tensor] = {}
     for bucket, values in enumerate(buckets):
         if not bucket and flat.buffer_elements:
@@ -170,4 +177,7 @@ def split_result(
                 gradients[location.start] = divide(part, weight, out=None if is_shared else part)
             elif count:
                 gradients[location.start] = part.clone() if is_shared and must_copy else part
+            if count and has_halves:  # no view may keep the float32 bucket on the device
+                dtype = dtype_at[location.start]
+                gradients[location.start] = gradients[location.start].to(dtype, copy=True)
     return change, [gradients.get(location.start) for location in flat.trained]

@@ -38,6 +38,10 @@ class RecordingProgram(Protocol):
         ...
 
 
+class _GradientOverflowError(Exception):
+    """The loss scale was too large for a share."""
+
+
 class Trainer:
     """A program's model, data and optimizer. Each round of ``spec`` is one optimizer step."""
 
@@ -121,9 +125,10 @@ class Trainer:
     def apply(self, buckets: Iterator[Tensor], position: StepPosition) -> None:
         """Take one step with the buckets of a mean gradient, without modifying them."""
         self.begin()
-        must_copy = self.optimizer.modifies_gradients
+        must_copy, dtypes = self.optimizer.modifies_gradients, self.backend.sums.gradients.dtypes
         self.step(
-            *split_result(self.state, self.state.flat, buckets, must_copy=must_copy), position
+            *split_result(self.state, self.state.flat, buckets, must_copy=must_copy, dtypes=dtypes),
+            position,
         )
 
     def evaluate(self, rounds_done: int, start: int, count: int) -> MetricSums:
@@ -148,7 +153,8 @@ class Trainer:
                 self.backend.gradient(
                     batch.content, batch.samples, batch.seed, batch.round_samples, None
                 )
-            return self._subsample(self.backend.sums.pop_means())
+            if not self.backend.has_overflowed(0):
+                return self._subsample(self.backend.sums.pop_means())
         return None
 
     def _subsample(self, gradients: Sequence[Tensor | None]) -> Floats:
@@ -175,7 +181,7 @@ class Trainer:
         self.is_intact = True
 
     def _compute_within_memory(self, round_number: int, sink: BucketSink | None) -> MetricSums:
-        """Compute the newest piece. If memory runs out, redo the share in smaller passes.
+        """Compute the newest piece. Redo the share if memory runs out, or if float16 overflows.
 
         The failed backward pass has already changed some sums. Buckets that the sink has received
         are complete, and are not written again.
@@ -186,6 +192,8 @@ class Trainer:
                 for piece in pieces[:-1]:
                     self._compute(round_number, piece, None)
                 return self._compute(round_number, pieces[-1], sink)
+            except _GradientOverflowError:
+                pass
             except ProgramError as error:
                 if not is_out_of_memory(error) or not self.runner.halve_micro_batches():
                     raise
@@ -215,6 +223,8 @@ class Trainer:
         with self.backend.device_errors():
             total = self.backend.total_of(losses)
             self.state.guard.check()
+            if self.backend.has_overflowed(total.loss_sum):
+                raise _GradientOverflowError
             self.state.buffers.warn()
             if sink is not None:
                 self.backend.sums.flush(sink)

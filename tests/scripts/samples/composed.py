@@ -40,6 +40,10 @@ class Network(nn.Module):
         super().__init__()
         self.backbone, self.head = nn.Linear(4, 6), nn.Linear(6, 2)
         self.norm = nn.BatchNorm1d(6) if "normalization" in FEATURES else nn.Identity()
+        if "cumulative-normalization" in FEATURES:  # and a layer that is called twice
+            self.norm = nn.Sequential(
+                twice := nn.BatchNorm1d(6), nn.BatchNorm1d(6, momentum=None), twice
+            )
         self.criterion, self.is_detached = nn.CrossEntropyLoss(), "flag" in FEATURES
         self.backbone.requires_grad_(not FEATURES & {"unfreezing", "new-group"})
         self.register_buffer("temperature", torch.ones(()))
@@ -112,6 +116,9 @@ class Training:
         """Return whether the training ends."""
         global penalty  # noqa: PLW0603
         self.steps_seen += 1
+        if "kept-gradient-log" in FEATURES and step == 12 // ACCUMULATE:
+            gradients = (one.grad for one in self.network.parameters())
+            self.log.append(sum(one.norm().item() for one in gradients if one is not None))
         if "rate" in FEATURES and step == 5:
             self.optimizer.param_groups[0]["lr"] *= 0.3
         if "group-reference" in FEATURES and step == 8:

@@ -1,0 +1,57 @@
+"""The turns of a command's processes on the machine's GPU (``device_turn.py``)."""
+
+import sys
+import threading
+import time
+from typing import Final
+
+from greedw_cli.scripts.execution import CommandExecution
+from greedw_p2p.programs.device_turn import DEVICE_TURN
+
+DEVICE_WAIT: Final = "this machine's GPU, which another run is using"
+_REPORT_AFTER_S: Final = 30.0
+"""A shorter wait is usually for a step of the script's own worker."""
+
+_POLL_S: Final = 0.2
+
+
+class DeviceSharing:
+    """One process of a command. Before the training call, it is unknown whether it will train."""
+
+    def __init__(self, execution: CommandExecution) -> None:
+        self._execution = execution
+        self._has_reported = self._is_training = False
+
+    def begin_set_up(self) -> bool:
+        """Return whether this process takes turns from its first model on.
+
+        Only one process of a command does, because it may wait for the others.
+        """
+        if self._is_training:
+            return True
+        if self._execution.is_claimed() or not self._execution.mark("device"):
+            return False
+        self._open()
+        threading.Thread(target=self._yield_to_training, name="greedw", daemon=True).start()
+        return True
+
+    def claim_training(self) -> bool:
+        """Try to become the command's training process, and return whether that has succeeded."""
+        self._is_training = True  # the thread must not take this claim for another process's
+        self._is_training = self._execution.claim()
+        self._open() if self._is_training else DEVICE_TURN.close()
+        return self._is_training
+
+    def _open(self) -> None:
+        DEVICE_TURN.open(self._execution.path.parents[2], self._report)
+
+    def _yield_to_training(self) -> None:
+        while not self._execution.is_claimed():
+            time.sleep(_POLL_S)
+        if not self._is_training:
+            DEVICE_TURN.close()
+
+    def _report(self, waited_s: float) -> None:
+        if waited_s > _REPORT_AFTER_S and not self._has_reported:
+            sys.stderr.write(f"Waiting for {DEVICE_WAIT}; greedw jobs lists the runs ...\n")
+        self._has_reported = waited_s > _REPORT_AFTER_S

@@ -1,0 +1,64 @@
+"""Makes a script's set-up wait for its turn on a GPU before it puts a model there.
+
+Nothing here imports a library before the script does.
+"""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import wraps
+from typing import Any
+
+from greedw_p2p.programs.import_hooks import after_import
+
+
+def claim_before_first_model(may_claim: Callable[[], bool]) -> None:
+    """Take the turn when the first parameter reaches a device, if ``may_claim`` then agrees."""
+    first_use = _FirstUse(may_claim)
+    after_import("torch", first_use.watch_modules)
+    after_import("transformers.modeling_utils", first_use.watch_device_maps)
+
+
+class _FirstUse:
+    def __init__(self, may_claim: Callable[[], bool]) -> None:
+        self._may_claim, self._is_pending = may_claim, True
+        self._torch: Any = None
+
+    def watch_modules(self, torch: Any) -> None:  # noqa: ANN401
+        self._torch, apply = torch, torch.nn.Module._apply  # noqa: SLF001
+
+        @wraps(apply)
+        def claim_and_apply(module: object, fn: Any, *args: object, **kwargs: object) -> object:  # noqa: ANN401
+            # Other callers than to() and cuda() may pass a function with side effects.
+            if self._is_pending and getattr(fn, "__module__", "") == apply.__module__:
+                with suppress(Exception):  # the conversion itself reports it
+                    self._note(fn(torch.empty(0, device="cpu")).device)
+            return apply(module, fn, *args, **kwargs)
+
+        def on_parameter(_module: object, _name: str, parameter: Any) -> None:  # noqa: ANN401
+            self._note(parameter.device)
+
+        torch.nn.Module._apply = claim_and_apply  # noqa: SLF001
+        torch.nn.modules.module.register_module_parameter_registration_hook(on_parameter)
+
+    def watch_device_maps(self, module: Any) -> None:  # noqa: ANN401
+        """With a ``device_map``, transformers reserves a model's memory before it loads it."""
+        if (reserve := getattr(module, "caching_allocator_warmup", None)) is None:
+            return
+
+        @wraps(reserve)
+        def claim_and_reserve(
+            model: object, expanded_device_map: Mapping[str, object], *args: object, **more: object
+        ) -> object:
+            for name in set(expanded_device_map.values()) - {"disk"}:
+                self._note(self._torch.empty(0, device=name).device)
+            return reserve(model, expanded_device_map, *args, **more)
+
+        module.caching_allocator_warmup = claim_and_reserve
+
+    def _note(self, device: Any) -> None:  # noqa: ANN401
+        if self._is_pending and device.type not in {"cpu", "meta"}:
+            from greedw_p2p.pytorch.offloading import claim_device  # noqa: PLC0415
+
+            self._is_pending = False
+            if self._may_claim():
+                claim_device(device)

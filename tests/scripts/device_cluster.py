@@ -1,0 +1,84 @@
+"""Runs sample scripts on machines with and without the test device."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from greedw_daemon.harness.cluster import LocalCluster
+from tests.scripts.conftest import ENVIRONMENT, WAIT_S, closing
+from tests.support.device_runs import DEVICE_VARIABLE, ON_SCRIPT_DEVICE, peak_bytes
+from tests.support.forked_process import ForkedPopen
+
+
+class DeviceCluster:
+    """Daemons of which those with "gpu" in their names have a device."""
+
+    def __init__(self, cluster, greedw, limit_s):
+        self.cluster, self._greedw, self._limit_s = cluster, greedw, limit_s
+
+    def device_of(self, name):
+        return self.cluster.daemons[name].state_dir / "test-device"
+
+    @contextmanager
+    def shell_of(self, name):
+        """Yield the start of a ``greedw run`` command, in a machine's environment."""
+        with pytest.MonkeyPatch.context() as patch:
+            if "gpu" in name:
+                patch.setenv(DEVICE_VARIABLE, str(self.device_of(name)))
+            yield "run", "--state-dir", self.cluster.daemons[name].state_dir
+
+    def run(self, name, *words, code=0):
+        self.device_of(name).unlink(missing_ok=True)
+        with self.shell_of(name) as command:
+            done = self._greedw(*command, *words, limit_s=self._limit_s)
+        assert done.code == code, done
+        return done
+
+    def peak_bytes(self, name):
+        return peak_bytes(self.device_of(name))
+
+    def python(self, *words):
+        """Run a script alone on a device, and return its peak memory."""
+        device = Path("python-device").absolute()
+        device.unlink(missing_ok=True)
+        done = subprocess.run(
+            [sys.executable, *words],
+            env=os.environ | {DEVICE_VARIABLE: str(device)},
+            capture_output=True,
+            text=True,
+            timeout=self._limit_s,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return peak_bytes(device)
+
+
+@contextmanager
+def device_cluster(greedw, *names, limit_s=2 * WAIT_S):
+    cluster = LocalCluster(list(names), popen=ForkedPopen, environment=ENVIRONMENT)
+    machines = DeviceCluster(cluster, greedw, limit_s)
+    for name, daemon in cluster.daemons.items():
+        own = {DEVICE_VARIABLE: str(machines.device_of(name))} if "gpu" in name else {}
+        own |= {"PYTEST_DEVICE_LACKS_BFLOAT16": "1"} if "old" in name else {}
+        daemon.environment = {**daemon.environment, **own}
+    with closing(cluster):
+        cluster.start()
+        cluster.form()
+        yield machines
+
+
+def with_device(script):
+    """Return the name of a copy of a sample that uses the test device where there is one."""
+    Path(name := f"device_{script}").write_text(ON_SCRIPT_DEVICE + Path(script).read_text())
+    return name
+
+
+def assert_same_log(found, expected, tolerance):
+    logs = [json.loads(Path(directory, "log.json").read_text()) for directory in (found, expected)]
+    assert logs[1]
+    assert logs[0] == pytest.approx(logs[1], rel=tolerance)
