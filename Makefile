@@ -42,6 +42,7 @@ simulation: mutants
 	$(PYTHON) -m greedw_cli simulate --seeds 0:10000
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile tie-breaker
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile deferred-repair
+	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile gpus
 
 mutants:
 	$(PYTHON) -m greedw_cli simulate --mutants

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from functools import cached_property
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
@@ -13,6 +13,27 @@ from greedw_p2p.record import Record
 Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 Host = Annotated[str, msgspec.Meta(min_length=2, max_length=64)]
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]
+
+_SECONDARY_MARK: Final = ":gpu"
+"""Part of the name of every secondary node. A name that a user gives cannot contain a colon.
+
+The name carries the role because ``Member`` cannot gain a field: older releases must decode it in a
+``Hello`` to detect a newer version, and stored entry ids depend on its encoding.
+"""
+
+
+def secondary_name(primary: str, gpu: int) -> str:
+    """Return the name of the secondary node for one further GPU of a machine."""
+    return f"{_secondary_prefix(primary)}{gpu}"
+
+
+def is_secondary_name(name: str) -> bool:
+    """Return whether a name or a display name is that of a secondary node."""
+    return _SECONDARY_MARK in name
+
+
+def _secondary_prefix(primary: str) -> str:
+    return primary[: NAME_CHARS_MAX - len(f"{_SECONDARY_MARK}999")] + _SECONDARY_MARK
 
 
 class Address(Record, frozen=True, order=True):
@@ -38,11 +59,16 @@ class Member(Record, frozen=True, dict=True):
         """The node id and incarnation under which this member votes and takes part in rounds."""
         return MemberId(self.node, self.incarnation)
 
+    @property
+    def is_secondary(self) -> bool:
+        """Whether the node runs a further GPU of a machine, whose primary node has the vote."""
+        return is_secondary_name(self.name)
+
 
 class Config(Record, frozen=True, dict=True):
     """The members after one log entry; new members are appended.
 
-    At most one incarnation of a node is a member. The first member breaks ties, so that a new
+    At most one incarnation of a node is a member. The first voter breaks ties, so that a new
     member does not become the tie-breaker of a two-node cluster. ``chosen_tie_breaker`` is the node
     that a user wants in that position (``node/peers/tie_breaker.py``); it need not be a member.
     """
@@ -93,10 +119,33 @@ class Config(Record, frozen=True, dict=True):
             named[member.name] = (*named.get(member.name, ()), member.node)
         return named
 
+    def secondaries_of(self, node: NodeId) -> tuple[Member, ...]:
+        """Return the members that run the further GPUs of a member's machine."""
+        primary = self.find(node)
+        if primary is None or primary.is_secondary:
+            return ()
+        prefix, host = _secondary_prefix(primary.name), primary.address.host
+        return tuple(
+            m for m in self.members if m.name.startswith(prefix) and m.address.host == host
+        )
+
+    @cached_property
+    def voters(self) -> tuple[Member, ...]:
+        """The members that count for a quorum, in order: all but the secondary nodes.
+
+        Only a forced recovery can leave secondary nodes alone. The first of them then votes.
+        """
+        return tuple(m for m in self.members if not m.is_secondary) or self.members[:1]
+
+    @cached_property
+    def voter_ids(self) -> frozenset[MemberId]:
+        """The voters' ids."""
+        return frozenset(member.id for member in self.voters)
+
     @property
     def tie_breaker(self) -> Member:
-        """The member that makes half of the members a quorum."""
-        return self.members[0]
+        """The member that makes half of the voters a quorum."""
+        return self.voters[0]
 
     @property
     def is_tie_breaker_chosen(self) -> bool:
@@ -107,19 +156,19 @@ class Config(Record, frozen=True, dict=True):
         """Return a new config in which a member is the chosen tie-breaker, and comes first."""
         return Config(tuple(sorted(self.members, key=lambda member: member.node != node)), node)
 
-    def is_quorum(self, voters: Iterable[MemberId]) -> bool:
-        """Return whether ``voters`` are a majority, or exactly half including the tie-breaker.
+    def is_quorum(self, members: Iterable[MemberId]) -> bool:
+        """Return whether ``members`` include most voters, or exactly half with the tie-breaker.
 
         Of any set of members and its complement, exactly one is a quorum; recovery relies on this.
         """
-        present = self._id_set.intersection(voters)
-        twice = 2 * len(present)
-        return twice > len(self.members) or (twice == len(self.members) and self.ids[0] in present)
+        present = self.voter_ids.intersection(members)
+        twice, total = 2 * len(present), len(self.voters)
+        return twice > total or (twice == total and self.tie_breaker.id in present)
 
     @property
     def quorum_size(self) -> int:
         """The size of the smallest quorum, which may have to include the tie-breaker."""
-        return (len(self.members) + 1) // 2
+        return (len(self.voters) + 1) // 2
 
     def changed(
         self, *, removed: Iterable[MemberId] = (), joined: Iterable[Member] = ()

@@ -86,7 +86,7 @@ def is_present(context: Context, member: Member) -> bool:
 def quorum_needed(context: Context, config: Config) -> int:
     """Return the required quorum size; half suffices if the tie-breaker is present."""
     has_tie_breaker = is_present(context, config.tie_breaker)
-    return config.quorum_size if has_tie_breaker else len(config.members) // 2 + 1
+    return config.quorum_size if has_tie_breaker else len(config.voters) // 2 + 1
 
 
 def lineage_peers(context: Context) -> tuple[Peer, ...]:

@@ -49,12 +49,12 @@ def first_followers(
     They are the fewest that form a quorum with this node. If the members in ``available`` are too
     few, all of them are returned.
     """
-    return _fastest_quorum(network_of(view), config.nodes[0], me, available)[1]
+    return _fastest_quorum(network_of(view), config, me, available)[1]
 
 
 def quorum_transfer_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
     """Return the predicted time until the first followers have fetched a state."""
-    ns_per_mib, _ = _fastest_quorum(network_of(view), config.nodes[0], me, view.members)
+    ns_per_mib, _ = _fastest_quorum(network_of(view), config, me, view.members)
     return ns_per_mib // 1_000 * state_bytes // MIB
 
 
@@ -63,7 +63,7 @@ def replication_us(view: View, config: Config, me: NodeId, state_bytes: int) -> 
 
     It is twice their concurrent transfer time, within the limits on a segment's duration.
     """
-    ns_per_mib, _ = _fastest_quorum(network_of(view), config.nodes[0], me, view.members)
+    ns_per_mib, _ = _fastest_quorum(network_of(view), config, me, view.members)
     needed_us = max(2 * ns_per_mib // 1_000, TRAINING_US_PER_MIB) * state_bytes // MIB
     return min(max(SEGMENT_US_MIN, needed_us), SEGMENT_US_MAX)
 
@@ -86,31 +86,35 @@ def segment_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
     return min(usual_us, FIRST_SEGMENT_US) if is_shortened else usual_us
 
 
-def state_transfer_costs(network: Network, oldest: NodeId) -> dict[NodeId, int]:
+def state_transfer_costs(network: Network, config: Config) -> dict[NodeId, int]:
     """Return the nanoseconds that a quorum needs to fetch one MiB of state from each member."""
     members = frozenset(network.nodes)
-    return {node: _fastest_quorum(network, oldest, node, members)[0] for node in network.nodes}
+    return {node: _fastest_quorum(network, config, node, members)[0] for node in network.nodes}
 
 
 def _fastest_quorum(
-    network: Network, oldest: NodeId, holder: NodeId, available: Collection[NodeId]
+    network: Network, config: Config, holder: NodeId, available: Collection[NodeId]
 ) -> tuple[int, tuple[NodeId, ...]]:
     """Return the nanoseconds until a quorum has one MiB from ``holder``, and its receivers.
 
-    A quorum is a majority, or half of the members including the oldest.
+    A quorum is a majority of the voters, or half of them including the tie-breaker.
     """
+    voters, tie_breaker = {member.node for member in config.voters}, config.tie_breaker.node
+    own_votes = int(holder in voters)
     rank = network.nodes.index(holder)
     upload, ends = network.upload[rank], (network.nodes, network.download, network.slow_rows[rank])
     cost = {
         node: max(upload, download, slow)
         for node, download, slow in zip(*ends, strict=True)
-        if node != holder and node in available
+        if node != holder and node in available and node in voters
     }
     nearest = sorted(cost, key=lambda node: (cost[node], node))
-    with_oldest = sorted(nearest, key=lambda node: node != oldest)[: (len(network) - 1) // 2]
-    options = [nearest[: len(network) // 2]]
-    if oldest in (holder, *with_oldest):
-        options.insert(0, with_oldest)
+    smallest = sorted(nearest, key=lambda node: node != tie_breaker)[
+        : config.quorum_size - own_votes
+    ]
+    options = [nearest[: len(voters) // 2 + 1 - own_votes]]
+    if tie_breaker in (holder, *smallest):
+        options.insert(0, smallest)
     timed = [
         (max([len(receivers) * upload, *(cost[n] for n in receivers)]), tuple(receivers))
         for receivers in options

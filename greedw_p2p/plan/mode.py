@@ -386,8 +386,8 @@ def _transfer_ns(
     """
     if remaining is None:
         return {}
-    network, oldest = all_members.network, config.nodes[0]
-    ns_per_mib = links.cached("transfers", oldest, lambda: state_transfer_costs(network, oldest))
+    network = all_members.network
+    ns_per_mib = links.cached("transfers", config, lambda: state_transfer_costs(network, config))
     nbytes = remaining.state_bytes // max(remaining.rounds, 1)
     return {node: ns * nbytes // MIB for node, ns in ns_per_mib.items() if node not in origins}
 

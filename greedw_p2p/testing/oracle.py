@@ -294,6 +294,10 @@ class Oracle:
         self._require(
             history.values.setdefault(key, entry_id) == entry_id, f"two different values in {label}"
         )
+        self._require(
+            before.config.tie_breaker.is_secondary or not entry.config.tie_breaker.is_secondary,
+            f"{label} leaves only secondary nodes",
+        )
         history.entries[entry_id] = entry
         if ballot.number == 0:
             self._require(before.leader == host.node_id, f"{label} is reserved for the leader")
@@ -603,7 +607,7 @@ class Oracle:
             known = history.config_after(last[1]) or ()
             self._require(
                 # A node that is admitted while it is leaving may not know of its admission.
-                me not in config or me not in known or len(config.members) == 1,
+                me not in config or me not in known or config.voter_ids == {me},
                 f"{host.name} stops while it is still a member",
             )
         elif history.newest == removal_index:

@@ -119,6 +119,9 @@ class RunProfile:
     moves_tie_breaker: bool = False
     """Whether users keep giving the tie-breaking vote to random hosts."""
 
+    secondary_percent: int = 0
+    """Percentage of the hosts after the founder that are secondary nodes, which have no vote."""
+
     batches: int = 5
     """Number of rounds per epoch, and thus between evaluations."""
 
@@ -459,7 +462,19 @@ DEFERRED_REPAIR: Final = RunProfile(
     chooses_modes=True,
 )
 
-NAMED_ONLY: Final = (CHURN, LONG_ROUNDS, TIE_BREAKER, DEFERRED_REPAIR)
+GPUS: Final = RunProfile(
+    "gpus",
+    "members without a vote, as on machines with several GPUs",
+    (3, 6),
+    _MIXED | {"power": 4, "leaves": 3},
+    spare_hosts=2,
+    left_down_percent=40,
+    solo_enabled=True,
+    moves_tie_breaker=True,
+    secondary_percent=60,
+)
+
+NAMED_ONLY: Final = (CHURN, LONG_ROUNDS, TIE_BREAKER, DEFERRED_REPAIR, GPUS)
 """Profiles that run only when they are selected by name."""
 
 

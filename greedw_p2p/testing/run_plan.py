@@ -70,6 +70,9 @@ class RunPlan:
     """Rounding of each host's optimizer."""
 
     snapshot_us: int
+    secondaries: tuple[int, ...]
+    """Indices of the hosts that are secondary nodes."""
+
     replay: str
     """Command line that reproduces the run."""
 
@@ -115,6 +118,9 @@ def plan_seed(
         without_data=_draw_hosts_without_data(rng, profile, total),
         roundings=tuple(rng.choice(profile.roundings) for _ in range(total)),
         snapshot_us=rng.choice(profile.snapshot_us_choices),
+        secondaries=tuple(
+            n for n in range(1, total) if rng.randrange(100) < profile.secondary_percent
+        ),
         replay=_replay_command(seed, profile, nodes, kinds),
     )
     assert len(plan.unit_us) == total

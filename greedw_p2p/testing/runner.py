@@ -12,6 +12,7 @@ import traceback
 from dataclasses import dataclass
 from typing import Final
 
+from greedw_p2p.config import secondary_name
 from greedw_p2p.executor.watchdog import FIRST_TIMEOUT_US
 from greedw_p2p.ids import MemberId
 from greedw_p2p.limits import TICK_US
@@ -77,6 +78,8 @@ class Run:
             cluster.hosts[planned.seed % total].load_us += planned.seed % 7 * SECOND
         for number, extra_latency_us in planned.extra_latency_us.items():
             cluster.network.extra_latency_us[cluster.hosts[number].node_id] = extra_latency_us
+        for number in planned.secondaries:
+            cluster.hosts[number].name = secondary_name(cluster.hosts[number].name, 1)
         for number in planned.without_data:
             cluster.hosts[number].data.is_present = False
         self._faults = FaultInjector(cluster, torn_writes=planned.torn_writes)

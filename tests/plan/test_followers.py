@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from greedw_p2p.config import Config
+from greedw_p2p.config import Config, secondary_name
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.followers import first_followers, segment_us, state_transfer_costs
 from greedw_p2p.view import View
@@ -47,9 +47,18 @@ def test_first_followers_are_the_smallest_quorum_for_any_trainer(count: int) -> 
         assert 1 + len(first) == max(config.quorum_size, len({me, config.nodes[0]}))
 
 
+def test_first_followers_are_voters_even_if_a_secondary_node_is_faster() -> None:
+    view, config = view_and_config(FAST, SLOW, FAST / 2, FAST, FAST)
+    gpus = [msgspec.structs.replace(m, name=secondary_name(m.name, 1)) for m in config.members]
+    config = Config((*config.members[:3], *gpus[3:]))
+    assert first_followers(view, config, NODES[0], NODES) == (NODES[2],)
+    assert first_followers(view, config, NODES[3], NODES) == (NODES[0], NODES[2])
+
+
 def test_oldest_of_two_members_has_no_state_transfer_cost() -> None:
-    view, _ = view_and_config(FAST, FAST)
-    younger, oldest = state_transfer_costs(network_of(view), NODES[1]).values()
+    view, config = view_and_config(FAST, FAST)
+    config = Config(config.members[::-1])
+    younger, oldest = state_transfer_costs(network_of(view), config).values()
     assert younger > oldest == 0
 
 

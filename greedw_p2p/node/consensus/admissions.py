@@ -5,8 +5,8 @@ Rules:
 1. Without a running job, a joining node is ready once it knows the log. With a running job, it is
    ready once it has the newest state; until then it follows the log and reports each entry that it
    has committed. A node that will be on standby needs no state.
-2. One entry admits at most as many nodes as there are reachable remaining members, so that those
-   members alone are a quorum of the new config.
+2. One entry admits at most as many voters as there are reachable remaining voters, so that those
+   alone are a quorum of the new config.
 """
 
 from greedw_p2p.config import Member
@@ -37,7 +37,7 @@ class Admissions:
         self.holds = Holds(context)
 
     def ready(self, removed: tuple[MemberId, ...]) -> tuple[Member, ...]:
-        """Return the ready joining nodes, at most as many as the reachable remaining members."""
+        """Return the ready joining nodes, within the limit of rule 2."""
         context = self._context
         ledger = context.ledger
         if ledger is None:
@@ -47,7 +47,9 @@ class Admissions:
         ]
         kept = [m for m in ledger.config.ids if m not in removed and context.peers.is_reachable(m)]
         free = MEMBERS_MAX - len(ledger.config.members)
-        return tuple(ready[: max(0, min(len(kept), free))])
+        voters = [m for m in ready if not m.is_secondary]
+        del voters[len(ledger.config.voter_ids.intersection(kept)) :]
+        return (*voters, *(m for m in ready if m.is_secondary))[:free]
 
     def followers(self) -> tuple[MemberId, ...]:
         """Return the non-members that follow the running job and are sent every commit."""

@@ -11,6 +11,7 @@ the participants of the round, or the solo trainer and its followers. Rules:
 4. The leader announces the wait in its heartbeats, so that all members report the same reason, and
    none replaces a leader that seems stalled.
 5. No job trains while more than half of the writers report no space for its final checkpoint.
+6. Only voters count towards these halves, because a machine's secondary nodes share its disk.
 """
 
 from functools import lru_cache
@@ -59,7 +60,11 @@ class Backpressure:
             full = [m.node for m in writers if self._is_full(m, spec.id)]
         else:
             full = [m.node for m in writers if not self._has_space(m, spec.id, kept)]
-        is_blocked = 2 * len(full) > len(writers) or (is_solo and kept and me.node in full)
+        config = self._context.config
+        voters = [m.node for m in writers if config is None or m in config.voter_ids]
+        is_blocked = 2 * sum(node in full for node in voters) > len(voters) or (
+            is_solo and kept and me.node in full
+        )
         return tuple(full) if is_blocked else ()
 
     def update_status(self) -> None:

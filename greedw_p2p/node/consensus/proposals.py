@@ -329,20 +329,20 @@ class Proposals:
         return job.ended(JobPhase.FAILED, self._submission.lost_workers.summary(job))
 
     def _removed(self) -> tuple[MemberId, ...]:
-        """Return the leaving and evicted members; never all, because a config cannot be empty."""
+        """Return the leaving and evicted members; never all voters."""
         leavers, evicted = self._leavers(), self._evictions.removable()
-        removes_all = {*leavers, *evicted} >= set(self._ledger().config.ids)
+        removes_all = {*leavers, *evicted} >= self._ledger().config.voter_ids
         return evicted if removes_all else tuple(dict.fromkeys((*leavers, *evicted)))
 
     def _leavers(self) -> tuple[MemberId, ...]:
-        """Return the leaving members that can be removed; never all members.
+        """Return the leaving members that can be removed; never all voters.
 
         This includes a member that announced its leave, timed out, and stopped without being
         removed.
         """
         config = self._ledger().config
         leaving = [m for m in config.ids if m != self._context.id and self._is_leaving(m)]
-        if self._context.leaving and len(leaving) + 1 < len(config.members):
+        if self._context.leaving and not config.voter_ids <= {*leaving, self._context.id}:
             leaving.append(self._context.id)
         if not leaving or self._can_remove(tuple(leaving)):
             return tuple(leaving)
@@ -356,7 +356,7 @@ class Proposals:
         permanently, and not if no member has the state.
         """
         config = self._ledger().config
-        if len(leaving) == len(config.members):
+        if config.voter_ids.issubset(leaving):
             return False
         remaining = config.changed(removed=leaving)
         present = [m for m in remaining.ids if self._has_confirmed_admission(m)]

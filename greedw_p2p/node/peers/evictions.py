@@ -11,6 +11,7 @@ Rules:
 3. The removal is proposed by the leader, or by the member that takes over from a failed leader.
 4. The entry removes one incarnation. The log treats a returning machine as a joining node. A
    machine that an operator evicted is rejected before it can ask to join.
+5. A request also covers the secondary nodes of the member's machine.
 """
 
 from dataclasses import dataclass
@@ -75,9 +76,13 @@ class Evictions:
 
     def on_evict(self, message: Evict) -> None:
         """Record an eviction request for ``REQUEST_TTL_TICKS``."""
-        self._requested_until_us[message.member] = (
-            self._context.now_us + REQUEST_TTL_TICKS * TICK_US
-        )
+        for member in self._with_secondaries(message.member):
+            self._requested_until_us[member] = self._context.now_us + REQUEST_TTL_TICKS * TICK_US
+
+    def _with_secondaries(self, member: MemberId) -> tuple[MemberId, ...]:
+        config = self._context.config
+        secondaries = () if config is None else config.secondaries_of(member.node)
+        return member, *(secondary.id for secondary in secondaries)
 
     def tick(self) -> None:
         """Track unreachable members, resend pending requests, and fail those that timed out."""
@@ -176,9 +181,13 @@ class Evictions:
         return member
 
     def evictable(self, name_or_id: str) -> tuple[NodeId, ...]:
-        """Return a tuple of the named member's node id; empty if it cannot be evicted."""
+        """Return the named member and its secondary nodes; empty if it cannot be evicted."""
         member = self.find(name_or_id)
-        return (member.node,) if isinstance(member, Member) else ()
+        return (
+            tuple(m.node for m in self._with_secondaries(member.id))
+            if isinstance(member, Member)
+            else ()
+        )
 
     def find_non_member(self, name_or_id: str) -> NodeId | None:
         """Return the non-member with the given name or id: a removed or a joining node.

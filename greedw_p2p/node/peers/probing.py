@@ -301,8 +301,8 @@ class PeerProber:
             context.out.log(
                 Severity.WARNING,
                 "frozen",
-                reachable=sum(context.peers.is_reachable(member) for member in config.ids),
-                members=len(config.members),
+                reachable=sum(context.peers.is_reachable(member.id) for member in config.voters),
+                members=len(config.voters),
                 needed=quorum_needed(context, config),
             )
 

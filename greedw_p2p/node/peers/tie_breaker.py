@@ -1,6 +1,6 @@
 """The tie-breaking vote: a user's choice of a node, and the transfer of the vote to that node.
 
-The first member of a config breaks ties, so the vote moves with an ordinary config change. Rules:
+The first voter of a config breaks ties, so the vote moves with an ordinary config change. Rules:
 
 1. The config names the chosen node, whether or not it is a member. The leader moves that node to
    the front whenever it is a member elsewhere in the config, as after a restart or a recovery.
@@ -86,7 +86,7 @@ class TieBreaker:
         if self._received is not None and self._context.now_us < self._received[1]:
             node = self._received[0]
         member = None if node is None else config.find(node)
-        if member is None or _has_vote_by_choice(config, member):
+        if member is None or member.is_secondary or _has_vote_by_choice(config, member):
             return None
         return None if self._obstacle(config, member) else node
 
@@ -100,6 +100,9 @@ class TieBreaker:
             names = ", ".join(map(context.name_of, ledger.config.nodes))
             reason = f"no member has that name or id; the members are {names}"
             fault, timeout_us = RequestFault.USAGE, UNKNOWN_NAME_TIMEOUT_US
+        elif member.is_secondary:
+            reason = "it runs a further GPU and has no vote; name its machine instead"
+            fault, timeout_us = RequestFault.USAGE, 0
         elif _has_vote_by_choice(ledger.config, member):
             return Reply(number)
         elif not (reason := self._obstacle(ledger.config, member)):

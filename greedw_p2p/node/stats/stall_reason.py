@@ -12,7 +12,7 @@ from greedw_p2p.log.succession import Incarnations, dead_members
 class StallReason:
     """The reason that the log is stalled, and the condition for it to resume.
 
-    ``missing`` lists the members with no reachable incarnation. The log resumes automatically when
+    ``missing`` lists the voters with no reachable incarnation. The log resumes automatically when
     ``needed`` of them return, restarted or not. If ``needed`` is 0, the reachable nodes suffice and
     are waiting out a grace period for the others. ``tie_breaker`` is the first member if it is
     missing and its return alone would complete a quorum, although ``needed`` is above 1.
@@ -56,7 +56,7 @@ def diagnose_stall(
     config = configs[0]
     alive = [m for m in config.ids if m in set(reachable)]
     dead = dead_members(config, incarnations)
-    missing = tuple(m for m in config.members if m.id not in alive and m.id not in dead)
+    missing = tuple(m for m in config.voters if m.id not in alive and m.id not in dead)
     present = [*alive, *dead]
     needed = _count_needed(config, present, missing)
     sufficient = (m for m in missing if needed > 1 and config.is_quorum((*present, m.id)))

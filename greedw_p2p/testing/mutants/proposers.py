@@ -12,6 +12,7 @@ from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 # pyright: reportPrivateUsage=false
 # ruff: noqa: SLF001 - mutants patch private members
 
+_original_on_ack: Final = Proposer.on_ack
 _original_on_promise: Final = Proposer.on_promise
 _original_highest_accepted: Final = Proposer._highest_accepted
 _original_start_higher: Final = Proposer.start_higher
@@ -86,7 +87,18 @@ def _needs_only_one_ack(self: Proposer, sender: MemberId, ballot: Ballot) -> boo
     return self.phase is BallotPhase.ACCEPTING and ballot == self.ballot and sender in self._config
 
 
+def _counts_secondary_acks(self: Proposer, sender: MemberId, ballot: Ballot) -> bool:
+    is_chosen = _original_on_ack(self, sender, ballot)
+    return is_chosen or 2 * len(self._acks) > len(self._config.members)
+
+
 PROPOSERS: Final = (
+    Mutant(
+        "secondary-ack-counted",
+        "the acknowledgment of a secondary node counts as a vote",
+        patch_attribute(Proposer, "on_ack", _counts_secondary_acks),
+        profiles=("gpus",),
+    ),
     Mutant(
         "one-promise-is-enough",
         "a proposer ends phase 1 after the first promise",
