@@ -30,6 +30,7 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)
 # Isolate the tests from the developer's own node.
 os.environ.pop("GREEDW_STATE_DIR", None)
 os.environ["GREEDW_CONFIG"] = os.devnull
+os.environ["GREEDW_NODE_ROLE"] = "single"  # also on a host with several GPUs
 os.environ.pop("NOTIFY_SOCKET", None)
 # Without this directory, greedw finds no systemd user instance, and creates no service or scope.
 os.environ["XDG_RUNTIME_DIR"] = os.devnull

@@ -1,6 +1,7 @@
 """``greedwd``: the entry point."""
 
 # ruff: noqa: E402 - the check of the system precedes the imports that fail on other systems
+from greedw_daemon.configuration.secondary_role import secondary_role
 from greedw_daemon.system.platforms import require_linux
 
 require_linux("greedwd", 78)
@@ -12,7 +13,6 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Final, NoReturn
 
 import uvloop
@@ -56,10 +56,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     os.umask(os.umask(0o077) & 0o077)
     try:
         raw_settings = parse_raw_settings(arguments)
-        settings = read_settings(raw_settings)
+        settings = _for_this_node(read_settings(raw_settings))
         _exit_with_parent()
-        exit_code = uvloop.run(_run(settings, raw_settings, partial(parse_settings, arguments)))
-        if exit_code is None:
+        exit_code = uvloop.run(
+            _run(settings, raw_settings, lambda: _for_this_node(parse_settings(arguments)))
+        )
+        if exit_code is None and secondary_role() is None:  # a primary node restarts the others
             _reexec()
         sys.exit(exit_code)
     except ConfigError as error:
@@ -72,6 +74,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
         sys.exit(1)
     except KeyboardInterrupt:
         sys.exit(130)
+
+
+def _for_this_node(settings: Settings) -> Settings:
+    role = secondary_role()
+    return settings if role is None else role.apply(settings)
 
 
 async def _run(
@@ -134,6 +141,8 @@ def _exit_with_parent() -> None:
     The environment variable ``DIE_WITH_PARENT`` holds the parent's PID, which makes it possible to
     detect a parent that exited before this call. The value 1 selects the current parent.
     """
+    if (role := secondary_role()) is not None:
+        die_with_parent(role.primary_pid)  # at once: a restarted primary node needs the directory
     requested = os.environ.pop(DIE_WITH_PARENT, "")
     if not requested:
         return

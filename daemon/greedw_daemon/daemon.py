@@ -17,6 +17,7 @@ from msgspec.structs import asdict, replace
 
 from greedw_daemon.cluster.setup import found_cluster, join_cluster
 from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, HISTORY, StateDir
+from greedw_daemon.configuration.secondary_role import secondary_role
 from greedw_daemon.configuration.settings import Settings
 from greedw_daemon.configuration.sources import RawSetting, describe_settings
 from greedw_daemon.control import calls
@@ -46,7 +47,8 @@ from greedw_daemon.process.previous_run import (
     previous_run,
 )
 from greedw_daemon.process.reloading import reload
-from greedw_daemon.process.shutdown import Shutdown, wait_extending_timeout
+from greedw_daemon.process.secondaries import Secondaries
+from greedw_daemon.process.shutdown import LEAVE_TIMEOUT_MAX_S, Shutdown, wait_extending_timeout
 from greedw_daemon.process.state_keeper import StateKeeper
 from greedw_daemon.process.tick_loop import TickLoop
 from greedw_daemon.process.unprepared import unprepared_error, unprepared_status
@@ -60,8 +62,9 @@ from greedw_daemon.system.failures import FailureTracker, run_isolated
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.notify import Notifier
 from greedw_daemon.system.tasks import TaskSet
-from greedw_daemon.system.throttle import CpuThrottle
+from greedw_daemon.system.throttle import CpuThrottle, read_busy_times
 from greedw_daemon.upgrading.installation import installation_of_process
+from greedw_daemon.worker.resources import threads_per_node
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.explain.forecast import BottleneckDetector
@@ -108,7 +111,9 @@ class Daemon:
         self._directory = directory
         self._notifier = notifier
         self._feed = EventFeed(directory.path)
-        self._throttle = CpuThrottle(settings)
+        self._role = secondary_role()
+        primary_pid = None if self._role is None else self._role.primary_pid
+        self._throttle = CpuThrottle(settings, busy_s=partial(read_busy_times, primary_pid))
         self._device_losses: dict[JobId, list[DeviceLost]] = {}
         self._program_permission = ProgramPermission(settings, read_settings)
         self._metrics = Metrics(self._feed)
@@ -132,6 +137,7 @@ class Daemon:
         self._leaving_runtime: NodeRuntime | None = None
         self._ready = asyncio.Event()
         self._shutdown_state = Shutdown()
+        self._secondaries = Secondaries(directory, settings, raw_settings, self._shutdown_state)
         self._version: Final = version("greedw-p2p")
         self._is_stopping = False
         self._failures = FailureTracker()
@@ -150,6 +156,7 @@ class Daemon:
                 "checking for a new address": self._check_address,
                 "checking for a newer greedw": self._follow_upgrade,
                 "checking for bottleneck members": self._sample_bottleneck,
+                "supervising the secondary nodes": self._supervise_secondaries,
             },
         )
         self._tasks = TaskSet()
@@ -158,6 +165,7 @@ class Daemon:
             self._failures.health_warnings,
             self._state_keeper.health_warnings,
             self._installation.health_warnings,
+            self._secondaries.health_warnings,
         )
         routes = self._create_routes()
         self._routes = routes_by_name(routes)
@@ -186,6 +194,10 @@ class Daemon:
             else:
                 self._notifier.stopping()
             self._is_stopping = True
+            if self._secondaries:
+                await wait_extending_timeout(
+                    self._secondaries.stop(), self._notifier, LEAVE_TIMEOUT_MAX_S
+                )
             await self._shutdown_state.leave_gracefully(self._runtime, self._notifier)
         finally:
             await self._close()
@@ -200,8 +212,9 @@ class Daemon:
         await self._control.open()
         previous = previous_run(self._feed, self._directory)
         self._follows_upgrade = previous.ended_for_upgrade
+        preferred_port = 0 if self._role is None else self._role.port
         bound = self._bound_address = await listen_on_previous_port(
-            self._listener.open, settings.listen, previous.port
+            self._listener.open, settings.listen, preferred_port or previous.port
         )
         self._listening["listening"] = str(bound)
         self._address = address_for_peers(bound, settings.advertise)
@@ -214,6 +227,7 @@ class Daemon:
         self._tick_loop.start()
         loop = asyncio.get_running_loop()
         loading = loop.run_in_executor(None, self._kernels.load)
+        await self._secondaries.find_gpus()
         # The thread cannot be canceled; a signal takes effect once it has finished.
         await asyncio.wait((loading,))
         loading.result()
@@ -271,6 +285,7 @@ class Daemon:
         self._settings = reload(self._settings, self._read_settings, self._directory.identity.name)
         self._throttle.settings = self._settings
         self._program_permission.apply(self._settings)
+        self._secondaries.reload()
         if self._runtime is not None:
             self._runtime.checkpoints_kept = self._settings.keep_checkpoints
 
@@ -288,6 +303,7 @@ class Daemon:
         if self._shutdown_state.is_requested:
             return
         self._authenticator.set_contexts(TlsContexts.of(self._directory.path))
+        nodes = 1 + len(self._secondaries) if self._role is None else self._role.nodes
         runtime = self._runtime = NodeRuntime(
             self._directory,
             record,
@@ -300,8 +316,8 @@ class Daemon:
             history=self._history,
             checkpoints_kept=self._settings.keep_checkpoints,
             throttle=self._throttle,
-            worker_threads=self._settings.threads,
-            worker_resources=self._settings.worker_resources,
+            worker_threads=threads_per_node(self._settings.threads, nodes),
+            worker_resources=self._settings.worker_resources.shared_by(nodes),
             device_losses=self._device_losses,
             allows_programs=self._program_permission.allows_members,
             installs_packages=lambda: self._program_permission.installs_packages,
@@ -315,6 +331,11 @@ class Daemon:
             id=runtime.me.node,
             incarnation=runtime.me.incarnation,
         )
+        self._supervise_secondaries()
+
+    def _supervise_secondaries(self) -> None:
+        if self._runtime is not None and self._bound_address is not None:
+            self._secondaries.supervise(self._runtime, self._bound_address)
 
     async def _start_first_incarnation(self) -> None:
         """Start the first incarnation in a new cluster; on failure, delete the cluster record."""
@@ -465,6 +486,7 @@ class Daemon:
             insecure=self._settings.insecure,
             is_loopback_only=runtime is not None
             and is_loopback_only(status, runtime.boot.contacts),
+            secondaries=self._secondaries.names,
             last_event=last_event(self._feed),
         )
 
@@ -486,6 +508,8 @@ class Daemon:
     async def _permissions(self, call: calls.UpdatePermissions) -> calls.Permissions:
         permission = self._program_permission
         permission.update(programs=call.programs, packages=call.packages)
+        if call.programs is not None or call.packages is not None:
+            self._secondaries.reload()
         return calls.Permissions(
             programs=permission.programs, packages=permission.installs_packages
         )
@@ -525,7 +549,7 @@ class Daemon:
 
     async def _leave(self, _call: calls.LeaveCluster) -> calls.LeaveReply:
         self._require_runtime()
-        async with self._state_keeper.changing():
+        async with self._state_keeper.changing(), self._secondaries.stopped():
             runtime = self._leaving_runtime = self._require_runtime()
             try:
                 await runtime.removals.leave()

@@ -42,6 +42,7 @@ from greedw_daemon.network.mesh import Mesh
 from greedw_daemon.node_driver import NodeDriver
 from greedw_daemon.pending_requests import Requests
 from greedw_daemon.programs.files import ProgramFiles
+from greedw_daemon.programs.secondary_files import SecondaryProgramFiles
 from greedw_daemon.runs.registry import RunRegistry
 from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.store.file_store import FileStore
@@ -190,8 +191,7 @@ class NodeRuntime:
         )
         self._names: dict[NodeId, str] = {m.node: m.name for m in record.contacts}
         self.data_sets = DataSetResolver(self.store, self.fetch, self.post, is_busy=self._is_busy)
-        files = ProgramFiles(directory.path, identity.name, allows_programs)
-        self.programs = ProgramDistributor(self.store, files, self.data_sets)
+        self.programs = ProgramDistributor(self.store, self._program_files(), self.data_sets)
         self._open_results()
         results = self.script_results
         self.provisional_results = ProvisionalResults(
@@ -219,6 +219,15 @@ class NodeRuntime:
         self._last_tick_us = monotonic_us()
         self._ticks = self._progress = 0
         self._active_peers: tuple[NodeId, ...] = ()
+
+    @property
+    def _primary(self) -> Member:
+        """This machine's primary node, which may be this node."""
+        return self.record.contacts[0] if self.member.is_secondary else self.member
+
+    def _program_files(self) -> ProgramFiles:
+        files = SecondaryProgramFiles if self.member.is_secondary else ProgramFiles
+        return files(self.state_dir, self._primary.name, self._allows_programs)
 
     def _open_results(self) -> None:
         """Create the components that store the results of jobs and runs."""
@@ -601,7 +610,8 @@ class NodeRuntime:
         elif isinstance(message, RunMessage):
             self.runs.handle_message(sender, message)
         elif isinstance(message, JobExpected):
-            if message.kind != PROGRAM or self._allows_programs():
+            is_local = sender.node == self._primary.node
+            if message.kind != PROGRAM or is_local or self._allows_programs():
                 self._jobs.on_announcement(message, sender.node)
         elif isinstance(message, SoloLosses):
             self._record_losses(message)

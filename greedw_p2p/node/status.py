@@ -8,6 +8,7 @@ from enum import StrEnum
 
 import msgspec
 
+from greedw_p2p.config import is_secondary_name
 from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.ids import JobId, NodeId
@@ -439,3 +440,8 @@ class NodeStatus(msgspec.Struct, frozen=True):
 
     is_tie_breaker_chosen: bool = False
     """Whether a user has chosen a node for that vote, even if the node is no member now."""
+
+    @property
+    def voters(self) -> tuple[MemberStatus, ...]:
+        """The members that count for a quorum, as in ``Config.voters``."""
+        return tuple(m for m in self.members if not is_secondary_name(m.name)) or self.members[:1]

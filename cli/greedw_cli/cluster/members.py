@@ -169,7 +169,7 @@ def leave(context: typer.Context, *, state_dir: StateDir = None) -> None:
     client = connect(context, state_dir, LEAVE_S)
     prior_status = client.send(calls.GetStatus())
     client.send(calls.LeaveCluster())
-    if prior_status.state is NodeState.MEMBER and len(prior_status.members) == 1:
+    if prior_status.state is NodeState.MEMBER and len(prior_status.voters) == 1:
         print_line("This machine was the last member: the cluster no longer exists.")
     else:
         print_line("This machine left the cluster; the other members continue.")
@@ -271,7 +271,7 @@ def leave_unused_cluster(directory: Path, token: str, *, assume_yes: bool) -> No
         return
     client = WaitingClient(directory, LEAVE_S)
     node = member_status(client)
-    if node.state is NodeState.MEMBER and len(node.members) == 1 and not node.jobs:
+    if node.state is NodeState.MEMBER and len(node.voters) == 1 and not node.jobs:
         confirm(
             f'this machine is the only member of another cluster, "{record.name}", without jobs',
             "Leave it and join the token's cluster?",

@@ -139,7 +139,7 @@ def upgrade(
     job = newest_job(node)
     job_suffix = "" if job is None or job.state is not JobStage.RUNNING else f"; {job.id} continues"
     print_line(
-        f"greedw {response.target} runs on {formatting.plural(len(node.members), 'machine')} after "
+        f"greedw {response.target} runs on {formatting.plural(len(node.voters), 'machine')} after "
         f"{elapsed_s:.1f} s{job_suffix}."
     )
 

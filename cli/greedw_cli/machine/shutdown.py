@@ -70,7 +70,7 @@ def consequences(prior_status: DaemonStatus | None) -> list[str]:
         return []
     others = [
         member.name
-        for member in prior_status.members
+        for member in prior_status.voters
         if member.state == "alive" and not member.is_self
     ]
     active_jobs = [job.id for job in prior_status.jobs if job.state.is_in_progress]

@@ -256,8 +256,11 @@ def _headline(node: NodeDetails, health: str, remaining_s: float | None) -> str:
         text = "1 member, this machine"
     else:
         text = f"{alive} of {total} members, quorum {node.quorum}"
-    if 2 * node.quorum == total:  # exactly half is a quorum only with the tie-breaker
-        text += f" including {node.members[0].name}"
+    voters = node.voters
+    if len(voters) < total:
+        text += f" of {formatting.plural(len(voters), 'machine')}"
+    if 2 * node.quorum == len(voters):  # exactly half is a quorum only with the tie-breaker
+        text += f" including {voters[0].name}"
     job = newest_job(node)
     if job is not None and job.state.is_in_progress:
         text += f", round {job.newest_round:,} of {job.rounds:,}"
@@ -276,14 +279,13 @@ def _headline(node: NodeDetails, health: str, remaining_s: float | None) -> str:
 
 
 def _frozen_headline(node: NodeDetails) -> str:
-    total = len(node.members)
-    reachable = total - len(_missing_members(node))
-    text = f"{reachable} of {total} members reachable, {node.quorum} needed. No work is lost"
+    total = len(node.voters)
+    reachable = total - sum(member in node.voters for member in _missing_members(node))
+    noun = "members" if total == len(node.members) else "machines"
+    text = f"{reachable} of {total} {noun} reachable, {node.quorum} needed. No work is lost"
     if node.advice:  # the node's advice has a more precise condition for resuming
         return f"{text}."
-    return (
-        f"{text}; the cluster resumes {_quorum_condition(node.members, node.quorum - reachable)}."
-    )
+    return f"{text}; the cluster resumes {_quorum_condition(node.voters, node.quorum - reachable)}."
 
 
 def _missing_members(node: NodeDetails) -> list[MemberStatus]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self
 
 from greedw_cli.jobs.program_environment import interpreter_for
+from greedw_cli.scripts.script_gpu import with_one_gpu
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.setup.user_session import outliving_logout
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
@@ -48,7 +49,7 @@ def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[byt
             process = subprocess.Popen(  # noqa: S603 - interpreter from the local settings
                 outliving_logout(command),
                 cwd=record.directory,
-                env=_environment(record),
+                env=with_one_gpu(_environment(record), directory.state_dir),
                 stdout=stdout,
                 stderr=stdout if os.path.sameopenfile(1, 2) else stderr,
                 pass_fds=(lock,),

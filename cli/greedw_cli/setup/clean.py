@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -24,9 +25,11 @@ from greedw_daemon.cleaning.inventory import (
 )
 from greedw_daemon.cleaning.stored_item import StoredItem
 from greedw_daemon.cluster.lock import LOCK, LockHolder
+from greedw_daemon.cluster.state_dir import secondary_directories
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.store.local import LocalStore
+from greedw_p2p.config import is_secondary_name
 from greedw_p2p.errors import DaemonError, Exit
 
 CLEAN_TIMEOUT_S: Final = 600.0
@@ -82,6 +85,21 @@ def clean(
 
 
 def _remove_and_list(directory: Path, names: Sequence[str]) -> list[StoredItem]:
+    """Remove items from all nodes of this machine; return the others, with their total sizes."""
+    items = {item.name: item for item in _clean_node(directory, names)}
+    for secondary in secondary_directories(directory):
+        stored = _clean_node(secondary, ())
+        if chosen := [item.name for item in stored if item.name in names]:
+            stored = _clean_node(secondary, chosen)
+        for item in stored:
+            if (total := items.setdefault(item.name, item)) is not item:
+                total.parts = dict(Counter(total.parts) + Counter(item.parts))
+    for item in items.values():  # a copy on this machine is removed too
+        item.copies = [name for name in item.copies if not is_secondary_name(name)]
+    return list(items.values())
+
+
+def _clean_node(directory: Path, names: Sequence[str]) -> list[StoredItem]:
     """Remove items and return the others, through the daemon if its node is running."""
     client = ControlClient(directory, CLEAN_TIMEOUT_S)
     with (

@@ -89,7 +89,7 @@ def _leave(directory: Path, *, assume_yes: bool) -> None:
     if status.state is not NodeState.MEMBER or not status.hears_quorum:
         _confirm_without_quorum(f'cannot reach a quorum of "{status.cluster}"', assume_yes)
         return
-    if len(status.members) == 1 and (jobs := unfinished_jobs(status)):
+    if len(status.voters) == 1 and (jobs := unfinished_jobs(status)):
         confirm(
             f"this machine is the last member, so leaving ends the job {', '.join(jobs)}",
             "Leave anyway?",
@@ -105,12 +105,12 @@ def _discard_membership(directory: Path, *, assume_yes: bool) -> None:
         config = None if durable is None else durable.config
         is_counted = (
             config is not None
-            and len(config.members) > 1
+            and len(config.voters) > 1
             and config.find(opened.identity.node) is not None
         )
         if is_counted:
             _confirm_without_quorum("has no running daemon to notify its cluster", assume_yes)
-        elif config is not None and len(config.members) == 1:
+        elif config is not None and len(config.voters) == 1:
             confirm(
                 "this machine is the last member and its daemon is stopped, so leaving ends any "
                 "unfinished job",

@@ -30,6 +30,7 @@ from greedw_daemon.configuration.sources import DEFAULT
 from greedw_daemon.control import calls
 from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.network.addresses import address_for_peers, missing_address, parse_listen
+from greedw_daemon.system.gpus import GPUS_VARIABLE, visible_gpus
 from greedw_daemon.system.proc_files import arguments_of, environment_of
 from greedw_daemon.upgrading.installation import installed_build
 from greedw_p2p.config import Address
@@ -80,6 +81,8 @@ def ensure_daemon(
         is_ours = is_detached(directory, status.pid)
         # A daemon that the user started in another way keeps the address that it was given.
         changes = _changes(status, settings, [*options, *(host if is_ours else ())])
+        if is_ours and _selects_other_gpus(directory):
+            changes.append(GPUS_VARIABLE)
         if not changes and not foreground:
             return _keep(directory, status) if is_ours else RunningDaemon(is_started=False)
         if foreground or not is_ours or unfinished_jobs(status):
@@ -183,7 +186,7 @@ def _needs_address(directory: Path) -> bool:
 
 
 def _changes(status: DaemonStatus, settings: Settings, names: Sequence[str]) -> list[str]:
-    """Return the named settings whose values differ from those of the running daemon."""
+    """Return the named options whose values differ from those of the running daemon."""
     host, port = parse_listen(status.listening, "the address")
     is_equal = {
         "listen": settings.listen in {(host, port), (host, 0)},
@@ -191,11 +194,19 @@ def _changes(status: DaemonStatus, settings: Settings, names: Sequence[str]) -> 
         "advertise": settings.advertise is None
         or str(address_for_peers(Address(host, port), settings.advertise)) == status.address,
     }
-    return [name for name in names if not is_equal[name]]
+    return [f"--{name}" for name in names if not is_equal[name]]
+
+
+def _selects_other_gpus(directory: Path) -> bool:
+    """Return whether the shell selects other GPUs than the running daemon sees."""
+    if GPUS_VARIABLE not in os.environ:
+        return False
+    running = WaitingClient(directory, CALL_TIMEOUT_S).send(calls.GetEnvironment()).variables
+    return visible_gpus(running) != visible_gpus(os.environ)
 
 
 def _already_running(directory: Path, changes: Sequence[str]) -> DaemonError:
-    difference = f", with another --{' and --'.join(changes)}" if changes else ""
+    difference = f", with another {' and '.join(changes)}" if changes else ""
     return DaemonError(
         f"a daemon is already running on {directory}{difference}",
         hint="stop it with greedw shutdown, and repeat this command",

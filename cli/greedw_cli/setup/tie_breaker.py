@@ -69,7 +69,7 @@ def member_for(text: str, status: NodeStatus, hosts: Mapping[str, JoinedNode]) -
         found = [member for member in status.members if member.name == text.rpartition("@")[2]]
         if not found:
             addresses = host_addresses([text])
-            found = [m for m in status.members if parse_listen(m.address, m.name)[0] in addresses]
+            found = [m for m in status.voters if parse_listen(m.address, m.name)[0] in addresses]
         if len(found) == 1:
             return found[0].id
     return text
@@ -78,8 +78,8 @@ def member_for(text: str, status: NodeStatus, hosts: Mapping[str, JoinedNode]) -
 def vote_text(status: NodeStatus, *, was_requested: bool) -> str:
     """Say which of two machines must stay on. For other clusters, only confirm a request."""
     holder = status.tie_breaker
-    others = [member.name for member in status.members if member.name != holder]
-    if len(status.members) != _PAIR or len(others) != 1:
+    others = [member.name for member in status.voters if member.name != holder]
+    if len(status.voters) != _PAIR or len(others) != 1:
         return f"{holder} has the tie-breaking vote." if was_requested else ""
     return (
         f"{holder} has the tie-breaking vote and must stay on: training continues without "

@@ -172,6 +172,8 @@ def up(
         "token": new_token,
     }
     _print_service(node, daemon, as_json=as_json)
+    if names := WaitingClient(directory, CALL_TIMEOUT_S).send(calls.GetStatus()).secondaries:
+        print_stderr(f"This machine's further GPUs take part as {formatting.listing(names)}.")
     results: list[HostResult] = []
     nodes: dict[str, JoinedNode] = {}
     if hosts:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final, NoReturn, Self
 
 from greedw_cli.console import print_stderr
+from greedw_daemon.configuration.secondary_role import SINGLE_NODE
 from greedw_p2p.errors import DaemonError
 
 JOB_VARIABLE: Final = "SLURM_JOB_ID"
@@ -78,6 +79,7 @@ class Task:
         """Make this process's environment that of a single process with at most one GPU."""
         for name in filter(_RANK_VARIABLE.fullmatch, list(os.environ)):
             del os.environ[name]
+        os.environ.update(SINGLE_NODE)
         gpus = os.environ.get(_GPUS_VARIABLE, "").split(",")
         if len(gpus) > 1:
             os.environ[_GPUS_VARIABLE] = gpus[self.local_rank % len(gpus)]

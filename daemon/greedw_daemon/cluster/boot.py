@@ -48,6 +48,8 @@ def read_boot(
     if durable.accepted is not None:
         known += durable.accepted.config.members
     contacts = {m.node: m for m in (*record.contacts, *durable.excluded, *known)}
+    if me.is_secondary:  # its primary node has just written the current addresses
+        contacts |= {m.node: m for m in record.contacts}
     contacts.pop(me.node, None)
     peers = tuple(contacts.values())
     return Boot(record.cluster, record.name, durable, peers, checkpoint, follows_upgrade)

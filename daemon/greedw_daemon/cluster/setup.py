@@ -3,10 +3,16 @@
 import os
 
 from greedw_daemon.cluster.join import read_token, redeem
-from greedw_daemon.cluster.state_dir import SCHEMA, ClusterRecord, StateDir, clean_name
+from greedw_daemon.cluster.state_dir import (
+    SCHEMA,
+    ClusterRecord,
+    StateDir,
+    clean_name,
+    secondary_directory,
+)
 from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.network.reachability import check_dialable
-from greedw_p2p.config import Address, Member
+from greedw_p2p.config import Address, Member, secondary_name
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import ClusterId, LineageId, MemberId
 from greedw_p2p.wire.messages import Credentials, JoinAccepted
@@ -84,6 +90,28 @@ async def join_cluster(
     _check_not_in_cluster(directory, "join")
     directory.write_cluster(record, accepted.credentials)
     return record
+
+
+def enroll_secondary(primary: StateDir, number: int, record: ClusterRecord) -> None:
+    """Put a stopped secondary node into its primary node's cluster, or update its contacts.
+
+    The record's first contact must be the primary node.
+
+    Raises:
+        StateDirError: the secondary node's directory is unusable or in use.
+    """
+    from greedw_daemon.security.certificates import certify, public_key_of  # noqa: PLC0415 - slow import
+
+    name = secondary_name(primary.identity.name, number)
+    with StateDir.open(secondary_directory(primary.path, number), name=name) as directory:
+        if (known := directory.cluster()) is not None and known.cluster == record.cluster:
+            directory.update_cluster(record)
+            return
+        credentials = None
+        if (authority := primary.authority()) is not None:
+            certificate = certify(public_key_of(directory.node_key()), authority[1])
+            credentials = Credentials(certificate, *authority)
+        directory.write_cluster(record, credentials)
 
 
 def _checked_name(name: str) -> str:

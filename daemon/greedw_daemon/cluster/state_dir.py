@@ -28,6 +28,7 @@ The directory has mode 0700 and its files have mode 0600::
     scripts
     runs            the records and the output of this machine's runs (``runs.directory``)
     environments    the packages that were installed for jobs (``programs.environments``)
+    gpus/N          the state directory of a secondary node (``process.secondaries``)
     programs        the users' programs of jobs, by digest (``programs.files``)
     queue           the initial states of queued jobs (``jobs.queue_store``)
 
@@ -84,6 +85,7 @@ EVICTED: Final = "evicted.json"
 PROGRAM_PERMISSION: Final = "consent.json"
 CONTROL_SOCKET: Final = "control.sock"
 AUTHORITY_KEY: Final = "ca.key"
+SECONDARIES: Final = "gpus"
 
 _ALLOWED_BEFORE_IDENTITY: Final = frozenset(
     {LOCK, HOST, NODE_KEY, f".{NODE_KEY}.new", f".{IDENTITY}.new", "lost+found"}
@@ -226,10 +228,16 @@ class StateDir:
                 self._write(name, data)
             else:
                 self._remove(name)
+        self.update_cluster(record)
+
+    def update_cluster(self, record: ClusterRecord) -> None:
+        """Replace the record of the current cluster, and keep the consensus state."""
         self._write_json(CLUSTER, record)
 
     def clear_cluster(self) -> None:
         """Delete the cluster's state. The node keeps its identity and incarnation number."""
+        for path in secondary_directories(self.path):
+            StateDir(path, -1, self.identity).clear_cluster()  # this node's lock covers them
         # Remove the cluster record last. A crash in between then leaves a node that knows its
         # cluster and asks to rejoin, never one that has votes but no cluster record.
         for name in (
@@ -339,6 +347,24 @@ def read_cluster(directory: Path) -> ClusterRecord | None:
     """Return a directory's cluster record, if any, without taking its lock."""
     data = read_file(directory / CLUSTER)
     return None if data is None else _parse_json(directory / CLUSTER, data, ClusterRecord)
+
+
+def secondary_directory(primary: Path, number: int) -> Path:
+    """Return the state directory of a secondary node."""
+    return primary / SECONDARIES / str(number)
+
+
+def secondary_directories(primary: Path) -> list[Path]:
+    """Return the state directories of all secondary nodes that a node has ever started."""
+    return sorted(path.parent for path in primary.glob(f"{SECONDARIES}/*/{IDENTITY}"))
+
+
+def machine_directory(directory: Path) -> Path:
+    """Return the primary node's state directory, given its own or that of a secondary node."""
+    outer = directory.parent.parent
+    return (
+        outer if directory.parent.name == SECONDARIES and (outer / IDENTITY).exists() else directory
+    )
 
 
 def default_name() -> str:

@@ -325,7 +325,8 @@ class Settings:
         str,
         Setting(
             parse_device,
-            "device for programs, such as cpu or cuda:0; auto: the first GPU that works",
+            "device for programs, such as cpu or cuda:0; auto: every NVIDIA GPU, or else the "
+            "first GPU that works",
             "DEVICE",
             AUTO,
         ),

@@ -21,10 +21,13 @@ CONFIG_VARIABLE: Final = "GREEDW_CONFIG"
 JOIN_VARIABLE: Final = "GREEDW_JOIN"
 """The token for ``greedw up``."""
 
+ROLE_VARIABLE: Final = "GREEDW_NODE_ROLE"
+"""Set by greedw for the daemons that it starts (``secondary_role.py``)."""
+
 _PREFIX: Final = "GREEDW_"
 _OTHER_VARIABLES: Final = frozenset({
     CONFIG_VARIABLE, JOIN_VARIABLE, "GREEDW_DIE_WITH_PARENT", "GREEDW_FUZZ", "GREEDW_HARNESS",
-    "GREEDW_LAB", "GREEDW_LAB_DIR", "GREEDW_TEST_WORKER_FAULT",
+    "GREEDW_LAB", "GREEDW_LAB_DIR", "GREEDW_TEST_WORKER_FAULT", ROLE_VARIABLE,
 })  # fmt: skip
 """Environment variables of greedw, its lab and its tests that are not settings."""
 

@@ -31,6 +31,8 @@ class DaemonStatus(NodeStatus, frozen=True, kw_only=True):
     """Whether this node advertises a loopback address to members on other machines."""
 
     has_cluster: bool = msgspec.field(default=True, name="prepared")
+    secondaries: tuple[str, ...] = ()
+    """The names of the nodes that this daemon runs for the machine's further GPUs."""
 
     @property
     def transfer_allowance_s(self) -> float:

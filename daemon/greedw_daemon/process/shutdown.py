@@ -89,6 +89,8 @@ class Shutdown:
             loop.add_signal_handler(number, self._handle_signal, number)
         if not has_terminal():
             loop.add_signal_handler(signal.SIGHUP, reload)
+            if runs_rounds:  # a secondary node starts with the signal blocked
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
         elif signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it
             loop.add_signal_handler(signal.SIGHUP, self._handle_signal, signal.SIGHUP)
 

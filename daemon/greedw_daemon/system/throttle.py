@@ -182,11 +182,14 @@ class BusyTimes:
         return 100 * max(others_s, 0.0) / max(self.all_s - before.all_s, 1e-9)
 
 
-def read_busy_times() -> BusyTimes:
-    """Read the current CPU times; blocks for a few milliseconds."""
+def read_busy_times(daemon: int | None = None) -> BusyTimes:
+    """Read the current CPU times; blocks for a few milliseconds.
+
+    The process ``daemon``, by default this one, and its descendants count as greedw.
+    """
     times: Any = psutil.cpu_times()  # the fields are platform-dependent
     busy_s: float = times.user + times.nice + times.system + times.irq + times.softirq
-    me = psutil.Process()
+    me = psutil.Process(daemon)
     own_s = 0.0
     for process in (me, *me.children(recursive=True)):
         try:

@@ -1,7 +1,7 @@
 """Worker resources for a program. The machine's owner sets them, so they are not in the spec."""
 
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from greedw_daemon.system.cgroup_limits import default_threads
@@ -21,6 +21,15 @@ class WorkerResources:
     def interpreter(self) -> str:
         """The Python interpreter that runs the worker."""
         return self.python or sys.executable
+
+    def shared_by(self, nodes: int) -> "WorkerResources":
+        """Return the resources of one of a machine's nodes."""
+        return replace(self, loaders=self.loaders and max(self.loaders // nodes, 1))
+
+
+def threads_per_node(requested: int, nodes: int) -> int:
+    """Divide the setting ``threads`` among a machine's nodes."""
+    return requested if nodes == 1 else max(resolve_threads(requested) // nodes, 1)
 
 
 def resolve_threads(requested: int) -> int:

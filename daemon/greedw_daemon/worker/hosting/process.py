@@ -12,6 +12,7 @@ from typing import Final
 from urllib.parse import unquote, urlsplit
 
 import greedw_p2p
+from greedw_daemon.system.gpus import isolate_gpu
 from greedw_daemon.upgrading.installation import DISTRIBUTION
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import DataSetError
@@ -33,8 +34,8 @@ times the wall time and four times the CPU time."""
 
 PYTHON_VARIABLES: Final = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1"}
 
-_SERVICE_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
-"""Variables of the daemon's systemd protocol, which workers must not inherit."""
+SERVICE_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
+"""Variables of the daemon's systemd protocol, which its children must not inherit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +71,7 @@ def worker_environment(
     flushing.
     """
     environment = {
-        name: v for name, v in daemon_environment.items() if name not in _SERVICE_VARIABLES
+        name: v for name, v in daemon_environment.items() if name not in SERVICE_VARIABLES
     }
     if resources is not None and resources.python is not None:  # as in an activated environment
         environment["PATH"] = (
@@ -87,7 +88,8 @@ def spawn(
     """Start a new interpreter that inherits only the channel, the memory and stderr.
 
     For a ``program``, ``threads`` applies to the libraries that it uses. Otherwise greedw's kernels
-    use the threads, and the libraries that they call are single-threaded.
+    use the threads, and the libraries that they call are single-threaded. The worker sees only its
+    own GPU, because scripts count and select GPUs before greedw places the model.
 
     The worker runs in its own session, because Ctrl-C in a terminal signals the whole process
     group, and only the daemon may decide to stop it. ``-P`` keeps a file in the daemon's working
@@ -95,13 +97,14 @@ def spawn(
     """
     resources = program or WorkerResources()
     numbers = channel, memory, os.getpid(), threads, resources.loaders
-    texts = resources.device, resources.python or ""
+    device, gpu_variables = isolate_gpu(resources.device, os.environ)
+    texts = device, resources.python or ""
     return subprocess.Popen(  # noqa: S603 - greedw's own module, with the configured interpreter
         [resources.interpreter, "-P", "-m", _MODULE, *map(str, numbers), *texts],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=stderr,
-        env=worker_environment(threads if program else 1, resources),
+        env=worker_environment(threads if program else 1, resources) | gpu_variables,
         pass_fds=(channel, memory),
         start_new_session=True,
     )
