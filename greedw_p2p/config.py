@@ -142,6 +142,10 @@ class Config(Record, frozen=True, dict=True):
         """The voters' ids."""
         return frozenset(member.id for member in self.voters)
 
+    def is_only_voter(self, member: MemberId) -> bool:
+        """Return whether no other member has a vote."""
+        return self.voter_ids <= {member}
+
     @property
     def tie_breaker(self) -> Member:
         """The member that makes half of the voters a quorum."""

@@ -4,15 +4,19 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO, Final, Self
 
+from greedw_cli.console import print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.jobs.program_environment import interpreter_for
-from greedw_cli.scripts.script_gpu import with_one_gpu
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.setup.user_session import outliving_logout
+from greedw_daemon.control import calls
+from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
+from greedw_daemon.system.gpus import GPUS_VARIABLE, isolate_gpu, visible_gpus
 from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
 from greedw_p2p.errors import DaemonError
 
@@ -86,6 +90,30 @@ def _environment(record: RunRecord) -> dict[str, str]:
             "TQDM_NCOLS": columns,
         } | environment
     return environment
+
+
+def with_one_gpu(environment: Mapping[str, str], state_dir: Path) -> dict[str, str]:
+    """Limit an environment to the first GPU that it lists, or else to the daemon's; with a note."""
+    gpus = visible_gpus(environment)
+    if len(gpus) <= 1:
+        return dict(environment)
+    gpu = (GPUS_VARIABLE not in environment and _daemon_gpu(state_dir)) or gpus[0]
+    print_stderr(
+        f"note: the script sees one of {len(gpus)} GPUs ({GPUS_VARIABLE}={gpu}), and the cluster "
+        f"shares each of its batches. Under python, a batch size per device would count "
+        f"{len(gpus)} times."
+    )
+    return {**environment, GPUS_VARIABLE: gpu}
+
+
+def _daemon_gpu(state_dir: Path) -> str | None:
+    client = ControlClient(state_dir, CALL_TIMEOUT_S, starting_s=0)
+    try:
+        variables = client.send(calls.GetEnvironment()).variables
+        device = client.send(calls.GetSettings()).settings["device"]["value"]
+    except DaemonError:  # the script reports that when it submits its job
+        return None
+    return next(iter(visible_gpus(variables | isolate_gpu(str(device), variables)[1])), None)
 
 
 class ScriptOutput:

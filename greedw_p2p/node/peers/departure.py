@@ -111,7 +111,7 @@ class Departure:
             if context.is_member:
                 # The cluster stops with its only voter, so that member's state must be saved
                 # first.
-                is_last = ledger.config.voter_ids == {context.id}
+                is_last = ledger.config.is_only_voter(context.id)
                 is_awaited = bool(self._newcomers()) or self._is_needed_by_leaving_peer(ledger)
                 return is_last and not self._is_saving() and not is_awaited
             # An entry that admits this node may be in flight. Stopping now would leave a dead
@@ -175,7 +175,7 @@ class Departure:
         config = context.config
         if config is None:
             return False
-        if config.voter_ids == {context.id}:
+        if config.is_only_voter(context.id):
             # The only voter waits for itself, or for a joining node that is admitted after the
             # current round. The time that other joining nodes need to fetch the job's state is
             # unknown.
@@ -209,7 +209,7 @@ class Departure:
 
     def _abort_reason(self, leader: str, seconds: int) -> str:
         context = self._context
-        if context.config is not None and context.config.voter_ids == {context.id}:
+        if context.config is not None and context.config.is_only_voter(context.id):
             names = ", ".join(context.name_of(peer.member.node) for peer in self._newcomers())
             return (
                 f"only this node can admit the joining nodes ({names}), and they were not ready "
