@@ -3,7 +3,7 @@
 
 PYTHON ?= python3
 
-.PHONY: check docs format lint types imports test slow determinism simulation mutants fuzz oldest tutorial services demo
+.PHONY: check docs format lint types imports test slow determinism simulation mutants fuzz oldest pretrained tutorial services demo
 
 check: lint types imports docs
 
@@ -56,6 +56,10 @@ oldest:
 	$(PYTHON) -m uv run --isolated --no-project --with-editable '.[test]' --with torch==2.6.0 \
 		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate --with trl \
 		python -m pytest -m "slow or not slow" tests/scripts
+
+# Half precision on the test device, with a model of 135 million parameters, which it downloads.
+pretrained:
+	$(PYTHON) -m pytest -s tests/scripts/pretrained_devices.py
 
 tutorial:
 	$(PYTHON) -m pytest -s tests/shell/three_commands.py

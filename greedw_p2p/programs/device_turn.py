@@ -15,15 +15,12 @@ Every Python process of a command imports this module, so it imports no library 
 import errno
 import fcntl
 import os
-import stat
 import time
 import zlib
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Protocol
-
-from greedw_p2p.disk_limit import LIMIT_FILE
 
 POLL_S: Final = 0.02
 _LOCK_FILE: Final = "devices.lock"
@@ -51,13 +48,13 @@ class DeviceTurn:
         self.is_held = False
 
     def open(self, state_dir: Path, on_wait: Callable[[float], None]) -> None:
-        """Share devices with the other processes of a state directory.
+        """Share devices with the other processes of a machine's state directory.
 
         During a wait or a transfer, ``on_wait`` gets the seconds spent waiting for other processes.
         """
         if self._file < 0:
             with suppress(OSError):  # such as a full disk; both copies may still fit
-                path = _outermost_state_dir(state_dir) / _LOCK_FILE
+                path = state_dir / _LOCK_FILE
                 self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
                 self._process, self._on_wait = os.getpid(), on_wait
 
@@ -127,14 +124,6 @@ class DeviceTurn:
     def _unlock(self, offset: int) -> None:
         with suppress(OSError):
             fcntl.lockf(self._file, fcntl.LOCK_UN, 1, offset)
-
-
-def _outermost_state_dir(state_dir: Path) -> Path:
-    """Return the machine's state directory, which contains those of its further GPUs."""
-    for parent in state_dir.parents[:2]:
-        if (parent / LIMIT_FILE).exists() and not parent.stat().st_mode & stat.S_IWOTH:
-            return parent
-    return state_dir
 
 
 DEVICE_TURN: Final = DeviceTurn()

@@ -77,7 +77,9 @@ def _select_automatically(host: ProgramHost) -> Device:
         except Exception as error:  # noqa: BLE001 - the type depends on the device
             failures.insert(0, f"{name} failed: {_first_line(error)}")
     reason = failures[0] if failures else _reason_for_no_gpu()
-    if failures or (_NVIDIA_DRIVER.exists() and "CUDA_VISIBLE_DEVICES" not in os.environ):
+    if failures or (
+        _NVIDIA_DRIVER.exists() and os.environ.get("CUDA_VISIBLE_DEVICES") not in {"", "-1"}
+    ):
         host.warn(
             f"computes on the CPU, although this machine has a GPU: {reason}. "
             f"To use the CPU without this warning, {_CPU_SETTING}"

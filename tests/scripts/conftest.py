@@ -99,15 +99,22 @@ def assert_same_files(found, expected, tolerance=1e-5):
 
 def assert_further_job_takes_over(run_command, cluster, framework, *features):
     """Compare a training that changes once with python. Each fold needs two jobs."""
+    errors = compare_composed(run_command, cluster, framework, *features)
+    assert errors.count("The job continues the training") == 1 + ("folds" in features), errors
+
+
+def compare_composed(run_command, cluster, framework, *features):
+    """Compare a run of ``composed.py`` on real daemons with python, and return its messages."""
     reference = Reference.start("composed.py", "alone", framework, *features)
     command = "run", "--state-dir", cluster.first.state_dir, "--together", "composed.py"
-    done = run_command(*command, "out", framework, *features, limit_s=WAIT_S)
+    done = run_command(*command, "out", framework, *features, limit_s=2 * WAIT_S)
 
     assert done.code == 0, done
-    assert done.err.count("The job continues the training") == 1 + ("folds" in features), done
     assert "this machine only" not in done.err, done
+    assert "no further job" not in done.err, done
     reference.output()
     assert_same_files(Path("out"), Path("alone"), tolerance=1e-4)
+    return done.err
 
 
 def newest_job(daemon):

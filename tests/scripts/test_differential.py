@@ -1,17 +1,16 @@
 """Scripts composed of hooks and other features end with python's weights, logs and files.
 
-Forks stand in for the cluster; each framework's own test module has a case on real daemons.
+Forks stand in for the cluster; each framework's own test module has cases on real daemons.
 ``GREEDW_SCRIPT_SEEDS=0:50`` tries more combinations.
 """
 
 import multiprocessing
-import os
-import random
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
+from tests.scripts.compositions import CHANGES, composition, seeds
 from tests.scripts.conftest import WAIT_S, assert_same_files
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -25,33 +24,6 @@ PACKAGES = {
     "lightning": "lightning.pytorch",
     "trainer": "transformers.trainer",
 }
-DISTRIBUTED = [
-    "accumulation",
-    "normalization",
-    "average",
-    "epoch-average",
-    "average-in-step",
-    "stop",
-    "folds",
-]
-"""Features that a job repeats, or that have no effect on it."""
-
-CHANGES = [
-    "plateau", "rate", "global", "evaluation", "moments-log", "late-average", "flag", "unfreezing",
-    "new-group", "library-attribute", "buffer", "clamping", "moments-reset", "data-attribute",
-    "one-label", "sampler", "group-reference", "moments-replaced", "moments-saved", "alias",
-    "class-weights",
-]  # fmt: skip
-"""Features after which a further job takes over."""
-
-SEEDS = range(*map(int, os.environ.get("GREEDW_SCRIPT_SEEDS", "0:3").split(":")))
-
-
-def composition(seed):
-    rng = random.Random(seed)  # noqa: S311
-    features = [*rng.sample(DISTRIBUTED, 2), *rng.sample(CHANGES, 3)]
-    is_refused = {"accumulation", "average-in-step"} <= set(features)
-    return features[1:] if is_refused else features
 
 
 @pytest.fixture(scope="module")
@@ -167,6 +139,6 @@ def test_effect_of_a_step_returns_or_is_refused(call, tmp_path, statement, accum
     assert message in call(output_in_fork, script)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds("0:3"))
 def test_composed_script_has_pythons_result(compare, framework, seed):
     compare(framework, *composition(seed))

@@ -7,12 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import forking
+from tests.scripts.compositions import composition, seeds
 from tests.scripts.conftest import (
     WAIT_S,
     Reference,
     assert_further_job_takes_over,
     assert_same_output,
     assert_same_values,
+    compare_composed,
 )
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -124,3 +126,15 @@ def test_sample_that_raises_ends_the_script_at_its_step(greedw, pair):
 def test_further_job_takes_over_after_a_plateau_with_the_weight_average(greedw, pair):
     features = "plateau", "average", "normalization"
     assert_further_job_takes_over(greedw, pair, "lightning", *features)
+
+
+@pytest.mark.parametrize("seed", seeds("3:4"))
+def test_composed_script_has_pythons_result(greedw, pair, seed):
+    compare_composed(greedw, pair, "lightning", *composition(seed))
+
+
+def test_members_update_averages_and_accumulated_statistics_as_python_does(greedw, pair):
+    features = ["accumulation", "cumulative-normalization"]
+    if find_spec("lightning.pytorch.callbacks.weight_averaging"):  # it is new in 2.6
+        features.append("averaging-callback")
+    assert "warning" not in compare_composed(greedw, pair, "lightning", *features)

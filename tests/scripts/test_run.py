@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from tests.conftest import forking
+from tests.scripts.compositions import composition, seeds
 from tests.scripts.conftest import (
     ENVIRONMENT,
     WAIT_S,
@@ -17,6 +18,7 @@ from tests.scripts.conftest import (
     assert_further_job_takes_over,
     assert_same_output,
     assert_same_values,
+    compare_composed,
     newest_job,
 )
 from tests.support.training import Training
@@ -266,3 +268,8 @@ def test_further_jobs_take_over_changed_and_later_trainings(project, greedw, pai
         "clamping", "data-attribute", "one-label", "sampler", "folds",
     )  # fmt: skip
     assert_further_job_takes_over(greedw, pair, "loop", *features)
+
+
+@pytest.mark.parametrize("seed", seeds("5:6"))
+def test_composed_script_has_pythons_result(greedw, pair, seed):
+    compare_composed(greedw, pair, "loop", *composition(seed))

@@ -8,12 +8,14 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import forking
+from tests.scripts.compositions import composition, seeds
 from tests.scripts.conftest import (
     WAIT_S,
     Reference,
     assert_further_job_takes_over,
     assert_same_output,
     assert_same_values,
+    compare_composed,
 )
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -65,3 +67,8 @@ def test_callback_that_changes_the_gradient_is_refused_before_training(greedw, p
 def test_further_job_takes_over_a_training_that_a_callback_has_changed(greedw, pair):
     features = "accumulation", "unfreezing", "data-attribute", "moments-reset"
     assert_further_job_takes_over(greedw, pair, "trainer", *features)
+
+
+@pytest.mark.parametrize("seed", seeds("4:5"))
+def test_composed_script_has_pythons_result(greedw, pair, seed):
+    compare_composed(greedw, pair, "trainer", *composition(seed))

@@ -54,6 +54,7 @@ from greedw_p2p.description.optimizer_settings import OptimizerSettings
 from greedw_p2p.description.program_settings import SCRIPT_FILE, ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TextTask, TrainingTask, UpdateRule
+from greedw_p2p.disk_limit import LIMIT_FILE
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import NO_STATE, JobId, StateDigest
 from greedw_p2p.jobs.cost import JobCost
@@ -228,7 +229,7 @@ class JobLoader:
             from greedw_daemon.worker.script_isolation import isolate_script  # noqa: PLC0415
 
             directory = Path(path).absolute().parent
-            DEVICE_TURN.open(directory.parents[2], self._keep_alive)
+            DEVICE_TURN.open(_machine_directory(directory.parents[2]), self._keep_alive)
             isolate_script(directory)
             self._is_isolated = True
         with stoppable_children():
@@ -297,6 +298,12 @@ class JobLoader:
             self._size_limits[key] = self._host.micro_batch_max
         self._host.micro_batch_max = self._size_limits[key]
         return self._costs[key]
+
+
+def _machine_directory(state_dir: Path) -> Path:
+    """Return the primary node's state directory, which contains those of the further GPUs."""
+    outer = state_dir.parent.parent
+    return outer if state_dir.parent.name == "gpus" and (outer / LIMIT_FILE).exists() else state_dir
 
 
 def _preload_kernels(kind: str) -> None:

@@ -13,7 +13,7 @@ import sys
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES, limit_writes
 from greedw_daemon.worker.child_processes import clean_up_at_exit
@@ -32,6 +32,9 @@ _OVERLAYS: Final = "overlays"
 _NATIVE_CACHES: Final = {"CUDA_CACHE_PATH": "nv", "TRITON_CACHE_DIR": "triton"}
 """Variables for the caches of GPU code, with their hidden default directories in the home."""
 
+_GPU_VARIABLES: Final = {"CUDA_VISIBLE_DEVICES": "0", "CUDA_DEVICE_ORDER": "FASTEST_FIRST"}
+"""The variables that select a worker's GPU, with the values that equal their absence."""
+
 _cleaners: Final[list[object]] = []
 
 
@@ -42,6 +45,7 @@ def isolate_script(directory: Path) -> None:
         DataSetError: the state directory or the temporary directory cannot be written.
     """
     launch, overlays = LaunchSettings.read(directory), directory.with_name(_OVERLAYS)
+    keep_own_gpu()
     os.environ.update({name: os.fsdecode(value) for name, value in launch.variables.items()})
     try:
         _discard_earlier_outputs(directory, overlays)
@@ -60,6 +64,17 @@ def isolate_script(directory: Path) -> None:
     os.environ["TMPDIR"] = tempfile.tempdir = temporary
     limit_writes(writable)
     overlay_hooks.activate(overlay)
+
+
+def keep_own_gpu() -> None:
+    """Ignore a script's choice among the GPUs of another machine, unless it hides them all."""
+    own: Any = type(os.environ)
+    kept = {name: os.environ.get(name, default) for name, default in _GPU_VARIABLES.items()}
+
+    def set_variable(variables: object, name: str, value: str) -> None:
+        own.__setitem__(variables, name, value if value in {"", "-1"} else kept.get(name, value))
+
+    os.environ.__class__ = type(own.__name__, (own,), {"__setitem__": set_variable})
 
 
 def _caches(origin: str) -> list[str]:

@@ -42,7 +42,11 @@ class Network(nn.Module):
         self.norm = nn.BatchNorm1d(6) if "normalization" in FEATURES else nn.Identity()
         if "cumulative-normalization" in FEATURES:  # and a layer that is called twice
             self.norm = nn.Sequential(
-                twice := nn.BatchNorm1d(6), nn.BatchNorm1d(6, momentum=None), twice
+                twice := nn.BatchNorm1d(6),
+                nn.Tanh(),
+                nn.BatchNorm1d(6, momentum=None),
+                nn.Tanh(),
+                twice,
             )
         self.criterion, self.is_detached = nn.CrossEntropyLoss(), "flag" in FEATURES
         self.backbone.requires_grad_(not FEATURES & {"unfreezing", "new-group"})

@@ -1,0 +1,114 @@
+"""Rules of GPUs and their libraries that a CPU can show."""
+
+import subprocess
+import sys
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+
+from greedw_p2p.adapters.loss_scale import LossScale  # noqa: E402
+from greedw_p2p.adapters.script_device import share_cuda_graphs  # noqa: E402
+from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws  # noqa: E402
+from greedw_p2p.pytorch.state.paged_state import clear_moments, page_moments  # noqa: E402
+
+
+def run_python(source):
+    done = subprocess.run(
+        [sys.executable, "-c", source], capture_output=True, text=True, timeout=120, check=False
+    )
+    assert done.returncode == 0, done.stderr
+
+
+def test_recurrent_layer_stays_in_training_mode_while_its_draws_are_fixed():
+    layer, inputs = torch.nn.LSTM(2, 8, 2, dropout=0.5), torch.ones(3, 2)
+    with FixedDraws(layer, DrawRecording(), None).active():
+        assert layer.training
+        assert torch.equal(layer(inputs)[0], layer(inputs)[0])
+    assert layer.dropout == 0.5
+
+
+def test_loss_scale_prevents_an_underflow_and_leaves_no_hook_after_a_failure():
+    weight, scale = torch.nn.Parameter(torch.ones(())), LossScale()
+    scale.calibrate(lambda: 1.0)
+    (failing := weight * 1).register_hook(lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        scale.apply(failing * 1, [weight]).backward()
+
+    (weight.half().float() * 2**-27).backward()
+    assert weight.grad == 0
+    scale.apply(weight.half().float() * 2**-27, [weight]).backward()
+    assert weight.grad == 2**-27
+
+
+class PagedOptimizer(torch.optim.SGD):
+    """Like those of bitsandbytes, it never frees a buffer."""
+
+    is_paged, allocations = True, 0
+
+    def get_state_buffer(self, parameter, dtype=torch.float32):
+        self.allocations += 1
+        buffer = torch.zeros_like(parameter, dtype=dtype)
+        buffer.is_paged = True
+        return buffer
+
+
+def test_paged_optimizer_reuses_its_buffers_for_new_and_loaded_states():
+    optimizer = PagedOptimizer([weight := torch.nn.Parameter(torch.ones(2))])
+    for _ in range(2):
+        buffer = optimizer.state[weight]["state1"] = optimizer.get_state_buffer(weight)
+        assert buffer.add_(1).tolist() == [1, 1]
+        clear_moments(optimizer)
+    optimizer.state[weight]["state1"] = torch.tensor([3.0, 4])
+    page_moments(optimizer)
+
+    assert optimizer.state[weight]["state1"] is buffer
+    assert (buffer.tolist(), optimizer.allocations) == ([3, 4], 1)
+
+
+def test_cuda_graphs_of_the_scripts_thread_are_visible_in_the_workers():
+    def import_module():
+        module.local.tree_manager_containers = {0: "graphs"}
+        share_cuda_graphs(module)
+
+    module = SimpleNamespace(local=threading.local())
+    (thread := threading.Thread(target=import_module)).start()
+    thread.join()
+    assert module.local.tree_manager_containers == {0: "graphs"}
+
+
+def test_script_cannot_move_a_worker_to_another_gpu():
+    run_python("""
+import os
+from greedw_daemon.worker.script_isolation import keep_own_gpu
+os.environ["CUDA_VISIBLE_DEVICES"] = "1"
+keep_own_gpu()
+for chosen, expected in ("0,2", "1"), ("", ""):
+    os.environ.update(CUDA_VISIBLE_DEVICES=chosen, OTHER=chosen)
+    assert (os.environ["CUDA_VISIBLE_DEVICES"], os.environ["OTHER"]) == (expected, chosen)
+""")
+
+
+@pytest.mark.slow
+def test_offloading_keeps_values_and_views_with_a_real_allocator():
+    """The test device only imitates the resizing of a storage, which the CPU really performs."""
+    run_python("""
+import torch
+from greedw_p2p.pytorch.offloading import OffloadedTensors
+from greedw_p2p.pytorch.state.write_guard import WriteGuard
+from greedw_p2p.pytorch.tensors import Role, TensorSlot
+model = torch.nn.Linear(64, 64).bfloat16()
+view, expected = model.weight.detach().t()[3], model.weight[:, 3].tolist()
+storages = [one.untyped_storage() for one in model.parameters()]
+guard = WriteGuard([TensorSlot("weight", Role.PARAMETER, model, "weight", model.weight)])
+tensors = OffloadedTensors(torch.device("cpu"))
+tensors.offload(lambda: None)
+assert ([one.nbytes() for one in storages], model.weight.shape) == ([0, 0], (64, 64))
+others = [torch.ones(64, 32) for _ in range(8)]
+assert view.tolist() == expected
+assert [one.nbytes() for one in storages] == [8192, 0]
+tensors.restore(lambda: None)
+assert (type(model.bias), storages[1].nbytes(), guard.written()) == (torch.nn.Parameter, 128, [])
+""")

@@ -1,0 +1,34 @@
+"""Seeded combinations of the features of ``samples/composed.py``."""
+
+import os
+import random
+
+DISTRIBUTED = [
+    "accumulation",
+    "normalization",
+    "average",
+    "epoch-average",
+    "average-in-step",
+    "stop",
+    "folds",
+]
+"""Features that a job repeats, or that have no effect on it."""
+
+CHANGES = [
+    "plateau", "rate", "global", "evaluation", "moments-log", "late-average", "flag", "unfreezing",
+    "new-group", "library-attribute", "buffer", "clamping", "moments-reset", "data-attribute",
+    "one-label", "sampler", "group-reference", "moments-replaced", "moments-saved", "alias",
+    "class-weights",
+]  # fmt: skip
+"""Features after which a further job takes over."""
+
+
+def seeds(default):
+    return range(*map(int, os.environ.get("GREEDW_SCRIPT_SEEDS", default).split(":")))
+
+
+def composition(seed):
+    rng = random.Random(seed)  # noqa: S311
+    features = [*rng.sample(DISTRIBUTED, 2), *rng.sample(CHANGES, 3)]
+    is_refused = {"accumulation", "average-in-step"} <= set(features)
+    return features[1:] if is_refused else features
