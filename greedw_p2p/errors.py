@@ -56,6 +56,9 @@ NO_ROOM: Final = "has no room for the job's data"
 
 NO_ROOM_HINT: Final = "free some space there with greedw clean, or lower greedwd --free-disk SIZE"
 
+UNSUITABLE_DEVICE: Final = "the device cannot run the script"
+"""Part of every refusal because of a member's device. The job leaves such a member out."""
+
 
 class GreedwError(Exception):
     """Base class of every error that greedw raises deliberately."""

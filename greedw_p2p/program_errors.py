@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_p2p.errors import DataSetError
+from greedw_p2p.errors import UNSUITABLE_DEVICE, DataSetError
 
 _FRAMES_MAX: Final = 6
 """Maximum frames shown from the user's files, innermost last. Recursion can produce hundreds."""
@@ -63,6 +63,9 @@ class UnsupportedError(ProgramError):
 
 class UnsuitableDeviceError(ProgramError):
     """This machine's device cannot run a script, for example in its precision. Others may."""
+
+    def __str__(self) -> str:
+        return f"{UNSUITABLE_DEVICE}: {super().__str__()}"
 
 
 @contextmanager

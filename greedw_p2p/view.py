@@ -232,6 +232,7 @@ class Workload(Record, frozen=True):
         repair_interval: the mean number of rounds per parameter broadcast.
         overlap_units: the most samples in the backward pass during which buckets are sent; 0 if the
             planner expects no overlap.
+        excluded_nodes: the nodes that the job leaves out.
     """
 
     nbytes: Counter = 0
@@ -245,6 +246,7 @@ class Workload(Record, frozen=True):
     is_fallen_back: bool = False
     repair_interval: Annotated[int, msgspec.Meta(ge=1, lt=2**32)] = 1
     overlap_units: Counter = 0
+    excluded_nodes: tuple[NodeIdField, ...] = ()
 
     @property
     def units(self) -> int:
@@ -343,10 +345,11 @@ class View(Record, frozen=True, dict=True):
 
     @property
     def standby(self) -> tuple[NodeId, ...]:
-        """The standby members: those outside the active set in data-parallel mode."""
+        """The standby members: the job's members outside the active set in data-parallel mode."""
         if self.active_set is None or self.solo_trainer is not None:
             return ()
-        return tuple(node for node in self.members if node not in self.active_set.nodes)
+        others = self.active_set.nodes + self.workload.excluded_nodes
+        return tuple(node for node in self.members if node not in others)
 
     def is_after(self, index: EntryIndex, nodes: Iterable[NodeId]) -> bool:
         """Return whether this is the view after entry ``index``, with these members."""

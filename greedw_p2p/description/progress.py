@@ -9,8 +9,8 @@ import msgspec
 
 from greedw_p2p.description.local_progress import LocalSgdProgress
 from greedw_p2p.description.spec import JobSpec, Text
-from greedw_p2p.ids import Counter, StateDigestField
-from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.ids import Counter, NodeId, NodeIdField, StateDigestField
+from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.faults import Fault, group_by_cause
 from greedw_p2p.reduction.parts import (
@@ -105,6 +105,17 @@ class JobState(Record, frozen=True):
     """The values of a program's metrics, in the order of ``spec.metric_names``."""
 
     local_progress: LocalSgdProgress = LocalSgdProgress()
+    unsuitable_nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    """The members that have refused the job before its start because of their devices."""
+
+    @property
+    def excluded_nodes(self) -> tuple[NodeId, ...]:
+        """The nodes that never take part: those that the user excluded, and the unsuitable ones."""
+        return self.spec.excluded_nodes + self.unsuitable_nodes
+
+    def exclusion_cause(self, node: NodeId) -> str:
+        """Return why one of ``excluded_nodes`` is left out."""
+        return "unsuitable device" if node in self.unsuitable_nodes else "--without"
 
     @classmethod
     def started(cls, spec: JobSpec, initial_state: StateDigestField) -> Self:

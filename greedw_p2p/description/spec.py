@@ -167,11 +167,6 @@ class JobSpec(Record, frozen=True):
         return mode.solo_enabled and is_automatic and is_free and not is_benchmark(self.kind)
 
     @property
-    def allows_standby(self) -> bool:
-        """Whether members may be put on standby if the job is faster without them."""
-        return self.allows_solo and not self.excluded_nodes
-
-    @property
     def allows_overlap(self) -> bool:
         """Whether local steps should continue during an exchange.
 

@@ -6,6 +6,7 @@ from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.repair_schedule import mean_repair_interval
 from greedw_p2p.description.round_traffic import overlap_units, sent_bytes
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.view import Workload
 
@@ -14,11 +15,13 @@ def workload_after(job: JobState | None) -> Workload:
     """Return the workload of the rounds that follow an entry with this job state."""
     if job is None or job.phase is not JobPhase.RUNNING:
         return Workload()
-    return _workload_of(job.spec, is_fallen_back=job.local_progress.is_fallen_back)
+    return _workload_of(
+        job.spec, job.excluded_nodes, is_fallen_back=job.local_progress.is_fallen_back
+    )
 
 
 @lru_cache(4)  # called for every entry
-def _workload_of(spec: JobSpec, *, is_fallen_back: bool) -> Workload:
+def _workload_of(spec: JobSpec, excluded: tuple[NodeId, ...], *, is_fallen_back: bool) -> Workload:
     return Workload(
         sent_bytes(spec),
         spec.mode.plan,
@@ -26,10 +29,11 @@ def _workload_of(spec: JobSpec, *, is_fallen_back: bool) -> Workload:
         spec.mode.max_share_percent,
         spec.mode.shares,
         spec.round_size * spec.allows_solo,
-        spec.round_size * spec.allows_standby,
+        spec.round_size * (spec.allows_solo and not excluded),
         is_fallen_back=is_fallen_back,
         repair_interval=mean_repair_interval(spec),
         overlap_units=overlap_units(spec),
+        excluded_nodes=excluded,
     )
 
 

@@ -121,6 +121,9 @@ class Context:
     stored_jobs: tuple[JobId, ...] = ()
     """The queued jobs whose files are on this node's disk."""
 
+    submitted_job: JobId | None = None
+    """The newest job that was submitted on this node and has started."""
+
     lost_job: JobId | None = None
     """The newest job whose state this node does not maintain, because its worker has failed or the
     job excludes this node."""
@@ -226,7 +229,7 @@ class Context:
     def job_excludes(self, node: NodeId) -> bool:
         """Return whether the running job excludes ``node``."""
         job = None if self.ledger is None else self.ledger.running_job
-        return job is not None and node in job.spec.excluded_nodes
+        return job is not None and node in job.excluded_nodes
 
     def is_minority_state(self, state: StateDigest) -> bool:
         """Return whether this node has no state digest and most peers contradict ``state``.

@@ -49,6 +49,7 @@ from greedw_p2p.plan.shares.allocation import (
     timings_of,
 )
 from greedw_p2p.plan.shares.speeds import SUSTAINED_PERCENT_MAX
+from greedw_p2p.plan.stripe_selection import select_for_network
 from greedw_p2p.view import ActiveMembers, RoundReport, Speed, View, Workload
 
 MARGIN_PERCENT: Final = 10
@@ -230,13 +231,7 @@ def next_mode(
     if view is None or solo is not None:  # otherwise all members have just been measured
         speeds = _sustained_speeds(speeds, sustained_percent)
 
-    active = all_members
-    if (
-        active_set is not None
-        and active_set.nodes != all_members.nodes
-        and is_quorum(config, active_set.nodes)
-    ):
-        active = ActiveSet.from_record(active_set, links, workload)
+    active = _current_active_set(active_set, all_members, config, links, workload)
     planned_ns = active.planned_ns(speeds, workload)
     prediction_error_ns = next_prediction_error(
         prediction_error_ns, reports, planned_ns, is_solo=solo is not None
@@ -250,8 +245,8 @@ def next_mode(
         )
     active_set = None if active is all_members else ActiveMembers(active.nodes, active.stripes)
     state = ModeState(solo, prediction_error_ns, active_set, sustained_percent)
-    if len(all_members.nodes) == 1:
-        return replace(state, solo=all_members.nodes[0] if workload.solo_units else None)
+    if len(included := _included(all_members, workload)) == 1:
+        return replace(state, solo=included[0] if workload.solo_units else None)
 
     # Compare the solo trainers with data-parallel mode on the best active set.
     current, network = Mode(solo=solo), all_members.network
@@ -283,6 +278,30 @@ def next_mode(
         return replace(state, lost_ns=lost_ns)
     state = replace(state, switch_progress_percent=view.switch_progress_percent)
     return _with_hysteresis(state, best, costs, reports, active.planned_ns(speeds, workload))
+
+
+def _included(all_members: ActiveSet, workload: Workload) -> tuple[NodeId, ...]:
+    """Return the members that the job does not leave out."""
+    return tuple(node for node in all_members.nodes if node not in workload.excluded_nodes)
+
+
+def _current_active_set(
+    recorded: ActiveMembers | None,
+    all_members: ActiveSet,
+    config: Config,
+    links: Links,
+    workload: Workload,
+) -> ActiveSet:
+    """Return the recorded active set if it is still valid, else all of the job's members."""
+    nodes = _included(all_members, workload) or all_members.nodes
+    if recorded is not None and not workload.excluded_nodes and is_quorum(config, recorded.nodes):
+        nodes = recorded.nodes
+    if nodes == all_members.nodes:
+        return all_members
+    if recorded is not None and recorded.nodes == nodes:
+        return ActiveSet.from_record(recorded, links, workload)
+    network = links.among(nodes)
+    return ActiveSet.with_stripes(select_for_network(network, workload, ()), network, workload)
 
 
 def _with_hysteresis(

@@ -149,6 +149,13 @@ def check_entry(require: Require, before: Entry, before_id: EntryId, entry: Entr
     in_order = [m for m in before.config.ids if m in kept]
     if entry.config.is_tie_breaker_chosen:  # only the chosen member may move, and only to the front
         in_order.sort(key=lambda member: member.node != entry.config.chosen_tie_breaker)
+    if (running := running_job(entry)) is not None and in_order:
+        included = [m for m in entry.config.ids if m.node not in running.excluded_nodes]
+        if in_order[0] not in included and not entry.config.with_tie_breaker(
+            in_order[0].node
+        ).is_quorum(included):
+            # The job's members need the vote.
+            in_order.sort(key=lambda member: member != entry.config.tie_breaker.id)
     require(
         list(entry.config.ids[: len(kept)]) == in_order,
         f"{label} does not keep the members in admission order",

@@ -13,6 +13,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId, JobId, NodeId, StateDigest, short
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.node.effects import Reply
+from greedw_p2p.node.scheduling.exclusions import config_for_job
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.oracle_history import Require, running_job
 from greedw_p2p.wire.messages import JobPrepared
@@ -106,7 +107,9 @@ class QueueOracle:
         spec, prepared = job.spec, self._prepared.get(job.spec, {})
         self._require(spec.mode.choice is None, f"{label} starts {spec.id} with an open mode")
         self._require(
-            before.config.is_quorum(m for m in before.config.ids if m.node in prepared),
+            config_for_job(before.config, job.excluded_nodes).is_quorum(
+                m for m in before.config.ids if m.node in prepared
+            ),
             f"{label} starts {spec.id} in a mode that no quorum has loaded",
         )
         states = {state for reported in prepared.values() for state in reported}
@@ -121,7 +124,9 @@ class QueueOracle:
             if job.is_replicated and job not in before.queue:
                 nodes = [host.node_id for host in self._holders(job.spec.id)]
                 self._require(
-                    before.config.is_quorum(m for m in before.config.ids if m.node in nodes),
+                    config_for_job(before.config, job.spec.excluded_nodes).is_quorum(
+                        m for m in before.config.ids if m.node in nodes
+                    ),
                     f"{label} accepts {job.spec.id} before a quorum has its files",
                 )
 

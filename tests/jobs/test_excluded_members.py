@@ -34,8 +34,9 @@ def test_members_are_resolved_by_name_or_id_and_added_to_earlier_exclusions() ->
     statuses, config = members(4)
     assert resolve_excluded_nodes(["lab-2"], (), statuses, config) == (NODES[1],)
     assert resolve_excluded_nodes([NODES[1], "lab-2"], (), statuses, config) == (NODES[1],)
-    with pytest.raises(DaemonError, match="2 of 4 members would be left, and a job needs 3"):
-        resolve_excluded_nodes(["lab-2"], (NODES[0],), *members(4, here=2))
+    assert resolve_excluded_nodes(["lab-1"], (), *members(2)) == (NODES[0],)
+    with pytest.raises(DaemonError, match="1 of 4 members would be left, and a job needs 2"):
+        resolve_excluded_nodes(["lab-2", "lab-3"], (NODES[0],), *members(4, here=2))
     gone = NodeId("e" * 32)
     assert resolve_excluded_nodes(["lab-2"], (gone,), statuses, config) == (NODES[1], gone)
 
@@ -44,8 +45,7 @@ def test_members_are_resolved_by_name_or_id_and_added_to_earlier_exclusions() ->
     ("excluded", "count", "here", "message", "hint"),
     [
         ("lab-9", 3, 0, "no member is named 'lab-9'", "the members are lab-1, lab-2, lab-3"),
-        ("lab-1", 3, 0, "the job is submitted on lab-1", "on a member that takes part"),
-        ("lab-1", 2, 1, "needs 2, or half with lab-1", "greedw invite"),
+        ("lab-1", 1, 0, "0 of 1 members would be left, and a job needs 1", "greedw invite"),
     ],
 )
 def test_invalid_exclusion_is_rejected_with_hint(

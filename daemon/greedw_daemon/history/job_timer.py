@@ -164,5 +164,5 @@ class _TimedJob:
         elif entry.kind is EntryKind.ROUND:
             self._machines = tuple({part.member.node for part in entry.contributions})
         elif was_solo or not self._machines:
-            absent = {*view.standby, *self.spec.excluded_nodes}
+            absent = {*view.standby, *view.workload.excluded_nodes}
             self._machines = tuple(node for node in view.members if node not in absent)

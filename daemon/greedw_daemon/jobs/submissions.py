@@ -52,7 +52,7 @@ from greedw_p2p.log.job_mode import with_mode
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Reply, Severity
-from greedw_p2p.node.scheduling.lost_workers import exclusion_error
+from greedw_p2p.node.scheduling.exclusions import exclusion_error
 from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
 from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
 from greedw_p2p.wire.messages import ScriptImports
@@ -417,8 +417,7 @@ def resolve_excluded_nodes(
         config: the membership config in the log, or None if it is not known yet.
 
     Raises:
-        DaemonError: a name is unknown or refers to this machine, or too few members would remain
-            (exit 2).
+        DaemonError: a name is unknown, or too few members would remain (exit 2).
     """
     names = {member.id: member.name for member in members}
     excluded = set(previously_excluded)
@@ -431,13 +430,6 @@ def resolve_excluded_nodes(
                 exit_code=Exit.WRONG_USAGE,
             )
         excluded.add(nodes[0])
-    own_name = next((member.name for member in members if member.is_self), None)
-    if any(member.is_self and member.id in excluded for member in members):
-        raise DaemonError(
-            f"the job is submitted on {own_name}, which cannot be left out",
-            hint="run the command on a member that takes part",
-            exit_code=Exit.WRONG_USAGE,
-        )
     too_few = "" if config is None else exclusion_error(config, excluded, lambda node: names[node])
     if too_few:
         raise DaemonError(

@@ -302,9 +302,9 @@ class ParticipantSelection:
         )
 
     def _incapable_reason(self, member: MemberId) -> str:
-        context = self._context
-        if context.job_excludes(member.node):
-            return "is left out (--without)"
+        context, job = self._context, self._ledger().running_job
+        if job is not None and member.node in job.excluded_nodes:
+            return f"is left out ({job.exclusion_cause(member.node)})"
         if not context.peers.is_reachable(member):
             return "is not reachable"
         peer = context.peers.get(member)
@@ -330,7 +330,7 @@ def needs_trial_round(job: JobState, view: View) -> bool:
     """
     if job.spec.kind != PROGRAM or job.loss is not None:
         return False
-    return not {*job.spec.excluded_nodes, *(speed.node for speed in view.speeds)}.issuperset(
+    return not {*job.excluded_nodes, *(speed.node for speed in view.speeds)}.issuperset(
         view.members
     )
 

@@ -215,7 +215,7 @@ class ChangeReporter:
             return
         if view.solo_trainer is not None and len(view.members) > 1:
             return  # single-node mode has no shares
-        if set(job.spec.excluded_nodes).issuperset(view.members):
+        if set(job.excluded_nodes).issuperset(view.members):
             return  # all participants have left
         if view.workload.is_fallen_back:
             return  # the fastest member has all samples
@@ -300,7 +300,7 @@ class ChangeReporter:
 
 def shares_of(view: View, spec: JobSpec) -> tuple[tuple[NodeId, int], ...]:
     """Return each non-excluded member's sample count in a full round."""
-    nodes = tuple(node for node in view.members if node not in spec.excluded_nodes)
+    nodes = tuple(node for node in view.members if node not in view.workload.excluded_nodes)
     units = spec.round_samples
     micro_batch, max_share_percent = view.workload.micro_batch_size, view.workload.max_share_percent
     spans = spans_for_attempt((nodes,), units, view.share_speeds, micro_batch, max_share_percent)

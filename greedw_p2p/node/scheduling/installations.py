@@ -2,7 +2,7 @@
 
 An installing node reports its activity to all members every second. The reports only inform the
 user and extend the timeout of a submission; the leader waits for such a node as for any member that
-is loading a program.
+is loading a program. A node that joins with an unsuitable device reports a failure in the same way.
 """
 
 from typing import Final
@@ -12,6 +12,7 @@ from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.events import InstallProgress
 from greedw_p2p.node.scheduling.job_data import REPORT_TTL_US, join_names
+from greedw_p2p.node.scheduling.refusals import left_out_note
 from greedw_p2p.wire.messages import InstallStatus
 
 INSTALLING: Final = "installing packages"
@@ -64,9 +65,11 @@ class Installations:
         )
 
     def warnings_of(self, job: JobId) -> tuple[str, ...]:
-        """Return a warning for each node that a job runs without, because it lacks packages."""
+        """Return a warning for each node that lacks a job's packages or a suitable device."""
+        name_of = self._context.name_of
         return tuple(
-            f"{self._context.name_of(member.node)} cannot run it: {failure}"
+            left_out_note(name_of(member.node), failure)
+            or f"{name_of(member.node)} cannot run it: {failure}"
             for (of, member), failure in self._failures.items()
             if of == job
         )

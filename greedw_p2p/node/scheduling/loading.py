@@ -7,6 +7,7 @@ Rules:
 2. A job that has waited is loaded from the member's own copy, once the previous job's final state
    is saved.
 3. A job is unloaded if it leaves the queue without starting, or if no leader asks for it anymore.
+4. A submitter that the job excludes keeps its worker until the start, to serve the initial state.
 """
 
 from collections.abc import Callable
@@ -99,6 +100,8 @@ class JobLoading:
         if job is None:
             return
         if request.job not in self._loads:
+            if context.me.node in job.spec.excluded_nodes:
+                return
             if not job.is_immediate and not self._can_load_copy(leader, request.job):
                 return
             self._loads[request.job] = _Load(job, job.spec, context.now_us)
@@ -150,7 +153,8 @@ class JobLoading:
     def _answer(self, load: _Load) -> None:
         """Send a refusal or the readiness, or first change to the leader's mode."""
         out, request = self._context.out, load.request
-        if load.leader is None or request is None:
+        is_excluded = self._context.me.node in load.spec.excluded_nodes
+        if load.leader is None or request is None or is_excluded:
             return
         if load.refusal:
             out.send(load.leader, JobPrepared(request.job, load.refusal))

@@ -6,12 +6,8 @@ to run users' programs. The node then catches up with the job, and stops countin
 as it can compute.
 """
 
-from collections.abc import Callable, Collection
-from typing import Final
-
-from greedw_p2p.config import Config
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.ids import JobId, MemberId, NodeId
+from greedw_p2p.ids import JobId, MemberId
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.reduction.faults import Fault, group_by_cause
@@ -80,9 +76,10 @@ class LostWorkers:
         if running is None or config is None:
             return {}
         excluded = {
-            member: f"{self._context.name_of(member.node)} is left out (--without)"
+            member: f"{self._context.name_of(member.node)} is left out "
+            f"({running.exclusion_cause(member.node)})"
             for member in config.ids
-            if member.node in running.spec.excluded_nodes
+            if member.node in running.excluded_nodes
         }
         reported = self._reported_failures.get(running.spec.id, {})
         return excluded | {
@@ -111,7 +108,9 @@ class LostWorkers:
         """Record that a job starts without this node, or discard the failures of an ended job."""
         context = self._context
         if is_start and context.job_excludes(context.me.node):
-            context.lost_job, context.lost_job_reason = job.spec.id, EXCLUDED_REASON
+            cause = job.exclusion_cause(context.me.node)
+            context.lost_job = job.spec.id
+            context.lost_job_reason = f"it was started without this machine ({cause})"
         if self._running_job() is None:
             self._reported_failures.pop(job.spec.id, None)
             if self._own_failure is not None and self._own_failure[0] == job.spec.id:
@@ -127,24 +126,3 @@ class LostWorkers:
     def _running_job(self) -> JobState | None:
         ledger = self._context.ledger
         return None if ledger is None else ledger.running_job
-
-
-EXCLUDED_REASON: Final = "it was started without this machine (--without)"
-
-
-def exclusion_error(
-    config: Config, without: Collection[NodeId], name_of: Callable[[NodeId], str]
-) -> str:
-    """Return why a job cannot exclude the given nodes; empty if the rest are a quorum."""
-    remaining = [member for member in config.ids if member.node not in without]
-    if config.is_quorum(remaining):
-        return ""
-    total, needed = len(config.members), len(config.members) // 2 + 1
-    named = " and ".join(name_of(node) for node in config.nodes if node in without)
-    text = (
-        f"without {named}, {len(remaining)} of {total} members would be left, and a job needs "
-        f"{needed}"
-    )
-    return (
-        text if 2 * len(remaining) != total else f"{text}, or half with {name_of(config.nodes[0])}"
-    )

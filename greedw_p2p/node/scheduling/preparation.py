@@ -12,10 +12,13 @@ Rules:
    catches up later.
 4. A refusal fails an immediate job, whose user can exclude the member. A job that has waited starts
    without that member, and fails only if the others are not a quorum. So does any job if the
-   member lacks only disk space.
+   member lacks only disk space or a suitable device.
+5. A submitter that the job excludes gets the requests too, for its user. It does not answer them.
 """
 
 from typing import Final
+
+import msgspec
 
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.progress import JobState
@@ -25,8 +28,8 @@ from greedw_p2p.log.job_queue import QueuedJob
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.peers.reachability import split_by_reach
+from greedw_p2p.node.scheduling.exclusions import exclusion_error
 from greedw_p2p.node.scheduling.job_data import DATA_WAIT_US, JobDataFetcher
-from greedw_p2p.node.scheduling.lost_workers import exclusion_error
 from greedw_p2p.node.scheduling.queue_changes import QueueChanges
 from greedw_p2p.node.scheduling.refusals import Refusals, needs_all_answers
 from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
@@ -81,6 +84,8 @@ class Preparation:
         cut_off = split_by_reach(context, origin)[1] if self.job.is_immediate else ()
         direct = tuple(member for member in able if member not in cut_off)
         self._ask(direct, self.job.origin)
+        if origin.node in self.job.spec.excluded_nodes:
+            context.out.send(origin, self.request(self.job.origin))
         # All members reach the leader, so it relays the initial state. If the job excludes the
         # leader, another member does.
         others = (member for member in direct if member in self._ready and member != origin)
@@ -130,7 +135,9 @@ class Preparation:
         job = self.job
         if not self._has_compared_modes or not self._is_ready():
             return None
-        return JobState.started(job.spec_in(self._chosen), self._initial_state())
+        started = JobState.started(job.spec_in(self._chosen), self._initial_state())
+        unsuitable = tuple(filter(self._ledger.config.find, self._refusals.unsuitable_nodes))
+        return msgspec.structs.replace(started, unsuitable_nodes=unsuitable)
 
     def first_reports(self) -> tuple[RoundReport, ...]:
         """Return the members' timings as the reports of the entry that starts the job."""
@@ -144,8 +151,10 @@ class Preparation:
         if error := exclusion_error(config, spec.excluded_nodes, context.name_of):
             return error
         if self._tolerates_refusals():
-            has_quorum = config.is_quorum(self._able())
-            return "" if has_quorum else refusals.text(context, spec, self.origin, ())
+            if refusals.config_for(config, spec).is_quorum(self._able()):
+                return ""
+            if not refusals.unsuitable_nodes:  # else the error says whether any member can run it
+                return refusals.text(context, spec, self.origin, ())
         # If the origin refused, it has already replied to its user. A data transfer may take hours,
         # so it is not waited for.
         is_loading = (
@@ -171,15 +180,16 @@ class Preparation:
         if self._awaited() or not self._tolerates_refusals():
             return False
         ready = (member for member in self._able() if member in self._ready)
-        return self._ledger.config.is_quorum(filter(self._context.peers.is_reachable, ready))
+        config = self._refusals.config_for(self._ledger.config, self.job.spec)
+        return config.is_quorum(filter(self._context.peers.is_reachable, ready))
 
     def _tolerates_refusals(self) -> bool:
-        return not self.job.is_immediate or self._refusals.are_for_disk_space(self.origin)
+        return not self.job.is_immediate or self._refusals.are_tolerated(self.origin)
 
     def _able(self) -> tuple[MemberId, ...]:
         """Return the members that are not excluded and have not refused the job."""
-        excluded, refused = self.job.spec.excluded_nodes, self._refusals.reasons
-        members = self._ledger.config.ids
+        excluded = self.job.spec.excluded_nodes + self._refusals.unsuitable_nodes
+        members, refused = self._ledger.config.ids, self._refusals.reasons
         return tuple(m for m in members if m.node not in excluded and m not in refused)
 
     def _unanswered(self) -> tuple[MemberId, ...]:

@@ -8,7 +8,8 @@ Rules:
 2. A job is marked as replicated when the members that have stored it are a quorum. They must be all
    reachable members that take part, or after ``ALL_MEMBERS_WAIT_TICKS`` at least two.
 3. A waiting job is dropped if a user stops it, if a member refuses it before it is replicated, or
-   if it cannot start. Members without disk space do not count while the others are a quorum.
+   if it cannot start. Members without disk space or a suitable device do not count while the others
+   are a quorum.
 4. A job that is not replicated, or is next to start, is also dropped if no reachable node has had
    its files for ``FILES_WAIT_TICKS``. It would block the jobs behind it.
 """
@@ -72,8 +73,8 @@ class QueueChanges:
             return
         refusals, origin = self._refusals.setdefault(message.job, Refusals()), self.origin_of(job)
         refusals.add(sender, message.refusal, context.now_us)
-        has_quorum = ledger.config.is_quorum(self._able(job, ledger))
-        if not (has_quorum and refusals.are_for_disk_space(origin)):
+        has_quorum = refusals.config_for(ledger.config, job.spec).is_quorum(self._able(job, ledger))
+        if not (has_quorum and refusals.are_tolerated(origin)):
             self.drop(job, JobPhase.FAILED, refusals.text(context, job.spec, origin, ()))
 
     def origin_of(self, job: QueuedJob) -> MemberId:
@@ -155,7 +156,8 @@ class QueueChanges:
     def _is_replicated(self, job: QueuedJob, ledger: Ledger) -> bool:
         config, peers = ledger.config, self._context.peers
         holders = [member for member in self.holders(job.spec.id) if member in config]
-        if not config.is_quorum(holders):
+        refusals = self._refusals.get(job.spec.id, Refusals())
+        if not refusals.config_for(config, job.spec).is_quorum(holders):
             return False
         has_waited = self._waiting_ticks.get(job.spec.id, 0) >= ALL_MEMBERS_WAIT_TICKS
         return (has_waited and len(holders) > 1) or all(

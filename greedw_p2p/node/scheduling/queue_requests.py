@@ -30,8 +30,8 @@ from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Reply, UnloadJob
 from greedw_p2p.node.events import JobStored, SubmitJob
 from greedw_p2p.node.peers.reachability import reachable_through
+from greedw_p2p.node.scheduling.exclusions import config_for_job, exclusion_error
 from greedw_p2p.node.scheduling.loading import JobLoading
-from greedw_p2p.node.scheduling.lost_workers import exclusion_error
 from greedw_p2p.node.scheduling.queue_storage import QueueStorage
 from greedw_p2p.plan.mode_records import ChosenMode, StepTime
 from greedw_p2p.wire.messages import Propose, RequestFault, RequestKind
@@ -166,7 +166,7 @@ class QueueRequests:
         context, config = self._context, self._context.config
         if config is None or not context.can_serve_requests:
             return False
-        return config.is_quorum(
+        return config_for_job(config, request.job.spec.excluded_nodes).is_quorum(
             member
             for member in config.ids
             if member.node not in request.job.spec.excluded_nodes
@@ -225,4 +225,6 @@ def _forecast_mode(context: Context, job: QueuedJob, own: StepTime) -> ChosenMod
         for member in ledger.config.ids
         if member.node not in spec.excluded_nodes and context.peers.is_reachable(member)
     }
+    if not times:
+        return None
     return choose_job_mode(spec, ledger.view, ledger.config, times, job.origin, job.noise_scale)

@@ -5,14 +5,15 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from greedw_p2p.config import Config
 from greedw_p2p.description.kinds import PROGRAM, training_kinds
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import NO_ROOM
-from greedw_p2p.ids import MemberId
+from greedw_p2p.errors import NO_ROOM, UNSUITABLE_DEVICE
+from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.node.context import Context
+from greedw_p2p.node.scheduling.exclusions import config_for_job, exclusion_error
 from greedw_p2p.node.scheduling.job_data import join_names
-from greedw_p2p.node.scheduling.lost_workers import exclusion_error
 
 ANSWER_WAIT_US: Final = 2_000_000
 """Time that the leader waits for the other members' answers after the first refusal."""
@@ -34,6 +35,12 @@ def needs_all_answers(spec: JobSpec) -> bool:
     return spec.kind == PROGRAM or bool(spec.data_dir)
 
 
+def left_out_note(name: str, reason: str) -> str:
+    """Return the user's note for a refusal that does not fail a job; empty for any other."""
+    is_tolerated = NO_ROOM in reason or UNSUITABLE_DEVICE in reason
+    return f"{name} is left out: {reason}"[:TEXT_CHARS_MAX] if is_tolerated else ""
+
+
 @dataclass(slots=True)
 class Refusals:
     """The members that cannot run a submitted job, with their reasons."""
@@ -47,9 +54,18 @@ class Refusals:
             self._first_refusal_us = now_us
         self.reasons[member] = reason
 
-    def are_for_disk_space(self, origin: MemberId) -> bool:
-        """Return whether all refusals, if any, are for a full disk that is not the submitter's."""
-        return all(m != origin and NO_ROOM in reason for m, reason in self.reasons.items())
+    @property
+    def unsuitable_nodes(self) -> tuple[NodeId, ...]:
+        """The nodes whose devices cannot run the job, sorted."""
+        return tuple(sorted({m.node for m, r in self.reasons.items() if UNSUITABLE_DEVICE in r}))
+
+    def config_for(self, config: Config, spec: JobSpec) -> Config:
+        """Return the config in which the job would run."""
+        return config_for_job(config, spec.excluded_nodes + self.unsuitable_nodes)
+
+    def are_tolerated(self, origin: MemberId) -> bool:
+        """Return whether each refusal is for a device or a full disk, and not the submitter's."""
+        return all(m != origin and left_out_note("", r) for m, r in self.reasons.items())
 
     def should_decline(self, awaited: Sequence[MemberId], now_us: int, *, is_loading: bool) -> bool:
         """Return whether to decline the job now.
@@ -67,6 +83,7 @@ class Refusals:
         """Return the refusal for the job's user; the ``awaited`` members have not answered."""
         groups = _grouped(sorted((context.name_of(m.node), r) for m, r in self.reasons.items()))
         ending = _exclusion_hint(context, spec, origin, self.reasons)
+        ending = ending or self._device_hint(context, spec)
         if awaited and needs_all_answers(spec):
             names = join_names(sorted(context.name_of(member.node) for member in awaited))
             ending = f"\nNot checked (no answer in time): {names}{ending}"
@@ -79,6 +96,19 @@ class Refusals:
             for names, reason in groups
         ]
         return ("\n".join(lines) + ending)[:TEXT_CHARS_MAX]
+
+    def _device_hint(self, context: Context, spec: JobSpec) -> str:
+        """Return what to do if too few members have a suitable device; otherwise empty."""
+        config, without = context.config, {*spec.excluded_nodes, *self.unsuitable_nodes}
+        if config is None or not self.unsuitable_nodes:
+            return ""
+        if without.issuperset(config.nodes):
+            return "\nNo member of the job can run it. Change the script, or add a machine."
+        error = exclusion_error(config, without, context.name_of)
+        return error and (
+            f"\nToo few members can run it: {error}. Change the script, add a machine, or stop "
+            "an unsuitable one with greedw down."
+        )
 
 
 def _grouped(reasons: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:

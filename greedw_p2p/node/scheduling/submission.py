@@ -16,9 +16,9 @@ from dataclasses import dataclass
 
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import NO_ROOM
+from greedw_p2p.errors import UNSUITABLE_DEVICE
 from greedw_p2p.ids import JobId, MemberId
-from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX, TICK_US
+from greedw_p2p.limits import MEMBERS_MAX, TICK_US
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.log.history import JOB_HISTORY_MAX
 from greedw_p2p.log.job_queue import JobQueue
@@ -26,6 +26,7 @@ from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Reply, UnloadJob
 from greedw_p2p.node.events import (
+    InstallProgress,
     JobLoaded,
     JobRefused,
     JobStored,
@@ -42,6 +43,7 @@ from greedw_p2p.node.scheduling.preparation import Preparation
 from greedw_p2p.node.scheduling.queue_changes import QueueChanges
 from greedw_p2p.node.scheduling.queue_requests import QueueRequests
 from greedw_p2p.node.scheduling.queue_storage import QueueStorage
+from greedw_p2p.node.scheduling.refusals import left_out_note
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import (
     DataFetchStatus,
@@ -184,6 +186,8 @@ class JobSubmission:
         if event.job in self._loading:
             self._refuse(event.job, event.reason)
         elif self._is_running(event.job):
+            if UNSUITABLE_DEVICE in event.reason:
+                self.installations.report(InstallProgress(event.job, "", event.reason))
             self.lost_workers.record_failure(
                 event.job, f"cannot join the running job: {event.reason}"
             )
@@ -235,9 +239,8 @@ class JobSubmission:
             self._forward_warning(message)
         if (preparation := self._preparation_of(message.job)) is not None:
             preparation.on_prepared(sender, message)
-            if NO_ROOM in message.refusal:
-                note = f"{self._context.name_of(sender.node)} is left out: {message.refusal}"
-                self._forward_warning(JobPrepared(message.job, "", note=note[:TEXT_CHARS_MAX]))
+            if note := left_out_note(self._context.name_of(sender.node), message.refusal):
+                self._forward_warning(JobPrepared(message.job, "", note=note))
         elif message.refusal and self._context.ledger is not None:
             self.queue_changes.on_refusal(sender, message, self._context.ledger)
 
@@ -248,7 +251,8 @@ class JobSubmission:
 
     def warnings_of(self, job: JobId) -> tuple[str, ...]:
         """Return the members' warnings about a job that was submitted on this node."""
-        return *self._warnings.get(job, ()), *self.installations.warnings_of(job)
+        warnings = *self._warnings.get(job, ()), *self.installations.warnings_of(job)
+        return tuple(dict.fromkeys(warnings))
 
     def describe_progress(self, job: JobId) -> str:
         """Describe the data transfers and installations for a job; empty if there are none."""
@@ -319,6 +323,7 @@ class JobSubmission:
     def committed(self, entry: Entry) -> None:
         """Reply to the requests whose effect is now in the log."""
         assert self._context.ledger is not None, "a committed entry is in the ledger"
+        me, queue = self._context.me.node, (*self._queue, *entry.queue)
         self._follow_queue(self._context.ledger)
         job = entry.job
         if job is None or job.spec.id != self._started_job:
@@ -329,6 +334,10 @@ class JobSubmission:
         is_start = not ended and self._started_job != job.spec.id
         if is_start:
             self._started_job = job.spec.id
+            if any((queued.spec.id, queued.origin) == (job.spec.id, me) for queued in queue):
+                self._context.submitted_job = job.spec.id
+            if me in job.excluded_nodes:
+                self._loading.unload(job.spec.id)
             if not self._loading.has_initial_state(job):
                 self._context.drop_state()
             self._loading.forget(job.spec.id)

@@ -176,7 +176,9 @@ class CheckpointScheduler:
     def _is_sole_members_first_round(self, entry: Entry, job: JobState) -> bool:
         config, spec = self._context.config, job.spec
         is_first = entry.kind is EntryKind.ROUND and job.next_round == spec.first_round + 1
-        return is_first and spec.kind == PROGRAM and config is not None and len(config.ids) == 1
+        if not is_first or spec.kind != PROGRAM or config is None:
+            return False
+        return sum(not self._context.job_excludes(node) for node in config.nodes) == 1
 
     def _write(self, ledger: Ledger, state: StateDigest) -> None:
         if self._last_requested_index == ledger.index:

@@ -6,8 +6,8 @@ Rules:
    the state is copied as plain bytes from a peer's checkpoint to a local one.
 2. A node needs the final state if the job ended during its current incarnation, if it has an older
    checkpoint of the job, or if an earlier incarnation was a member and was down when the job ended.
-   It does not need the state if it was excluded, if its worker had failed, or if the job saves no
-   final state.
+   It does not need the state if its worker had failed, or if the job saves no final state. An
+   excluded node needs it only if it has submitted the job, and no script fetches the state.
 3. Of the peers that announce the state in their heartbeats, the nearest is asked first. That peer
    has no worker either, so it replies once it has written its own checkpoint.
 4. Failed peers are retried after a pause, for up to ``RETRY_PERIOD_US``. After that, or when
@@ -208,7 +208,9 @@ class FinalStateTransfer:
     def _needs_final_state(self, job: JobState) -> bool:
         """Return whether this node should have the final state of an ended job."""
         context, spec = self._context, job.spec
-        if spec.id == context.lost_job or context.me.node in spec.excluded_nodes:
+        if context.me.node in job.excluded_nodes:
+            return spec.id == context.submitted_job and spec.run is None and saves_final_state(job)
+        if spec.id == context.lost_job:
             return False
         local_checkpoint = context.boot.checkpoint
         has_older_checkpoint = (

@@ -1,0 +1,174 @@
+"""Jobs run without their submitter, and without members whose devices are unsuitable."""
+
+import random
+
+import pytest
+
+from greedw_p2p.description.mode import ExecutionMode, OpenChoice
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.tasks import TrainingTask, UpdateRule
+from greedw_p2p.ids import ContentDigest, JobId
+from greedw_p2p.node.events import SubmitJob
+from greedw_p2p.program_errors import UnsuitableDeviceError
+from greedw_p2p.testing.cluster import INITIAL_STATE, JOB_SIZES, SimCluster, measured_step_time
+from tests.node.scheduling.test_queue import (
+    LONG,
+    SECOND_US,
+    busy,
+    queue,
+    reply_to,
+    status_of,
+    wait_for_state,
+)
+
+JOB = JobId("sim-mixed")
+REFUSAL = str(UnsuitableDeviceError("it has no bfloat16"))
+AUTO = ExecutionMode(solo_enabled=True)
+MODES = {
+    "together": ExecutionMode(solo_enabled=False),
+    "auto": AUTO,
+    "fastest": ExecutionMode(
+        solo_enabled=True, choice=OpenChoice(may_quantize=True), is_fastest=True
+    ),
+}
+
+
+def submit_without_first(
+    cluster: SimCluster, mode: ExecutionMode = AUTO, epochs: int = 8, origin: int = 0
+) -> None:
+    """Submit a job that excludes host 0, which is the tie-breaker."""
+    for host in cluster.hosts:
+        host.unit_us = 20_000
+    host, task = cluster.hosts[origin], TrainingTask(1, UpdateRule(0.1, 0.9))
+    fields = JOB, "mnist-2nn", "", ContentDigest(b"data"), 64, 8, epochs, 16, task, mode, JOB_SIZES
+    spec = JobSpec(*fields, excluded_nodes=(cluster.hosts[0].node_id,))
+    host.load_for_submission(spec, INITIAL_STATE)
+    step_time = measured_step_time(spec, host.unit_us)
+    host.deliver(SubmitJob(77, spec, INITIAL_STATE, step_time, may_queue=True))
+
+
+def wait_for_progress(cluster: SimCluster, number: int, job: JobId = JOB) -> None:
+    before = status_of(cluster, number, job).round
+    cluster.run_until(
+        lambda: status_of(cluster, number, job).round > before + 20, within_us=60 * SECOND_US
+    )
+
+
+def has_vote(cluster: SimCluster, number: int) -> bool:
+    return cluster.oracle.liveness.newest_config().nodes[0] == cluster.hosts[number].node_id
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("hosts", [2, 3, 4])
+def test_excluded_submitter_has_no_worker_and_gets_the_final_state(hosts: int, mode: str) -> None:
+    cluster = SimCluster.formed(hosts, seed=hosts)
+    submit_without_first(cluster, MODES[mode])
+    reply = reply_to(cluster, 0, JOB)
+    assert (reply.error, reply.chosen.members) == ("", hosts - 1)
+    wait_for_state(cluster, JOB, "running")
+    assert not cluster.hosts[0].workers
+    assert has_vote(cluster, 0) == (hosts > 2)
+    wait_for_state(cluster, JOB, "finished")
+    cluster.run_for(3 * SECOND_US)
+    assert any(note.event == "last state fetched" for note in cluster.hosts[0].notes)
+    wait_for_state(cluster, cluster.submit(0), "finished")
+
+
+@pytest.mark.parametrize(("hosts", "origin"), [(2, 0), (2, 1), (3, 0)])
+def test_queued_job_runs_without_the_tie_breaker(hosts: int, origin: int) -> None:
+    cluster, first = busy(hosts)
+    submit_without_first(cluster, origin=origin)
+    assert reply_to(cluster, origin, JOB).error == ""
+    cluster.stop_job(0, first)
+    wait_for_state(cluster, JOB, "running")
+    assert not cluster.hosts[0].workers
+    wait_for_state(cluster, JOB, "finished")
+
+
+def test_only_included_member_trains_solo_and_returns_the_vote_to_the_chosen_member() -> None:
+    cluster = SimCluster.formed(2, seed=1)
+    cluster.choose_tie_breaker(0, "host-0")
+    cluster.run_for(SECOND_US)
+    submit_without_first(cluster, epochs=LONG)
+    assert wait_for_state(cluster, JOB, "running").mode.solo_trainer == "host-1"
+    wait_for_progress(cluster, 0)
+    assert has_vote(cluster, 1)
+    cluster.stop_job(0, JOB)
+    cluster.run_until(lambda: has_vote(cluster, 0), within_us=20 * SECOND_US)
+
+
+def test_job_continues_when_one_of_two_included_members_leaves() -> None:
+    cluster = SimCluster.formed(3, seed=2)
+    submit_without_first(cluster, epochs=LONG)
+    assert wait_for_state(cluster, JOB, "running").mode.standby == ()
+    cluster.leave(1)
+    cluster.run_until(lambda: has_vote(cluster, 2), within_us=30 * SECOND_US)
+    wait_for_progress(cluster, 0)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_job_without_its_submitter_finishes_after_a_restart(seed: int) -> None:
+    rng, hosts = random.Random(seed), 2 + seed % 2  # noqa: S311
+    cluster = SimCluster.formed(hosts, seed)
+    submit_without_first(cluster, rng.choice(list(MODES.values())), epochs=20)
+    wait_for_state(cluster, JOB, "running")
+    cluster.run_until(lambda: bool(cluster.hosts[1].disk.checkpoints()), within_us=20 * SECOND_US)
+    cluster.run_for(rng.randrange(3 * SECOND_US))
+    victim = seed // 2 % hosts
+    cluster.crash(victim)
+    cluster.run_for(rng.randrange(8 * SECOND_US))
+    cluster.restart(victim)
+    wait_for_state(cluster, JOB, "finished", within_s=120)
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+@pytest.mark.parametrize(("hosts", "unsuitable"), [(2, 0), (2, 1), (3, 0), (3, 2)])
+def test_unsuitable_member_is_left_out_with_a_note(
+    hosts: int, unsuitable: int, is_queued: bool
+) -> None:
+    (cluster, first), origin = busy(hosts), (unsuitable + 1) % hosts
+    job = queue(cluster, origin, LONG) if is_queued else None
+    cluster.hosts[unsuitable].refusal_reason = REFUSAL
+    cluster.stop_job(0, first)
+    wait_for_state(cluster, first, "stopped")
+    job = job or queue(cluster, origin, LONG)
+    wait_for_state(cluster, job, "running")
+    wait_for_progress(cluster, origin, job)
+    name = f"host-{unsuitable}"
+    assert status_of(cluster, origin, job).warnings == (f"{name} is left out: {REFUSAL}",)
+    for status in map(cluster.status, range(hosts)):
+        assert [member.name for member in status.members if member.left_out] == [name]
+        assert status.health_warnings == ()
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+def test_unsuitable_joiner_is_left_out_with_a_note(hosts: int) -> None:
+    cluster = SimCluster.formed(hosts, seed=4)
+    cluster.crash(1)
+    for host in cluster.hosts:
+        host.unit_us = 20_000
+    job = queue(cluster, 0, LONG)
+    cluster.hosts[1].refusal_reason = REFUSAL
+    cluster.restart(1)
+    note = f"host-1 is left out: {REFUSAL}"
+    cluster.run_until(lambda: note in status_of(cluster, 0, job).warnings, within_us=30 * SECOND_US)
+    wait_for_progress(cluster, 0, job)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "unsuitable", "error"),
+    [
+        (2, [1], "No member of the job can run it"),
+        (3, [1, 2], "No member of the job can run it"),
+        (3, [1], "Too few members can run it: without host-0 and host-1, 1 of 3 members"),
+    ],
+)
+def test_job_is_refused_if_too_few_devices_suit_it(
+    hosts: int, unsuitable: list[int], error: str
+) -> None:
+    cluster = SimCluster.formed(hosts, seed=6)
+    for number in unsuitable:
+        cluster.hosts[number].refusal_reason = REFUSAL
+    submit_without_first(cluster)
+    assert f"cannot run it: {REFUSAL}\n{error}" in reply_to(cluster, 0, JOB).error
+    assert has_vote(cluster, 0)
