@@ -36,6 +36,11 @@ replace the loops over epochs and batches, with their backward() and step(), by 
             ...  # evaluate and save as before
 """
 
+_ACCESS_DENIED: Final = re.compile(
+    r"GatedRepoError|gated (repo|dataset)|\b40[13]:? (Client Error|Unauthorized|Forbidden)"
+)
+"""Matches the errors of huggingface_hub, datasets, requests, httpx and urllib."""
+
 _USAGE_ERROR: Final = 2
 """The exit code of argparse and click."""
 
@@ -90,8 +95,24 @@ def wrap_user_errors(directory: Path, operation: str, hint: str = "") -> Generat
             hint = f"install it: {install_command([package])}"
         if isinstance(error, SystemExit) and error.code == _USAGE_ERROR:
             hint = "if it parses its command line, give its arguments after --: FILE -- --its args"
+        hint = _access_hint(error) or hint
         lines = "".join(f"\n{line}" for line in _user_frames(error, directory))
         raise ProgramError(f"{operation} failed: {_truncate(message)}{lines}", hint=hint) from error
+
+
+def _access_hint(error: BaseException) -> str:
+    """Return the remedy if a server has denied access in an error or its causes; else empty."""
+    if not _ACCESS_DENIED.search("".join(traceback.format_exception(error, limit=0))):
+        return ""
+    if os.environ.get("HF_TOKEN"):
+        return (
+            "A server has denied access, although HF_TOKEN is set. Check that the token is valid, "
+            "and that its account may use the model. To pass another token: --env NAME"
+        )
+    return (
+        "A server has denied access. For a gated or private Hugging Face model, export HF_TOKEN "
+        "and add --env HF_TOKEN to the command, or log in on that machine: hf auth login"
+    )
 
 
 def install_command(requirements: Sequence[str], python: str = sys.executable) -> str:

@@ -26,7 +26,7 @@ from greedw_p2p.programs.numpy_backend import numpy_model_file, trained_arrays
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.stored_model import model_file_of, model_file_path, read_model_file
 from greedw_p2p.programs.type_guards import is_mapping
-from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.launch import LaunchSettings, is_secret_variable
 
 
 def model_file_without_data(program: Program, model: Any, checksum: int) -> ModelFile | None:  # noqa: ANN401
@@ -107,8 +107,9 @@ class TrainedProgram:
         self._prepare()
         gc.collect()  # an earlier model has reference cycles, and two may not fit in memory
         launch = LaunchSettings.read(Path(self.spec.data_dir).parent)
-        for name in launch.referenced_variables:
-            os.environ.pop(name, None)
+        for name in launch.inherited_variables(os.environ):
+            if not is_secret_variable(name, os.environ[name]):  # the model file has no credentials
+                del os.environ[name]
         launch = msgspec.structs.replace(launch, variables=self._variables | launch.variables)
         program = open_program(Path(path or self.spec.data_dir), launch, seed)
         try:

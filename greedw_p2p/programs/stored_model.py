@@ -17,6 +17,7 @@ from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Program
 from greedw_p2p.record import pack, unpack
+from greedw_p2p.shipping.launch import is_secret_variable
 
 _CHECKSUM_BYTES: Final = 4
 
@@ -25,7 +26,9 @@ def model_file_of(program: Program, backend: ModelBackend) -> ModelFile:
     """Return the model file for a model that has passed its dry run."""
     locations = FlatLayout.from_arrays(backend.buffers, backend.trained).locations
     variables = {
-        n: os.fsencode(os.environ[n]) for n in program.launch.inherited_variables(os.environ)
+        n: os.fsencode(os.environ[n])
+        for n in program.launch.inherited_variables(os.environ)
+        if not is_secret_variable(n, os.environ[n])
     }
     return msgspec.structs.replace(backend.model_file(locations), variables=variables)
 

@@ -3,12 +3,13 @@
 The working directory holds a copy of the program's files. ``sys.argv`` has the file name and the
 arguments that followed ``--``. The environment is that of the machine's daemon, plus the variables
 of ``--env``. Arguments and variables are packed with the program, so they reach every member and
-last as long as the job's checkpoints.
+last as long as the job's checkpoints. Of a credential, only the name is packed.
 """
 
 import ast
 import os
 import re
+import secrets
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -50,6 +51,11 @@ _SECRET: Final = re.compile(
 )
 """Matches the start of a ``NAME=VALUE`` that probably holds a credential."""
 
+_SECRET_CHARS_MIN: Final = 8
+"""A shorter value is a setting, such as ``EOS_TOKEN=</s>``, unless its name says otherwise."""
+
+_CERTAIN_NAME: Final = re.compile(r"(\w*(PASSWORD|PASSWD|SECRET|API_KEY)|HF_TOKEN)", re.IGNORECASE)
+
 
 class LaunchSettings(Record, frozen=True):
     """A program's arguments and variables, as bytes because they need not be valid UTF-8.
@@ -57,12 +63,17 @@ class LaunchSettings(Record, frozen=True):
     ``origin`` is the directory from which the files were copied, on the machine that started the
     job. ``referenced_variables`` names the environment variables that the source appears to read
     and that ``--env`` does not set.
+
+    ``credential_names`` lists the variables whose values are not packed. If there are any,
+    ``nonce`` is random, so that programs with different values have different digests.
     """
 
     arguments: tuple[bytes, ...] = ()
     variables: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
     origin: bytes = b""
     referenced_variables: tuple[str, ...] = ()
+    credential_names: tuple[str, ...] = ()
+    nonce: bytes = b""
 
     @classmethod
     def create(
@@ -75,9 +86,14 @@ class LaunchSettings(Record, frozen=True):
         """
         given = dict(map(_parse_variable, variables))
         referenced_variables = tuple(sorted(set(_referenced_variables(bundle)) - set(given)))
-        return cls(
-            tuple(map(os.fsencode, arguments)), given, os.fsencode(origin), referenced_variables
-        )
+        names = tuple(n for n, value in given.items() if is_secret_variable(n, os.fsdecode(value)))
+        encoded, nonce = tuple(map(os.fsencode, arguments)), secrets.token_bytes(16 if names else 0)
+        return cls(encoded, given, os.fsencode(origin), referenced_variables, names, nonce)
+
+    @property
+    def credentials(self) -> dict[str, bytes]:
+        """The credentials among the variables; empty for settings that were read from a file."""
+        return {n: value for n, value in self.variables.items() if n in self.credential_names}
 
     @classmethod
     def read(cls, directory: Path) -> Self:
@@ -94,8 +110,10 @@ class LaunchSettings(Record, frozen=True):
             raise ProgramError(f"the program's arguments cannot be read: {error}") from error
 
     def added_to(self, bundle: Bundle) -> Bundle:
-        """Return the bundle with these settings added as ``LAUNCH_FILE``."""
-        return Bundle(bundle.main, {**bundle.files, LAUNCH_FILE: pack(self)})
+        """Return the bundle with these settings added as ``LAUNCH_FILE``, without credentials."""
+        public = {n: value for n, value in self.variables.items() if n not in self.credential_names}
+        stored = msgspec.structs.replace(self, variables=public)
+        return Bundle(bundle.main, {**bundle.files, LAUNCH_FILE: pack(stored)})
 
     def enter(self, path: Path) -> "Argv":
         """Prepare this process for importing the program's main file."""
@@ -138,15 +156,30 @@ def portable_variables(variables: Mapping[str, str]) -> dict[str, str]:
         for name, value in variables.items()
         if _NAME.fullmatch(name)
         and not any(pattern.fullmatch(name) for pattern in local)
-        and not _SECRET.match(f"{name}={value}")
-        and not may_hold_secret(name, os.fsencode(value))
+        and not _may_be_secret(name, value)
     }
+
+
+def is_secret_variable(name: str, value: str) -> bool:
+    """Return whether a variable's value must be neither stored nor shown.
+
+    The path of a key file is no secret, and members need it translated.
+    """
+    if _CERTAIN_NAME.fullmatch(name):
+        return bool(value)
+    is_setting = len(value) < _SECRET_CHARS_MIN or os.path.exists(value)
+    return not is_setting and _may_be_secret(name, value)
+
+
+def _may_be_secret(name: str, value: str) -> bool:
+    return bool(_SECRET.match(f"{name}={value}")) or may_hold_secret(name, os.fsencode(value))
 
 
 def _parse_variable(given: str) -> tuple[str, bytes]:
     name, has_value, value = given.partition("=")
     if not _NAME.fullmatch(name):
-        raise ValueError(f"{given!r} is neither NAME nor NAME=VALUE")
+        shown = f"{name}=..." if is_secret_variable(name, value) else given
+        raise ValueError(f"{shown!r} is neither NAME nor NAME=VALUE")
     if _READ_AT_START.fullmatch(name):
         raise ValueError(
             f"{name} is read before the program is loaded; set it where greedwd is started"

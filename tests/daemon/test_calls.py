@@ -70,6 +70,7 @@ WIRE_FORMAT = {
     "pagerank": ({"damping": 0.5}, "job about"),
     "resume": ({"job": "a", "epochs": 2}, "job resumed_from round checkpoint_written warnings"),
     "allreduce": ({"payload_bytes": 4, "rounds": 1, "plan": "ring"}, "job nodes"),
+    "credentials": ({"digest": "0" * 32, "values": {"HF_TOKEN": "YQ=="}}, ""),
     "upload": ({"digest": "0" * 32, "nbytes": 1, "position": 0, "body": b"\xff"}, "missing"),
 }
 """Each call's arguments, and keys of its reply."""

@@ -16,7 +16,9 @@ from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.jobs.job_table import JobTable
+from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.network.content import ContentPart
+from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.system.throttle import CpuThrottle, Hours
 from greedw_daemon.worker.messages import DeviceLost
@@ -102,6 +104,8 @@ class FakeNode:
             peers=lambda: [HOLDER],
         )
         self.data_sets = DataSetResolver(self.store, self.fetch, self.post, is_busy=lambda: False)
+        files = ProgramFiles(folder, "lab-2", lambda: False)
+        self.programs = ProgramDistributor(self.store, files, self.data_sets)
         self.jobs = JobTable(self)
         self._changed = asyncio.Event()
 

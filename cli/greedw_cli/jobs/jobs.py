@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, connect, read_status
+from greedw_cli.jobs.credentials import with_credentials
 from greedw_cli.jobs.job_choice import choose_job
 from greedw_cli.jobs.job_table import job_lines
 from greedw_cli.jobs.job_text import (
@@ -165,7 +166,7 @@ def submit(
 
     ``can_use_fastest`` returns whether ``--fastest`` may be recommended.
     """
-    reply = client.send(call)
+    reply = with_credentials(client, lambda: client.send(call))
     if reply.fastest_speedup and not can_use_fastest():
         reply = replace(reply, fastest_speedup=None)
     return _report_submission(client, call, reply)
@@ -184,7 +185,7 @@ def submit_and_follow(
     start_s = time.monotonic()  # some rounds may run before the daemon responds
     reply = None
     try:
-        reply = client.send(call)
+        reply = with_credentials(client, lambda: client.send(call))
         reply = _report_submission(client, call, reply)
         if detach:
             print_detached(reply, as_json=as_json)

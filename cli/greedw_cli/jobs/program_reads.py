@@ -48,11 +48,13 @@ class _Response(msgspec.Struct, frozen=True):
 def program_environment(
     launch: LaunchSettings, daemon_variables: Mapping[str, str] | None
 ) -> Mapping[str, str]:
-    """Return the environment that a worker would have, before ``--env`` applies."""
+    """Return the environment that a worker would have, before the stored variables apply."""
+    credentials = {name: os.fsdecode(value) for name, value in launch.credentials.items()}
     if daemon_variables is not None:
-        return daemon_variables
+        return {**daemon_variables, **credentials}
     # A daemon that is started later may lack this shell's variables.
-    return {n: v for n, v in os.environ.items() if n not in launch.referenced_variables}
+    shell = {n: v for n, v in os.environ.items() if n not in launch.referenced_variables}
+    return shell | credentials
 
 
 def find_uses(

@@ -10,11 +10,12 @@ import typer
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
+from greedw_cli.jobs.credentials import export_credentials
 from greedw_cli.jobs.program_environment import interpreter_for
 from greedw_cli.jobs.program_reads import find_uses
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.control.job_calls import Upload
+from greedw_daemon.control.job_calls import ProvideCredentials, Upload
 from greedw_daemon.control.server import BODY_BYTES_MAX
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import SCRIPT_FILE
@@ -69,11 +70,13 @@ Variables = Annotated[
     typer.Option(
         "--env",
         metavar="NAME[=VALUE]",
+        callback=export_credentials,
         show_default=False,
         rich_help_panel=PANEL,
         help=(
             "Set an environment variable for the program, by default to this shell's value. It is "
-            "stored with the job and sent to all members. May be repeated."
+            "sent to all members, and stored with the job unless it is a credential. May be "
+            "repeated."
         ),
     ),
 ]
@@ -237,6 +240,8 @@ def upload_program(client: ControlClient, program: PackedProgram) -> dict[str, s
             for body in _read_ranges(program.layout, manifest, missing):
                 client.send(Upload(digest, len(packed), len(packed) + progress.done_bytes, body))
                 progress.add(len(body))
+    if credentials := program.launch.credentials:
+        client.send(ProvideCredentials(digest, credentials))
     return {"kind": PROGRAM, "program": digest, "program_name": program.bundle.main}
 
 

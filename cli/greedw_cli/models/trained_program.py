@@ -5,13 +5,14 @@ import functools
 import mmap
 import os
 import re
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import msgspec
 import typer
 
+from greedw_cli.console import print_stderr
 from greedw_cli.isolation import configured_device, daemon_environment, run_isolated
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, running_jobs
 from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
@@ -27,6 +28,7 @@ from greedw_p2p.data.paths import path_of
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
+from greedw_p2p.ids import ContentDigest
 
 if TYPE_CHECKING:
     from greedw_p2p.inference.trained import TrainedProgram
@@ -120,6 +122,22 @@ def request_fields(
         }
 
 
+def _credentials(state_dir: Path, digest: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return this shell's values of a program's credentials, if it was submitted here."""
+    files, program = (
+        ProgramFiles(state_dir, "", lambda: False),
+        ContentDigest(bytes.fromhex(digest)),
+    )
+    names = files.credential_names(program)
+    values = {n: os.environ[n] for n in names if n in os.environ and files.is_local(program)}
+    if missing := [name for name in names if name not in values and name not in environment]:
+        print_stderr(
+            f"note: the job had {', '.join(missing)}, which greedw does not store. If the program "
+            "needs it, export it and repeat this command on the submitting machine"
+        )
+    return values
+
+
 def _job_interpreter(state_dir: Path, digest: str, *, as_owner: bool) -> str:
     """Return the interpreter of a program's job environment; empty if it has none.
 
@@ -151,6 +169,7 @@ def run_request(
     owner = None if request.program else state_dir
     pass_fds = (request.checkpoint, *pass_fds)
     environment = daemon_environment(state_dir, as_owner=owner is not None) or os.environ
+    environment = {**environment, **_credentials(state_dir, request.digest, environment)}
     avoids_gpu = not request.device and PROGRAM in running_jobs(state_dir).values()
     if avoids_gpu:
         request = msgspec.structs.replace(request, device="cpu")

@@ -8,6 +8,7 @@ from typing import Final, Self
 
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
+from greedw_cli.jobs.credentials import require_credentials
 from greedw_cli.scripts.script_input import forward_input
 from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
 from greedw_daemon.control import calls
@@ -40,6 +41,8 @@ class Attachment:
     def restart(cls, directory: RunDirectory, job: str | None) -> Self:
         """Start a run's script again, unless it is running. ``job`` is the run's newest job."""
         offsets, record = _offsets(directory, 0), directory.read()
+        if not directory.is_running():
+            require_credentials(record)
         if (process := start_script(directory, job or record.job or record.id)) is not None:
             print_stderr(
                 f"Restarting {record.command_line}, which continues after step "

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
+from greedw_cli.jobs.credentials import require_credentials
 from greedw_cli.jobs.job_choice import choose_job, current_runs, known_jobs
 from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
 from greedw_cli.jobs.jobs import (
@@ -136,6 +137,8 @@ def resume(
     directory = (
         RunDirectory.named(chosen_state_dir(context, state_dir), run.id) if run.is_local else None
     )
+    if directory is not None and not directory.is_running():
+        require_credentials(directory.read())
     response = _continue_training(client, known, run, directory, request, may_queue=not no_queue)
     attachment = None if directory is None else Attachment.restart(directory, response.job)
     if attachment is None:

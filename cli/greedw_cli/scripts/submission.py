@@ -5,7 +5,7 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Callable, Container, Generator, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -32,7 +32,7 @@ from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.declared_requirements import read_declaration
 from greedw_p2p.shipping.file_access import FileRecorder
-from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.launch import LaunchSettings, is_secret_variable
 from greedw_p2p.shipping.package_listing import list_packages
 from greedw_p2p.shipping.script_files import ScriptUse, select_script_files
 from greedw_p2p.shipping.script_imports import script_imports
@@ -85,8 +85,7 @@ class ScriptSubmission:
             uploaded = upload_program(client, program)
         # A restart repeats the command's own assignments.
         names = *program.launch.inherited_variables(os.environ), *program.launch.variables
-        present = map(os.fsencode, filter(self._is_inherited, names))
-        self._directory.update(environment={name: os.environb[name] for name in present})
+        self._record_variables(filter(self._is_inherited, names))
         if not is_further and (
             note := program.shell_note(daemon_environment(self._directory.state_dir))
         ):
@@ -121,6 +120,13 @@ class ScriptSubmission:
             )
         print_stderr(f"Job {job}: {settings.steps:,} steps of {request.batch:,} samples.")
         return job, request.program
+
+    def _record_variables(self, names: Iterable[str]) -> None:
+        """Store variables for a restart, but only the names of credentials."""
+        values = {name: os.environ[name] for name in names}
+        secret = tuple(name for name, value in values.items() if is_secret_variable(name, value))
+        public = {os.fsencode(n): os.fsencode(v) for n, v in values.items() if n not in secret}
+        self._directory.update(environment=public, credentials=secret)
 
     def _send(self, client: WaitingClient, call: SubmitTraining) -> SubmissionReply:
         """Submit the job, as soon as the queue has a free place."""

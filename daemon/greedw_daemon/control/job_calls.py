@@ -5,7 +5,7 @@ from typing import Annotated, Any, Generic, Self, TypeVar, get_args
 
 import msgspec
 
-from greedw_daemon.control.call import Call, ReplyT_co
+from greedw_daemon.control.call import Call, EmptyReply, ReplyT_co
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
 from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
 from greedw_daemon.jobs.resumption import ResumeRequest
@@ -103,3 +103,12 @@ class Upload(Call[UploadReply], frozen=True, forbid_unknown_fields=True):
     def arguments(self) -> dict[str, Any]:
         """Keep ``body`` binary; it follows the line of JSON."""
         return msgspec.structs.asdict(self)
+
+
+class ProvideCredentials(Call[EmptyReply], frozen=True):
+    """Give the daemon the values of an uploaded program's credential variables."""
+
+    NAME = "credentials"
+
+    digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    values: dict[str, bytes]

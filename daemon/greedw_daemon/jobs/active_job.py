@@ -176,6 +176,7 @@ class ActiveJob:
             await self._provide_packages(Path(data_dir).parent)
             await self._check_early_imports(data_dir)
         worker = await self.start(kind)
+        await self._pass_credentials(worker, kind, data_dir)
         return await worker.probe_data(kind, data_dir, use)
 
     async def open_data(self, spec: JobSpec, holder: NodeId) -> None:
@@ -566,7 +567,9 @@ class ActiveJob:
         main = await self._context.programs.prepare_announced(message, holder)
         await self._provide_packages(Path(main).parent)
         await self._check_early_imports(main)
-        await (await self.start(PROGRAM)).load_program(main, message.options)
+        worker = await self.start(PROGRAM)
+        await self._pass_credentials(worker, PROGRAM, main)
+        await worker.load_program(main, message.options)
         self._has_program = True
 
     async def _finish_announced(self) -> None:
@@ -576,7 +579,11 @@ class ActiveJob:
     async def _check_early_imports(self, main: str) -> None:
         """Load a script in a worker with early imports, which exits if they do not suit it."""
         if self._has_early_imports and self._worker is not None:
+            has_credentials = bool(await self._context.programs.credentials_for(main))
             self._has_early_imports = False
+            if has_credentials:  # a library may read them when it is imported
+                await self._worker.stop()
+                return
             try:
                 await self._worker.load_program(main, None)
             except WorkerError as error:
@@ -644,6 +651,11 @@ class ActiveJob:
         prepare = partial(self._prepare, spec, initialise=initialise)
         return await self._context.data_sets.open_with_data(spec, holder, prepare)
 
+    async def _pass_credentials(self, worker: Worker, kind: str, main: str) -> None:
+        """Give a worker its program's credentials, before any request that loads the program."""
+        if kind == PROGRAM and (values := await self._context.programs.credentials_for(main)):
+            worker.send(Preload(PROGRAM, credentials=tuple(values.items())))
+
     async def _provide_packages(self, directory: Path) -> None:
         """Install a program's packages, and stop a worker that was started without them."""
         if await self.environment.provide(directory) and self._worker is not None:
@@ -652,8 +664,10 @@ class ActiveJob:
     async def _prepare(self, spec: JobSpec, *, initialise: bool) -> StateDigest | None:
         assert self._worker is not None, "the worker was started"
         self.spec = spec
+        local_spec = await self._localize_spec(spec)
+        await self._pass_credentials(self._worker, spec.kind, local_spec.data_dir)
         state = await self._worker.prepare(
-            await self._localize_spec(spec),
+            local_spec,
             initialise=initialise,
             directory=self._context.state_dir,
             device_losses=self._device_losses,
@@ -697,6 +711,7 @@ class ActiveJob:
             if self.spec.kind == PROGRAM:
                 await self._context.programs.prepare_directory(self.spec, self._context.me.node)
             spec = await self._localize_spec(self.spec)
+            await self._pass_credentials(self._worker, spec.kind, spec.data_dir)
             await self._worker.resume(spec, self._context.state_dir, self._device_losses)
         except DataSetError as error:
             self.dispatch(ev.WorkerExited(refusal_reason(error), is_permanent=True))

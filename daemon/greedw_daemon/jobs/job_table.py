@@ -27,7 +27,15 @@ from greedw_p2p.description.kinds import ALLREDUCE, PROGRAM
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
-from greedw_p2p.errors import DaemonError, DataSetError, Exit, JobError, PeerError, WorkerError
+from greedw_p2p.errors import (
+    UNSUITABLE_DEVICE,
+    DaemonError,
+    DataSetError,
+    Exit,
+    JobError,
+    PeerError,
+    WorkerError,
+)
 from greedw_p2p.executor.events import TimePassed
 from greedw_p2p.ids import ContentDigest, EntryId, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.loading.registry import with_sizes
@@ -65,6 +73,11 @@ ERROR_OUTPUT_LINES: Final = 20
 
 RECHECK_INTERVAL_S: Final = 2.0
 """Interval at which a refused program is checked again while its job runs."""
+
+_SUBMIT_ELSEWHERE: Final = (
+    "The submitting machine must load the script, even with --without. Submit it on a member with "
+    "a suitable device."
+)
 
 log = get_logger()
 
@@ -163,6 +176,8 @@ class JobTable:
             text = spec.text
             if spec.kind == PROGRAM:
                 await self._context.programs.ensure_stored(spec, self._context.me.node)
+                assert spec.program is not None, "ensure_stored has checked the program"
+                await self._context.programs.credentials.obtain(spec.program.digest)
                 self._announcer.announce(_announcement_of(spec), spec.excluded_nodes)
             if text is None:
                 await active_job.start(spec.kind)
@@ -250,6 +265,10 @@ class JobTable:
         self._announced.discard(request.job.spec.id)
         self.queue.store(request, self._jobs.get(request.job.spec.id))
 
+    def keep_credentials_of(self, programs: Callable[[], Collection[ContentDigest] | None]) -> None:
+        """Set ``ProgramCredentials.programs_in_use``."""
+        self._context.programs.credentials.programs_in_use = programs
+
     def set_running(self, job: JobId) -> None:
         """Record the job that runs in the log; jobs that are being queued have workers too."""
         self._running_job_id = job
@@ -307,6 +326,7 @@ class JobTable:
         self._announcer.tick(elapsed_us)
         self._announced.tick(elapsed_us)
         self._context.data_sets.tick(elapsed_us)
+        self._context.programs.credentials.tick(elapsed_us)
         self._context.store.tick(elapsed_us)
 
     @property
@@ -476,8 +496,9 @@ class JobTable:
             if isinstance(error, DataSetError):
                 explained = active_job.environment.explain(error)
                 message = f"{explained}{self._output_tail(job)}"
+                advice = _SUBMIT_ELSEWHERE if UNSUITABLE_DEVICE in message else ""
                 raise DaemonError(
-                    message, hint=explained.hint, exit_code=Exit.INCOMPATIBLE
+                    message, hint=f"{explained.hint}\n{advice}".strip(), exit_code=Exit.INCOMPATIBLE
                 ) from error
             if isinstance(error, WorkerError):
                 raise DaemonError(str(error), hint=error.detail) from error

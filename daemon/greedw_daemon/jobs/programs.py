@@ -21,6 +21,7 @@ import msgspec
 from greedw_daemon.datasets.program_data import ProgramData
 from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.programs.credentials import ProgramCredentials
 from greedw_daemon.programs.files import ExtractedProgram, ProgramFiles
 from greedw_daemon.store.entries import (
     PACKED,
@@ -61,6 +62,7 @@ class ProgramDistributor:
         self._files = files
         self._data_sets = data_sets
         self._partial_uploads: dict[ContentDigest, bytearray] = {}
+        self.credentials: Final = ProgramCredentials(store, files)
         self._write_lock = asyncio.Lock()
 
     # -- local submission -----------------------------------------------------------------------
@@ -109,6 +111,7 @@ class ProgramDistributor:
         """
         digest = ContentDigest(bytes.fromhex(request.program))
         self._files.check_digest(digest)
+        await self.credentials.obtain(digest)
         program = await self._prepare_directory(job, digest, me)
         return msgspec.structs.replace(request, program_bytes=len(program.packed)), program.main
 
@@ -146,6 +149,10 @@ class ProgramDistributor:
                 data is unavailable or exceeds this machine's limits.
         """
         await self._prepare_directory(spec.id, self._files.check(spec), holder)
+
+    async def credentials_for(self, main: str) -> dict[str, bytes]:
+        """Return the credentials of the program with this main file; raises DataSetError."""
+        return await self.credentials.obtain(self._files.digest_at(main), FETCH_TIMEOUT_S)
 
     def working_directory(self, spec: JobSpec) -> Path:
         """Return the directory of a job's program; raises DataSetError if it is not permitted."""

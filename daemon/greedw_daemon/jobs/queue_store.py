@@ -121,6 +121,7 @@ class QueueStore:
                 with context.store.pinning(working_copy_entry(spec.program.digest)):
                     await context.programs.ensure_stored(spec, source)
                     await context.programs.prepare_directory(spec, source)
+                    await context.programs.credentials.obtain(spec.program.digest)
             finally:
                 context.data_sets.withdraw(spec.id)
         elif has_transferable_data(spec):

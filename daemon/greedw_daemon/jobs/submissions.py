@@ -6,6 +6,7 @@ commands, and at most one job is loaded next to the running one.
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -45,7 +46,7 @@ from greedw_p2p.config import Config
 from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
-from greedw_p2p.ids import JobId, NodeId, StateDigest
+from greedw_p2p.ids import ContentDigest, JobId, NodeId, StateDigest
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.log.history import RunState
 from greedw_p2p.log.job_mode import with_mode
@@ -55,6 +56,7 @@ from greedw_p2p.node.effects import Reply, Severity
 from greedw_p2p.node.scheduling.exclusions import exclusion_error
 from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
 from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
+from greedw_p2p.shipping.launch import is_secret_variable
 from greedw_p2p.wire.messages import ScriptImports
 
 SUBMIT_TIMEOUT_S: Final = 240.0
@@ -94,6 +96,7 @@ class JobSubmitter:
         self._runs, self._results = runs, results
         self._status = status
         self._turn = asyncio.Lock()
+        jobs.keep_credentials_of(self._programs_in_use)
 
     def expect(
         self,
@@ -103,6 +106,8 @@ class JobSubmitter:
         without: Sequence[str],
     ) -> None:
         """Have the members import a script's libraries while the user's process is loading it."""
+        if any(is_secret_variable(name, os.fsdecode(value)) for name, value in variables.items()):
+            return  # an import may read a credential, which members get only with the program
         unlisted_until_us = monotonic_us() + RENEWAL_US
 
         def is_alive() -> bool:
@@ -275,6 +280,13 @@ class JobSubmitter:
                     "other members may have the last one"
                 ),
             )
+
+    def _programs_in_use(self) -> list[ContentDigest] | None:
+        """Return the programs of the log's unfinished jobs; None during a submission."""
+        if (ledger := self._node.ledger) is None or self._turn.locked():
+            return None
+        jobs = ledger.running_job, *ledger.entry.queue
+        return [job.spec.program.digest for job in jobs if job and job.spec.program]
 
     def _count_participants(self, excluded: Collection[NodeId]) -> int:
         """Return the number of members that are alive and not excluded."""

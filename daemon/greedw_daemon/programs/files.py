@@ -13,6 +13,7 @@ All methods block.
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -28,8 +29,10 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, MalformedMessageError, StateDirError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.record import DIGEST_BYTES
+from greedw_p2p.record import unpack as unpack_record
 from greedw_p2p.shipping.bundle import Bundle, digest_of, unpack, write
 from greedw_p2p.shipping.file_layout import translate_bundle
+from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
 from greedw_p2p.shipping.manifest import MANIFEST_FILE
 
 DIRECTORY: Final = "programs"
@@ -81,13 +84,24 @@ class ProgramFiles:
             DataSetError: the machine's owner has not permitted it. The hint names the command that
                 grants the permission.
         """
-        if self._allows_members() or self._path(digest, _LOCAL_MARKER).exists():
+        if self._allows_members() or self.is_local(digest):
             return
         raise DataSetError(
             f"{self._name} does not run programs submitted on other machines",
             hint=f"If its owner trusts the members, run on {self._name}: greedw join --programs"
             "\nOr, to also install missing packages: greedw up --programs --packages",
         )
+
+    def is_local(self, digest: ContentDigest) -> bool:
+        """Return whether a program was uploaded on this machine."""
+        return self._path(digest, _LOCAL_MARKER).exists()
+
+    def credential_names(self, digest: ContentDigest) -> tuple[str, ...]:
+        """Return a program's credential variables. Loading it reports a missing or damaged one."""
+        with suppress(MalformedMessageError, KeyError):
+            launch = unpack(self.read_packed(digest) or b"").files[LAUNCH_FILE]
+            return unpack_record(launch, LaunchSettings).credential_names
+        return ()
 
     def read_packed(self, digest: ContentDigest) -> bytes | None:
         """Return a stored packed program, or None if it is missing or damaged."""
@@ -111,6 +125,11 @@ class ProgramFiles:
     def working_directory(self, digest: ContentDigest) -> Path:
         """Return the directory into which ``extract`` puts a program's files."""
         return self._path(digest, _FILES)
+
+    def digest_at(self, main: str) -> ContentDigest:
+        """Return the digest of the program whose ``main_path`` is given."""
+        name = Path(main).relative_to(self._store.state_dir / DIRECTORY).parts[0]
+        return ContentDigest(bytes.fromhex(name))
 
     def main_path(self, digest: ContentDigest) -> str:
         """Return the path at which ``extract`` puts a program's main file, without writing."""

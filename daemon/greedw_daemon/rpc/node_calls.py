@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from greedw_daemon.control import calls
-from greedw_daemon.control.call import CallRoute
+from greedw_daemon.control.call import CallRoute, EmptyReply
 from greedw_daemon.control.diagnostic_calls import (
     ExamineLinks,
     ExplainPlan,
@@ -19,6 +19,7 @@ from greedw_daemon.control.diagnostic_calls import (
 )
 from greedw_daemon.control.job_calls import (
     AllReduceReply,
+    ProvideCredentials,
     SubmitAllReduce,
     SubmitPageRank,
     SubmitResume,
@@ -35,6 +36,7 @@ from greedw_p2p.errors import DaemonError
 from greedw_p2p.explain.explanation import explain, peer_bandwidths
 from greedw_p2p.explain.forecast import forecast
 from greedw_p2p.explain.responses import ExplanationStatus, ForecastStatus
+from greedw_p2p.ids import ContentDigest
 
 if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime
@@ -54,6 +56,7 @@ class NodeCalls:
             SubmitResume.handled_by(self._resume),
             SubmitAllReduce.handled_by(self._all_reduce),
             Upload.handled_by(self._upload),
+            ProvideCredentials.handled_by(self._provide_credentials),
             GetMeasurements.handled_by(self._measurements),
             calls.GetOutput.handled_by(self._output),
             ExplainPlan.handled_by(self._explain),
@@ -93,6 +96,11 @@ class NodeCalls:
     async def _upload(self, call: Upload) -> UploadReply:
         part = UploadPart(call.digest, call.nbytes, call.position, call.body)
         return UploadReply(await self._require_runtime().programs.upload(part))
+
+    async def _provide_credentials(self, call: ProvideCredentials) -> EmptyReply:
+        digest = ContentDigest(bytes.fromhex(call.digest))
+        await self._require_runtime().programs.credentials.provide(digest, call.values)
+        return EmptyReply()
 
     async def _measurements(self, call: GetMeasurements) -> MeasurementsReply:
         return MeasurementsReply(self._require_runtime().measurements(call.job, call.after))

@@ -109,6 +109,8 @@ class RunRecord(Record, frozen=True):
     options: bytes = b""
     results_end: int = 0
     has_trained_again: bool = False
+    credentials: tuple[str, ...] = ()
+    """The names of the script's secret variables. A restart takes their values from its shell."""
 
     @property
     def job_options(self) -> dict[str, Any]:

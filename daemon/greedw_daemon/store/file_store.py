@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
@@ -112,6 +113,18 @@ class FileStore(LocalStore):
             if time.monotonic() >= deadline_s:
                 raise NotFetchedError(reasons)
             await asyncio.sleep(_RETRY_S)
+
+    async def fetch_to_memory(self, entry: Entry, name: str, nbytes_max: int) -> bytes:
+        """Return a small file of the first peer that has it, without storing it; else empty."""
+        key = file_key(entry, name)
+        for peer in tuple(self._peers()):
+            download = DataDownload(self._fetch, peer, is_busy=lambda: False)
+            with suppress(PeerError):
+                async with self._fetch_locks.setdefault(key, asyncio.Lock()):
+                    total, content = await download.start(key)
+                if total == len(content) <= nbytes_max:
+                    return bytes(content)
+        return b""
 
     async def checkpoint_rounds_of(self, peer: NodeId) -> dict[str, int]:
         """Return the round of each job's newest checkpoint on a peer; empty if it is unknown."""

@@ -88,6 +88,10 @@ class FileServer:
         """Serve content from outside the store as a file of an entry, while that is pinned."""
         self._offers[file_key(entry, name)] = entry, source
 
+    def withdraw(self, entry: Entry, name: str) -> None:
+        """End an offer."""
+        self._offers.pop(file_key(entry, name), None)
+
     def withdraw_unpinned(self) -> None:
         """End the offers of the entries that have no explicit pin."""
         offers = self._offers.copy()  # first, because an entry is pinned before it is offered

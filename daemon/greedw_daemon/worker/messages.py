@@ -11,6 +11,7 @@ module adds the messages for starting a worker and opening a job. ``ProgramLoade
 ``Failed`` or ``DeviceLost`` is the last message of a worker.
 """
 
+import os
 import socket
 import sys
 from collections import deque
@@ -89,11 +90,13 @@ class Preload(Record, frozen=True, tag="preload"):
     """Request to import greedw's code for a job kind before the spec is known. No reply.
 
     ``modules`` are a script's libraries, which are imported with the environment ``variables``.
+    ``credentials`` enter the worker's environment when the request is received.
     """
 
     kind: Text
     modules: tuple[str, ...] = ()
     variables: tuple[tuple[str, bytes], ...] = ()
+    credentials: tuple[tuple[str, bytes], ...] = ()
 
 
 class LoadProgram(Record, frozen=True, tag="load-program"):
@@ -423,6 +426,8 @@ class Inbox:
         if not packet:
             return None
         request = decode_request(packet)
+        if isinstance(request, Preload):
+            os.environ.update({name: os.fsdecode(value) for name, value in request.credentials})
         if descriptor is None:
             return request
         if isinstance(request, ChangeMode):

@@ -58,6 +58,9 @@ def isolate_script(directory: Path) -> None:
             hint="free up space, or set TMPDIR where greedwd is started",
         ) from error
     os.environ["TMPDIR"] = tempfile.tempdir = temporary
+    if launch.credential_names and "HF_TOKEN" in os.environ:
+        # huggingface_hub.login() would save the token in the cache, over that of the owner.
+        os.environ["HF_TOKEN_PATH"] = os.path.join(temporary, "token")
     limit_writes(writable)
     overlay_hooks.activate(overlay)
 

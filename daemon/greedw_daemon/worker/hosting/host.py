@@ -26,6 +26,7 @@ from greedw_daemon.system.system_calls import packet_socket_pair, pidfd_open
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_daemon.worker.calibration import FixedCost
 from greedw_daemon.worker.hosting.job_memory import JobMemory
+from greedw_daemon.worker.hosting.masking import CredentialMask
 from greedw_daemon.worker.hosting.output import WorkerOutput
 from greedw_daemon.worker.hosting.process import ProcessExit, interpreter_error, spawn
 from greedw_daemon.worker.messages import (
@@ -39,6 +40,7 @@ from greedw_daemon.worker.messages import (
     KeptStepReached,
     LoadProgram,
     OpenJob,
+    Preload,
     ProbeData,
     ProgramLoaded,
     ReopenJob,
@@ -179,6 +181,7 @@ class Worker:
         self._has_lost_report = False
         """Whether a report was unusable. Later replies would be matched with the wrong requests."""
 
+        self._mask = CredentialMask()
         self._output = WorkerOutput(job, on_line=listener.on_output)
         self._kill_timer: asyncio.TimerHandle | None = None
         # ``opened`` undoes the earlier steps if a later one fails. ``child_ends`` closes this
@@ -365,6 +368,8 @@ class Worker:
         """Send a request, and with it a snapshot, without waiting for a reply."""
         if self.has_ended:
             return
+        if isinstance(request, Preload):
+            self._mask.add(request.credentials)
         attachment = self.memory.descriptor if isinstance(request, ChangeMode) else snapshot
         try:
             send_message(self._channel, request, attachment)
@@ -494,7 +499,7 @@ class Worker:
 
     def _handle_packet(self, packet: bytes, snapshot: Snapshot | None) -> None:
         try:
-            report = decode_report(packet)
+            report = self._mask.report(decode_report(packet), packet)
         except MalformedMessageError as error:
             self._kill_for_bad_report(str(error))
             return
@@ -538,6 +543,7 @@ class Worker:
         if not data:
             self._remove_reader(self._stderr)
             return False
+        data = self._mask.output(data)
         self._output.feed(data)
         self._stderr_tail += data
         del self._stderr_tail[:-STDERR_TAIL_BYTES_MAX]

@@ -1,0 +1,48 @@
+"""Passes credential variables from the user's shell to a job, without storing them."""
+
+import os
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.job_calls import ProvideCredentials
+from greedw_daemon.programs.credentials import MISSING
+from greedw_daemon.runs.directory import RunRecord
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.shipping.launch import is_secret_variable
+
+_T = TypeVar("_T")
+
+
+def export_credentials(variables: Sequence[str] | None) -> list[str]:
+    """Move the credentials of ``--env NAME=VALUE`` into the environment, and leave ``NAME``."""
+    remaining: list[str] = []
+    for variable in variables or ():
+        name, _, value = variable.partition("=")
+        if is_secret := bool(name) and is_secret_variable(name, value):
+            os.environ[name] = value
+        remaining.append(name if is_secret else variable)
+    return remaining
+
+
+def with_credentials(client: ControlClient, submit: Callable[[], _T]) -> _T:
+    """Submit a job. If no member has its credentials anymore, repeat that with this shell's."""
+    try:
+        return submit()
+    except DaemonError as error:
+        missing = MISSING.match(str(error))
+        if missing is None or not os.environ.keys() >= set(names := missing["names"].split(", ")):
+            raise
+    values = {name: os.fsencode(os.environ[name]) for name in names}
+    client.send(ProvideCredentials(missing["digest"], values))
+    return submit()
+
+
+def require_credentials(record: RunRecord) -> None:
+    """Raise DaemonError (exit 2) unless this shell has the credentials of a run's script."""
+    if missing := " and ".join(name for name in record.credentials if name not in os.environ):
+        raise DaemonError(
+            f"the run {record.id} needs {missing}, and greedw does not store credentials",
+            hint=f"export {missing} in this shell, and repeat the command",
+            exit_code=Exit.WRONG_USAGE,
+        )
