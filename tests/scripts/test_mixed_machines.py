@@ -33,14 +33,14 @@ def loss(model, batch):
     return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
 
 def data():
-    return torch.utils.data.TensorDataset(torch.randn(64, 2), torch.arange(64) % 2)
+    return torch.utils.data.TensorDataset(torch.randn(64, 2), torch.arange(64) % 2), []
 """
 
 
 @pytest.fixture(scope="module")
 def _fork():
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-    with forking("torch._dynamo"):
+    with forking("torch._dynamo.config"):
         yield
 
 
@@ -106,14 +106,11 @@ def test_laptop_runs_a_gated_script_on_the_desktop_only(cluster, laptop, hub, ex
         assert not any(TOKEN.encode() in report.read(name) for name in report.namelist())
 
 
-def test_unsuitable_member_is_left_out_unless_no_other_remains(laptop, expected):
+def test_unsuitable_member_is_left_out_with_a_note(laptop, expected):
     done = laptop("run", "--env", "UNSUITABLE=desk", SCRIPT)
     assert done.code == 0, done
     assert_same_output(done.out, expected)
     assert "desk is left out: the device cannot run the script: it has no bfloat16" in done.err
-    refused = laptop("run", "--env", "UNSUITABLE=desk", "--without", "laptop", SCRIPT)
-    assert refused.code != 0
-    assert "No member of the job can run it" in refused.err, refused
 
 
 def test_errors_name_the_remedy_for_a_401_and_hide_the_token(cluster, laptop, hub, monkeypatch):

@@ -338,6 +338,7 @@ class JobSubmission:
                 self._context.submitted_job = job.spec.id
             if me in job.excluded_nodes:
                 self._loading.unload(job.spec.id)
+                self._context.loaded_device = None
             if not self._loading.has_initial_state(job):
                 self._context.drop_state()
             self._loading.forget(job.spec.id)
