@@ -41,6 +41,13 @@ def test_members_are_resolved_by_name_or_id_and_added_to_earlier_exclusions() ->
     assert resolve_excluded_nodes(["lab-2"], (gone,), statuses, config) == (NODES[1], gone)
 
 
+def test_excluding_a_machine_excludes_its_further_gpus() -> None:
+    statuses, config = members(2)
+    gpu = Member(NODES[2], Incarnation(1), "lab-1:gpu1", config.members[0].address)
+    config = config.changed(joined=[gpu])
+    assert resolve_excluded_nodes(["lab-1"], (), statuses, config) == (NODES[2], NODES[0])
+
+
 @pytest.mark.parametrize(
     ("excluded", "count", "here", "message", "hint"),
     [

@@ -442,6 +442,8 @@ def resolve_excluded_nodes(
                 exit_code=Exit.WRONG_USAGE,
             )
         excluded.add(nodes[0])
+        if config is not None:  # a machine's name stands for all its GPUs
+            excluded.update(member.node for member in config.secondaries_of(nodes[0]))
     too_few = "" if config is None else exclusion_error(config, excluded, lambda node: names[node])
     if too_few:
         raise DaemonError(

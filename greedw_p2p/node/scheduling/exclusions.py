@@ -18,7 +18,7 @@ from greedw_p2p.node.context import Context
 
 def config_for_job(config: Config, without: Collection[NodeId]) -> Config:
     """Return the config in which a job runs without these nodes."""
-    remaining = [member for member in config.ids if member.node not in without]
+    remaining = [member.id for member in config.voters if member.node not in without]
     if config.is_quorum(remaining):
         return config
     for member in remaining:
@@ -43,11 +43,11 @@ def exclusion_error(
     config: Config, without: Collection[NodeId], name_of: Callable[[NodeId], str]
 ) -> str:
     """Return why a job cannot run without these nodes; empty if it can."""
-    remaining = [member for member in config.ids if member.node not in without]
+    remaining = [member.id for member in config.voters if member.node not in without]
     if config_for_job(config, without).is_quorum(remaining):
         return ""
     named = " and ".join(name_of(node) for node in config.nodes if node in without)
     return (
-        f"without {named}, {len(remaining)} of {len(config.members)} members would be left, and a "
+        f"without {named}, {len(remaining)} of {len(config.voters)} members would be left, and a "
         f"job needs {config.quorum_size}"
     )
