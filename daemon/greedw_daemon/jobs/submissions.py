@@ -6,6 +6,7 @@ commands, and at most one job is loaded next to the running one.
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -45,16 +46,17 @@ from greedw_p2p.config import Config
 from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
-from greedw_p2p.ids import JobId, NodeId, StateDigest
+from greedw_p2p.ids import ContentDigest, JobId, NodeId, StateDigest
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.log.history import RunState
 from greedw_p2p.log.job_mode import with_mode
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Reply, Severity
-from greedw_p2p.node.scheduling.lost_workers import exclusion_error
+from greedw_p2p.node.scheduling.exclusions import exclusion_error
 from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
 from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
+from greedw_p2p.shipping.launch import is_secret_variable
 from greedw_p2p.wire.messages import ScriptImports
 
 SUBMIT_TIMEOUT_S: Final = 240.0
@@ -94,6 +96,7 @@ class JobSubmitter:
         self._runs, self._results = runs, results
         self._status = status
         self._turn = asyncio.Lock()
+        jobs.keep_credentials_of(self._programs_in_use)
 
     def expect(
         self,
@@ -103,6 +106,8 @@ class JobSubmitter:
         without: Sequence[str],
     ) -> None:
         """Have the members import a script's libraries while the user's process is loading it."""
+        if any(is_secret_variable(name, os.fsdecode(value)) for name, value in variables.items()):
+            return  # an import may read a credential, which members get only with the program
         unlisted_until_us = monotonic_us() + RENEWAL_US
 
         def is_alive() -> bool:
@@ -276,6 +281,13 @@ class JobSubmitter:
                 ),
             )
 
+    def _programs_in_use(self) -> list[ContentDigest] | None:
+        """Return the programs of the log's unfinished jobs; None during a submission."""
+        if (ledger := self._node.ledger) is None or self._turn.locked():
+            return None
+        jobs = ledger.running_job, *ledger.entry.queue
+        return [job.spec.program.digest for job in jobs if job and job.spec.program]
+
     def _count_participants(self, excluded: Collection[NodeId]) -> int:
         """Return the number of members that are alive and not excluded."""
         return sum(m.state == "alive" and m.id not in excluded for m in self._status().members)
@@ -417,8 +429,7 @@ def resolve_excluded_nodes(
         config: the membership config in the log, or None if it is not known yet.
 
     Raises:
-        DaemonError: a name is unknown or refers to this machine, or too few members would remain
-            (exit 2).
+        DaemonError: a name is unknown, or too few members would remain (exit 2).
     """
     names = {member.id: member.name for member in members}
     excluded = set(previously_excluded)
@@ -431,13 +442,8 @@ def resolve_excluded_nodes(
                 exit_code=Exit.WRONG_USAGE,
             )
         excluded.add(nodes[0])
-    own_name = next((member.name for member in members if member.is_self), None)
-    if any(member.is_self and member.id in excluded for member in members):
-        raise DaemonError(
-            f"the job is submitted on {own_name}, which cannot be left out",
-            hint="run the command on a member that takes part",
-            exit_code=Exit.WRONG_USAGE,
-        )
+        if config is not None:  # a machine's name stands for all its GPUs
+            excluded.update(member.node for member in config.secondaries_of(nodes[0]))
     too_few = "" if config is None else exclusion_error(config, excluded, lambda node: names[node])
     if too_few:
         raise DaemonError(
