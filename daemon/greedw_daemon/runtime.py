@@ -277,7 +277,7 @@ class NodeRuntime:
         if job is not None and self._node.save_status(job.spec.id).pending:
             saving.add(job.spec.id)
         job = None if self._node.ledger is None else self._node.ledger.running_job
-        is_excluded = job is not None and self.me.node in job.spec.excluded_nodes
+        is_excluded = job is not None and self.me.node in job.excluded_nodes
         self.script_results.update(None if is_excluded else job, saving=saving)
 
     def _live_progress(self) -> LiveProgress | None:

@@ -14,10 +14,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 TOLERANCES = {"float32": 1e-3, "float16": 0.01, "bfloat16": 0.03}
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _fork():
+    with forking("transformers.trainer", "transformers.models.llama.modeling_llama", "peft"):
+        yield
+
+
 @pytest.fixture(scope="module")
 def machines(greedw):
-    names = "gpu", "cpu", "other-gpu", "other-cpu"
-    with forking("transformers.trainer"), device_cluster(greedw, *names) as found:
+    with device_cluster(greedw, "gpu", "cpu", "other-gpu", "other-cpu") as found:
         yield found
 
 
@@ -70,3 +75,10 @@ def test_script_that_catches_up_in_float16_scales_its_loss(machines, script):
     done = machines.run("gpu", *others, script, "out", "float16", "late-change")
     assert "after step 1 the script has used the gradients" in done.err
     assert_same_log("out", "alone", TOLERANCES["float16"])
+
+
+def test_gpu_without_bfloat16_is_left_out(greedw, script):
+    with device_cluster(greedw, "old-gpu", "gpu") as pair:
+        done = pair.run("gpu", script, "out", "bfloat16")
+    assert "old-gpu is left out: the device cannot run the script" in done.err
+    assert "Machines: gpu." in done.err

@@ -57,11 +57,18 @@ def test_trainer_logs_saves_stops_early_and_resumes_as_it_does_alone(greedw, pai
     assert_same_output(*steps)
 
 
-def test_callback_that_changes_the_gradient_is_refused_before_training(greedw, pair):
+def test_callback_that_changes_the_gradient_is_refused_unless_checks_are_ignored(greedw, pair):
     words = "trainer_lm.py", "out", "--change-gradient"
     done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
     assert (done.code, done.out) == (1, ""), done
     assert "first gradient differs from the script's own" in done.err
+    assert "To train anyway: greedw run --ignore-checks" in done.err
+
+    done = greedw(
+        "run", "--state-dir", pair.first.state_dir, "--ignore-checks", *words, limit_s=WAIT_S
+    )
+    assert done.code == 0, done
+    assert "warning: greedw's first gradient differs" in done.err
 
 
 def test_further_job_takes_over_a_training_that_a_callback_has_changed(greedw, pair):

@@ -407,7 +407,7 @@ def _excluded_lines(node: NodeDetails) -> list[Line]:
     if len(excluded) > NAMED_MAX:
         named.append(f"{len(excluded) - NAMED_MAX} more")
     verb, them = ("is", "it") if len(excluded) == 1 else ("are", "them")
-    why = f"the job was started without {them} (--without)"
+    why = f"the job was started without {them} (--without, or an unsuitable device)"
     return [("excluded", f"{formatting.listing(named)} {verb} not participating: {why}")]
 
 

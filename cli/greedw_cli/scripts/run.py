@@ -80,6 +80,16 @@ def run(
             help="Also load the weights at this interval, for a callback that uses them.",
         ),
     ] = 0,
+    ignore_checks: Annotated[
+        bool,
+        typer.Option(
+            "--ignore-checks",
+            help=(
+                "Train with a warning if a member's first weights, loss or gradient differ from "
+                "the script's own."
+            ),
+        ),
+    ] = False,
     local_steps: Annotated[
         int | None,
         typer.Option(min=1, hidden=True, help="For tests: --fastest with this many local steps."),
@@ -101,7 +111,7 @@ def run(
     if local_steps is not None:
         checked |= {"fastest": True, "local_steps": local_steps}
     if attach is not None:
-        if any((command, is_module, resume, keep_every, extra, variables, checked)):
+        if any((command, is_module, resume, keep_every, ignore_checks, extra, variables, checked)):
             raise typer.BadParameter("takes no script and no other option", param_hint="--attach")
         raise typer.Exit(_attach(connect(context, state_dir), directory, attach))
     resolved = _resolve(["-m"] * is_module + (command or []), directory)
@@ -114,6 +124,7 @@ def run(
         keep_every,
         options=json.dumps(checked).encode(),
         name=new_job_id(resolved.name.removesuffix(".py")),
+        ignores_checks=ignore_checks,
         started_s=int(time.time()),
         python_arguments=tuple(map(os.fsencode, resolved.python_arguments)),
         search_paths={n: os.environb[n] for n in (b"PATH", b"PYTHONPATH") if n in os.environb},

@@ -29,6 +29,7 @@ from greedw_p2p.adapters.start_state import save_start
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
 from greedw_p2p.plan.mode_records import ModeName
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.declared_requirements import read_declaration
 from greedw_p2p.shipping.file_access import FileRecorder
@@ -110,7 +111,8 @@ class ScriptSubmission:
         self._directory.update(request=json.dumps(call.arguments()).encode())
         if not is_further:
             self._directory.update(recipe_summary=pack(recipe_summary), program=request.program)
-        response = self._send(client, call)
+        with DEVICE_TURN.released():
+            response = self._send(client, call)
         job, choice = response.job, response.mode_choice
         self._directory.update(job=job, waits_for="")
         if choice and choice.best is ModeName.LOCAL_SGD:

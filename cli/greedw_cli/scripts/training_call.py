@@ -22,7 +22,6 @@ from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.recipe_summary import RecipeSummary, with_kept_steps
 from greedw_p2p.errors import StateDirError
-from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.record import pack
 
 _ASSUMED_START_S: Final = 60.0
@@ -75,7 +74,7 @@ class TrainingCall:
         before = directory.read()
         is_further = bool(self._run.jobs) or not self._is_restartable
         with self._run.clock.excluding():
-            summary = RecipeSummary.of(recipe)
+            summary = RecipeSummary.of(recipe, ignores_checks=before.ignores_checks)
             settings = with_kept_steps(summary.settings, before.keep_every)
             offset = before.results_end if is_further else 0
             settings = msgspec.structs.replace(settings, result_offset=offset)
@@ -83,8 +82,7 @@ class TrainingCall:
             directory.update(results_end=offset + settings.steps + 1)
             name, program = "", before.program
             if is_further or not 0 < before.resume_step == settings.steps:
-                with DEVICE_TURN.released():
-                    name, program = self._run.submission().submit(recipe, summary, changes)
+                name, program = self._run.submission().submit(recipe, summary, changes)
         fields = {"recipe_summary": pack(summary), "program": program}
         directory.update(job=name, **fields)
         is_preemptible = before.shared and self._is_restartable

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from greedw_daemon.cluster.state_dir import machine_directory
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.programs.environments.client import DIRECTORY, BuildRequest, build_environment
 from greedw_daemon.programs.files import ENVIRONMENT_LINK
@@ -56,7 +57,8 @@ class JobEnvironment:
         if not is_first_call or not context.installs_packages():
             return False
         self._may_install = True
-        cache, free_bytes = context.state_dir / DIRECTORY, context.data_limits().free_bytes
+        cache = machine_directory(context.state_dir) / DIRECTORY
+        free_bytes = context.data_limits().free_bytes
         request = BuildRequest(os.fsencode(cache), free_bytes, os.fsencode(directory))
         try:
             python = await build_environment(self.resources.interpreter, request, self._report)

@@ -112,6 +112,8 @@ class RunRecord(Record, frozen=True):
     credentials: tuple[str, ...] = ()
     """The names of the script's secret variables. A restart takes their values from its shell."""
 
+    ignores_checks: bool = False
+
     @property
     def job_options(self) -> dict[str, Any]:
         """The given fields of ``JobOptions``. Version 0.3 stored each in a field of this record."""

@@ -43,6 +43,7 @@ from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reachability import LeaderReachability
 from greedw_p2p.node.peers.tie_breaker import TieBreaker
+from greedw_p2p.node.scheduling.exclusions import with_job_quorum
 from greedw_p2p.node.scheduling.queue_changes import QueueChange
 from greedw_p2p.node.scheduling.submission import JobSubmission
 from greedw_p2p.plan.fold import preferred_root
@@ -127,6 +128,7 @@ class Proposals:
         if change.tie_breaker is not None:
             config = config.with_tie_breaker(change.tie_breaker)
         job = ledger.job if change.job is None else change.job
+        config = with_job_quorum(self._context, config, job)
         starts_job = (
             job is not None and ledger.running_job is None and job.phase is JobPhase.RUNNING
         )

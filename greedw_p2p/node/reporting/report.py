@@ -103,8 +103,8 @@ def pause_reason(context: Context, entry: OpenEntry | None) -> str:
     lost = [m for m in ledger.config.members if not context.peers.is_reachable(m.id)]
     details = "; ".join(_describe_unreachable(context, member) for member in lost)
     if not reaches_quorum_or_leader(context):
-        reachable = len(ledger.config.members) - len(lost)
-        total = len(ledger.config.members)
+        reachable = sum(voter not in lost for voter in ledger.config.voters)
+        total = len(ledger.config.voters)
         needed = quorum_needed(context, ledger.config)
         details = f"no quorum: {reachable} of {total} members reachable, {needed} needed; {details}"
     elif context.no_round_reason:

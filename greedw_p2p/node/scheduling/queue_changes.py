@@ -160,7 +160,8 @@ class QueueChanges:
         if not refusals.config_for(config, job.spec).is_quorum(holders):
             return False
         has_waited = self._waiting_ticks.get(job.spec.id, 0) >= ALL_MEMBERS_WAIT_TICKS
-        return (has_waited and len(holders) > 1) or all(
+        machines = len(config.voter_ids.intersection(holders))
+        return (has_waited and machines > 1) or all(
             member in holders for member in self._able(job, ledger) if peers.is_reachable(member)
         )
 
