@@ -1,24 +1,21 @@
 """``greedw bugreport``: collect diagnostics in one archive, with secrets redacted."""
 
-import contextlib
 import os
-import re
 import time
 import zipfile
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any, BinaryIO, Final, Self
+from typing import Annotated, Any, BinaryIO, Final
 
 import typer
 
 from greedw_cli.console import json_text, print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
-from greedw_cli.dashboard_address import SECRET_FILE
 from greedw_cli.diagnosis.daemon_process import launch_info, log_of
 from greedw_cli.diagnosis.doctor import findings_json, run_checks
 from greedw_cli.diagnosis.machine import versions
-from greedw_daemon.cluster.state_dir import AUTHORITY_KEY, CLUSTER, INVITES, NODE_KEY
+from greedw_cli.diagnosis.redaction import Redactor
 from greedw_daemon.configuration.settings import collect_raw_settings
 from greedw_daemon.configuration.sources import describe_settings
 from greedw_daemon.control import calls
@@ -122,51 +119,3 @@ def _create(path: Path) -> BinaryIO:
         reason = (error.strerror or str(error)).lower()
         raise typer.BadParameter(f"cannot create {path}: {reason}", param_hint="--output") from None
     return os.fdopen(descriptor, "wb")
-
-
-REMOVED: Final = "(removed)"
-
-_TOKEN: Final = re.compile(r"\bgw[0-9]+(?:-?[0-9a-z]){40,}", re.IGNORECASE)
-"""An invitation token, even one that is mistyped or comes from another greedw version."""
-
-_FIELD: Final = re.compile(r'"(?:cluster|secret_hash|token_id)":\s*"([^"]+)"')
-"""Secrets in ``cluster.json`` and ``invites.json``. If connections are not authenticated, the
-cluster id is enough to connect."""
-
-
-_KEY: Final = re.compile(
-    r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?-----END [A-Z ]*KEY-----", re.DOTALL
-)
-
-
-class Redactor:
-    """Replaces invitations, private keys, and the secrets of one state directory."""
-
-    def __init__(self, secrets: frozenset[str]) -> None:
-        self._secrets = sorted(secrets)
-
-    @classmethod
-    def of(cls, state_dir: Path) -> Self:
-        """Collect the secrets of a state directory.
-
-        Unreadable files are skipped: this process cannot have obtained their secrets either.
-        """
-        secrets: set[str] = set()
-        for name in (CLUSTER, INVITES):
-            try:
-                secrets |= set(_FIELD.findall((state_dir / name).read_text(encoding="utf-8")))
-            except OSError:
-                continue
-        with contextlib.suppress(OSError):
-            secrets |= set((state_dir / SECRET_FILE).read_text(encoding="ascii").split())
-        for name in (NODE_KEY, AUTHORITY_KEY):
-            with contextlib.suppress(OSError):
-                secrets |= set((state_dir / name).read_text(encoding="ascii").splitlines()[1:-1])
-        return cls(frozenset(secrets))
-
-    def __call__(self, text: str) -> str:
-        """Return the text with all secrets replaced."""
-        text = _KEY.sub(REMOVED, text)
-        for secret in self._secrets:
-            text = text.replace(secret, REMOVED)
-        return _TOKEN.sub(REMOVED, text)

@@ -12,6 +12,7 @@ from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
 from greedw_cli.diagnosis.findings import Finding, Verdict, lines_of
 from greedw_cli.diagnosis.links import daemon_findings, peer_findings
 from greedw_cli.diagnosis.machine import machine_findings
+from greedw_cli.diagnosis.training.check import check_training
 from greedw_p2p.errors import Exit
 
 SCHEMA: Final = 1
@@ -28,6 +29,16 @@ def doctor(
         ),
     ] = None,
     *,
+    training: Annotated[
+        bool,
+        typer.Option(
+            "--training",
+            help=(
+                "Instead, train small models on the cluster's devices, and compare results, "
+                "memory and step time with plain PyTorch. This takes a few minutes."
+            ),
+        ),
+    ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -37,12 +48,21 @@ def doctor(
     works without a running daemon. The exit code is 7 if any check fails.
     """
     directory = chosen_state_dir(context, state_dir)
+    if training and peer is not None:
+        raise typer.BadParameter("tests all members, and takes no PEER", param_hint="--training")
     findings: list[Finding] = []
-    for finding in run_checks(directory) if peer is None else peer_findings(directory, peer):
+
+    def report(finding: Finding) -> None:
         findings.append(finding)
         if not as_json:
             for line in lines_of(finding):
                 print_line(line)
+
+    if training:
+        check_training(directory, report)
+    else:
+        for finding in run_checks(directory) if peer is None else peer_findings(directory, peer):
+            report(finding)
     if as_json:
         print_json(findings_json(findings))
     if any(finding.verdict is Verdict.FAIL for finding in findings):

@@ -51,7 +51,6 @@ def failure(subject: str, error: ConfigError | DaemonError) -> Finding:
 
 def lines_of(finding: Finding) -> list[str]:
     """Format a finding for display, with the advice on a separate line."""
-    lines = [f"{finding.verdict:<5} {finding.subject:<{_SUBJECT_CHARS}} {finding.text}"]
-    if finding.advice:
-        lines.append(f"{'':5} {'':{_SUBJECT_CHARS}} {finding.advice}")
-    return lines
+    first, *others = *finding.text.split("\n"), *finding.advice.splitlines()
+    lines = [f"{finding.verdict:<5} {finding.subject:<{_SUBJECT_CHARS}} {first}"]
+    return lines + [f"{'':5} {'':{_SUBJECT_CHARS}} {line}" for line in others]

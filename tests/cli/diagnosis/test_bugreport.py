@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greedw_cli.dashboard_address import secret_of
-from greedw_cli.diagnosis.bugreport import REMOVED, Redactor
+from greedw_cli.diagnosis.redaction import REMOVED, Redactor
 from greedw_daemon.cluster.invites import InviteStore
 from greedw_daemon.cluster.setup import found_cluster
 from greedw_daemon.cluster.state_dir import StateDir

@@ -1,0 +1,1 @@
+"""``greedw doctor --training``: compares ``greedw run`` with ``python`` on the real devices."""

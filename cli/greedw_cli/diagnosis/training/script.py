@@ -1,0 +1,199 @@
+"""An ordinary training script, of which ``greedw doctor --training`` runs a copy.
+
+It writes ``result.json`` and ``update.npy``, the change of its weights, to the working directory.
+It draws no random numbers during the training, so two runs differ only by rounding.
+"""
+
+import argparse
+import importlib
+import json
+import statistics
+import time
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+import greedw
+
+torch: Any = importlib.import_module("torch")
+Tensor = Any
+Model = Any
+Samples = list[dict[str, Tensor]]
+
+STEPS: Final = 12
+BATCH: Final = 8
+ACCUMULATE: Final = 3
+"""An odd number, so that two equal machines must split a batch."""
+
+TOKENS: Final = 32
+CLIP_NORM: Final = 10.0
+LEARNING_RATE: Final = 1e-3
+EPSILON: Final = 1e-2
+"""With its default, Adam would hide a gradient's wrong scale, and amplify rounding errors."""
+
+
+class _Attention(torch.nn.Module):  # type: ignore[misc]
+    def __init__(self, width: int) -> None:
+        torch.nn.Module.__init__(self)
+        self.embedding = torch.nn.Embedding(TOKENS, width)
+        self.head = torch.nn.Linear(width, TOKENS)
+        options = {"dropout": 0.0, "activation": "gelu", "batch_first": True, "norm_first": True}
+        self.layers = torch.nn.Sequential(
+            *(torch.nn.TransformerEncoderLayer(width, 4, 4 * width, **options) for _ in range(2))
+        )
+        self.norm = torch.nn.LayerNorm(width)
+
+    def forward(self, tokens: Tensor, labels: Tensor) -> dict[str, Tensor]:
+        logits = self.head(self.norm(self.layers(self.embedding(tokens))))
+        loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1).float(), labels.flatten())
+        return {"loss": loss}
+
+
+class _Recurrent(torch.nn.Module):  # type: ignore[misc]
+    """An LSTM whose outputs are summed in bfloat16. CUDA adds them in a varying order."""
+
+    def __init__(self, width: int) -> None:
+        torch.nn.Module.__init__(self)
+        self.embedding = torch.nn.Embedding(TOKENS, width)
+        self.head = torch.nn.Linear(width, TOKENS)
+        self.lstm = torch.nn.LSTM(width, width, batch_first=True)
+
+    def forward(self, tokens: Tensor, labels: Tensor) -> dict[str, Tensor]:
+        states = self.lstm(self.embedding(tokens))[0].flatten(0, 1).bfloat16()
+        rows = torch.arange(len(states), device=states.device) // TOKENS
+        sums = states.new_zeros(len(tokens), states.shape[1]).index_add_(0, rows, states)
+        return {"loss": torch.nn.functional.cross_entropy(self.head(sums.float()), labels[:, 0])}
+
+
+class _Log:
+    def __init__(self) -> None:
+        self.losses: list[float] = []
+        self.evaluations: list[float] = []
+        self.times: list[float] = []
+        self.method = ""
+
+    def add_step(self, loss: float) -> None:
+        self.losses.append(loss)
+        self.times.append(time.perf_counter())
+
+
+def _samples(count: int) -> Samples:
+    rows = torch.randint(TOKENS, (count, TOKENS))
+    return [{"tokens": row, "labels": (row + row[0] % 4) % (TOKENS // 2)} for row in rows]
+
+
+def _train_with_trainer(model: Model, options: argparse.Namespace) -> _Log:
+    transformers: Any = importlib.import_module("transformers")
+    log = _Log()
+
+    class Recorder(transformers.TrainerCallback):  # type: ignore[misc]
+        def on_log(self, *_: object, logs: dict[str, float], **__: object) -> None:
+            if "loss" in logs:
+                log.add_step(logs["loss"])
+            if "eval_loss" in logs:
+                log.evaluations.append(logs["eval_loss"])
+
+    arguments = transformers.TrainingArguments(
+        "output",
+        max_steps=STEPS,
+        per_device_train_batch_size=BATCH,
+        gradient_accumulation_steps=ACCUMULATE,
+        learning_rate=LEARNING_RATE,
+        adam_epsilon=EPSILON,
+        max_grad_norm=CLIP_NORM,
+        bf16=options.precision == "bfloat16",
+        fp16=options.precision == "float16",
+        torch_compile=options.compile,
+        use_cpu=not torch.accelerator.is_available(),
+        eval_strategy="steps",
+        eval_steps=STEPS // 2,
+        logging_steps=1,
+        logging_nan_inf_filter=False,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+    )
+    data = _samples(STEPS * ACCUMULATE * BATCH), _samples(BATCH)
+    trainer = transformers.Trainer(model, arguments, None, *data, callbacks=[Recorder()])
+    trainer.train()
+    log.method = "Trainer" if trainer.accelerator.scaler is None else "Trainer with loss scaling"
+    if options.precision != "float32" and not trainer.accelerator.native_amp:
+        log.method += ", which uses float32 on this machine"
+    return log
+
+
+def _train_with_loop(model: Model, options: argparse.Namespace) -> _Log:
+    has_gpu = torch.accelerator.is_available()
+    device = torch.accelerator.current_accelerator().type if has_gpu else "cpu"
+    dtype = None if options.precision == "float32" else getattr(torch, options.precision)
+
+    def loss_fn(module: Model, batch: dict[str, Tensor]) -> Tensor:
+        with torch.autocast(batch["tokens"].device.type, dtype, enabled=dtype is not None):
+            return module(**batch)["loss"]
+
+    model.to(device)
+    model = torch.compile(model) if options.compile else model
+    loader = torch.utils.data.DataLoader(_samples(STEPS * ACCUMULATE * BATCH), BATCH)
+    held_out = torch.utils.data.default_collate(_samples(BATCH))
+    optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, eps=EPSILON)
+    log = _Log()
+    for step in greedw.train(
+        model,
+        loader,
+        optimizer,
+        loss_fn,
+        steps=STEPS,
+        accumulate=ACCUMULATE,
+        clip_norm=CLIP_NORM,
+        keep_every=STEPS // 2,
+    ):
+        log.add_step(step.loss)
+        if step.number % (STEPS // 2) == 0:
+            with torch.no_grad():
+                batch = {name: tensor.to(device) for name, tensor in held_out.items()}
+                log.evaluations.append(loss_fn(model.eval(), batch).item())
+    log.method = "greedw.train"
+    return log
+
+
+def _weights(model: Model) -> Tensor:
+    return torch.cat([tensor.detach().cpu().flatten() for tensor in model.parameters()])
+
+
+def _other_bytes(model: Model) -> int:
+    """Return the device's used memory outside this process's allocator; 0 if it is unknown."""
+    module = torch.get_device_module(next(model.parameters()).device)
+    try:
+        free, total = module.mem_get_info()
+    except (AttributeError, RuntimeError):
+        return 0
+    return int(total - free - module.memory_reserved())
+
+
+def _main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--precision", default="float32")
+    parser.add_argument("--width", type=int, default=32)
+    for flag in ("--lstm", "--compile", "--trainer"):
+        parser.add_argument(flag, action="store_true")
+    options = parser.parse_args()
+    torch.manual_seed(0)
+    torch.backends.mha.set_fastpath_enabled(False)  # that kernel detects only CUDA's autocast
+    model = (_Recurrent if options.lstm else _Attention)(options.width)
+    initial = _weights(model)
+    log = (_train_with_trainer if options.trainer else _train_with_loop)(model, options)
+    np.save("update.npy", (_weights(model) - initial).numpy())
+    result = {
+        "method": log.method,
+        "losses": log.losses,
+        "evaluations": log.evaluations,
+        "step_s": statistics.median(end - start for start, end in pairwise(log.times)),
+        "other_bytes": _other_bytes(model),
+    }
+    Path("result.json").write_text(json.dumps(result), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,49 @@
+"""The verdicts and the text of ``greedw doctor --training``."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from greedw_cli.diagnosis.redaction import without_personal_data
+from greedw_cli.diagnosis.training.cluster_runs import ClusterWork
+from greedw_cli.diagnosis.training.comparison import compare
+from greedw_cli.diagnosis.training.script_runner import ScriptOutcome
+
+MB = 10**6
+ALONE = ScriptOutcome("Trainer", [3.0, 2.0], [2.5], np.ones(4), 0.01, 5.0, 500 * MB, 300 * MB)
+WORK = ClusterWork(2, ["a", "b"], [], can_split=True, step_s=0.02)
+
+
+@pytest.mark.parametrize(
+    ("run", "work", "verdict", "text"),
+    [
+        ({"losses": [3.0, 2.001]}, {}, "ok", "losses 5.0e-04"),
+        ({"losses": [3.0, 2.01]}, {}, "fail", "losses 5.0e-03"),
+        ({"losses": [3.0, np.nan]}, {}, "fail", "losses nan"),
+        ({"evaluations": [3.0]}, {}, "fail", "differs"),
+        ({"evaluations": []}, {}, "fail", "differs"),
+        ({"update": np.full(4, 1.01)}, {}, "fail", "weights 1.0e-02"),
+        ({"update": np.full(4, np.nan)}, {}, "fail", "weights nan"),
+        ({}, {"steps": 1}, "fail", "only 1 of 2 steps"),
+        ({}, {"can_split": False}, "warn", "batches: whole"),
+        ({}, {"idle": ["c"]}, "warn", "c computed nothing"),
+        ({"notes": ["warning: an overflow"]}, {}, "warn", "an overflow"),
+        ({"peak_bytes": 820 * MB}, {}, "ok", "(1.10 times)"),
+        ({"peak_bytes": 950 * MB}, {}, "warn", "1.75 times the device memory"),
+    ],
+)
+def test_difference_from_python_decides_the_verdict(run, work, verdict, text):
+    finding = compare("float32", 1e-3, ALONE, replace(ALONE, **run), replace(WORK, **work))
+
+    assert finding.verdict == verdict
+    assert text in finding.text
+
+
+def test_report_has_no_home_directory_or_credential():
+    environment = {"HOME": "/data/ann/", "HF_TOKEN": "hf_0123456789", "TOKENIZERS": "false"}
+    text = '"/data/ann/a.py" /nfs/home/bob/b.py /rootfs hf_0123456789 false https://u:p@host/'
+
+    assert without_personal_data(text, environment) == (
+        '"~/a.py" ~/b.py /rootfs (removed) false https://(removed)@host/'
+    )
