@@ -6,12 +6,14 @@ import os
 import re
 import sys
 import tempfile
+import time
 
 import psutil
 import pytest
 import typer
 
-from greedw_cli.diagnosis.training import check, script_runner
+from greedw_cli.diagnosis.training import check, device_monitor, script_runner
+from greedw_cli.diagnosis.training.processes import child_process
 from greedw_daemon.harness.cluster import LocalCluster
 from tests.shell.conftest import closing, form, greedw, prepare  # noqa: F401
 from tests.support.forked_process import ForkedPopen
@@ -126,6 +128,31 @@ def test_ctrl_c_stops_the_run(run_check):
         run_check("float32", source=source)
 
     assert raised.value.exit_code == 130
+
+
+@needs_torch
+def test_monitor_finds_a_past_peak_above_the_idle_memory(tmp_path):
+    code = f"""
+import os, runpy, torch
+def mem_get_info(_):
+    if not os.path.exists('peak'):
+        return 900, 1000
+    os.remove('peak')
+    return 200, 1000
+torch.cpu.mem_get_info = mem_get_info
+runpy.run_module({device_monitor.__name__!r}, None, '__main__')
+"""
+    with child_process([sys.executable, "-c", code, "cpu"], tmp_path, os.environ) as process:
+        monitor = device_monitor.DeviceMonitor(process, tmp_path)
+        (peak := tmp_path / "peak").touch()
+        deadline_s = time.monotonic() + 60
+        while peak.exists():
+            assert time.monotonic() < deadline_s
+            time.sleep(0.01)
+
+        assert monitor.peak_bytes() == 700
+        monitor.start_measurement()
+        assert monitor.peak_bytes() == 0
 
 
 def test_missing_daemon_is_a_failure(greedw, tmp_path):

@@ -20,6 +20,7 @@ from greedw_daemon.worker.hosting.process import ProcessExit
 SCRIPT: Final = Path(__file__).with_name("script.py")
 RUN_NAME: Final = "greedw-doctor"
 GREEDW: Final = (sys.executable, "-P", "-m", "greedw_cli")
+_GPUS_VARIABLE: Final = "CUDA_VISIBLE_DEVICES"
 
 RUN_TIMEOUT_S: Final = 600.0
 """Enough for a member to compile the model, or for the steps on a link of 20 Mbit/s."""
@@ -56,26 +57,26 @@ class ScriptRunner:
     monitor: DeviceMonitor
 
     def with_python(self, directory: Path, arguments: Sequence[str]) -> ScriptOutcome:
-        """Run the script on the daemon's device only, because Trainer would use all GPUs."""
-        environment = dict(self.environment)
-        kind, _, index = self.monitor.setup.device.partition(":")
-        if kind == "cuda" and (visible := environment.get("CUDA_VISIBLE_DEVICES")):
-            index = visible.split(",")[int(index)]
-        environment["CUDA_VISIBLE_DEVICES"] = index if kind == "cuda" else ""
-        return self._run([self.interpreter], directory, arguments, environment)
+        """Run the script without greedw."""
+        return self._run([self.interpreter], directory, arguments)
 
     def with_greedw(self, directory: Path, arguments: Sequence[str]) -> ScriptOutcome:
         """Run the script on all members. The run may continue after an exception."""
         command = [*GREEDW, "run", "--state-dir", str(self.state_dir), "--together"]
-        return self._run(command, directory, arguments, self.environment)
+        return self._run(command, directory, arguments)
+
+    def _monitored_gpu(self) -> str:
+        """Return the only GPU that the script may see, because Trainer would use all of them."""
+        kind, _, index = self.monitor.setup.device.partition(":")
+        if kind != "cuda":
+            return ""
+        visible = self.environment.get(_GPUS_VARIABLE)
+        return visible.split(",")[int(index)] if visible else index
 
     def _run(
-        self,
-        launcher: Sequence[str],
-        directory: Path,
-        arguments: Sequence[str],
-        environment: Mapping[str, str],
+        self, launcher: Sequence[str], directory: Path, arguments: Sequence[str]
     ) -> ScriptOutcome:
+        environment = {**self.environment, _GPUS_VARIABLE: self._monitored_gpu()}
         directory.mkdir(parents=True)
         script = shutil.copyfile(SCRIPT, directory / f"{RUN_NAME}.py")
         self.monitor.start_measurement()
