@@ -8,6 +8,7 @@ import pytest
 from greedw_cli.diagnosis.redaction import without_personal_data
 from greedw_cli.diagnosis.training.cluster_runs import ClusterWork
 from greedw_cli.diagnosis.training.comparison import compare
+from greedw_cli.diagnosis.training.processes import error_text
 from greedw_cli.diagnosis.training.script_runner import ScriptOutcome
 
 MB = 10**6
@@ -28,7 +29,7 @@ WORK = ClusterWork(2, ["a", "b"], [], can_split=True, step_s=0.02)
         ({}, {"steps": 1}, "fail", "only 1 of 2 steps"),
         ({}, {"can_split": False}, "warn", "batches: whole"),
         ({}, {"idle": ["c"]}, "warn", "c computed nothing"),
-        ({"notes": ["warning: an overflow"]}, {}, "warn", "an overflow"),
+        ({"notes": ["warning: an overflow"]}, {}, "ok", "an overflow"),
         ({"peak_bytes": 820 * MB}, {}, "ok", "(1.10 times)"),
         ({"peak_bytes": 950 * MB}, {}, "warn", "1.75 times the device memory"),
     ],
@@ -38,6 +39,16 @@ def test_difference_from_python_decides_the_verdict(run, work, verdict, text):
 
     assert finding.verdict == verdict
     assert text in finding.text
+
+
+@pytest.mark.parametrize("cause", ["error: b cannot run it", "torch.InductorError: no compiler"])
+def test_long_error_is_shortened_to_its_cause(cause, tmp_path):
+    (tmp_path / "stderr").write_text("frame\n" * 100 + cause + "\ndetail" * 100)
+
+    lines = error_text(tmp_path).splitlines()
+
+    assert cause in lines
+    assert len(lines) < 30
 
 
 def test_report_has_no_home_directory_or_credential():

@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
-from greedw_cli.diagnosis.training.processes import child_process
+from greedw_cli.diagnosis.training.processes import child_process, error_text
 from greedw_cli.diagnosis.training.script_runner import GREEDW, RUN_NAME
 from greedw_cli.jobs.job_choice import current_runs
 from greedw_daemon.checkpoints.store import CheckpointStore
@@ -21,6 +21,8 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.diagnostic_calls import AuditJob
 from greedw_daemon.history.curves import DIRECTORY as METRICS_DIRECTORY
 from greedw_daemon.runs.directory import RunDirectory
+from greedw_p2p.config import is_secondary_name
+from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
 from greedw_p2p.node.status import JobStatus
 
@@ -72,12 +74,8 @@ class ClusterRuns:
         for name, run in self._started_in(directory).items():
             if run.is_closed():
                 continue
-            command = [*GREEDW, "stop", "--state-dir", str(self._state_dir), name]
-            with (
-                child_process(command, directory, os.environ) as process,
-                suppress(subprocess.TimeoutExpired),
-            ):
-                process.communicate(timeout=_TIMEOUT_S)
+            with suppress(DaemonError):  # a failed run has ended already
+                self._command(directory, "stop", name)
             if run.is_running():
                 run.stop()
 
@@ -95,8 +93,19 @@ class ClusterRuns:
             for item in self._client.send(calls.Clean()).items
             if (item.run or item.name) in own or (_RUN_ID.fullmatch(item.name) and not item.refusal)
         ]
-        self._client.send(calls.Clean(tuple(item.name for item in items)))
-        return [item.name for item in items if item.copies]
+        # Unlike the call, the command also cleans the nodes of this machine's other GPUs.
+        self._command(directory, "clean", "--yes", *(item.name for item in items))
+        return [item.name for item in items if not all(map(is_secondary_name, item.copies))]
+
+    def _command(self, directory: Path, name: str, *arguments: str) -> None:
+        command = [*GREEDW, name, "--state-dir", str(self._state_dir), *arguments]
+        with child_process(command, directory, os.environ) as process:
+            try:
+                process.communicate(timeout=_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                raise DaemonError(f"greedw {name} did not end within {_TIMEOUT_S:g} s") from None
+        if process.returncode:
+            raise DaemonError(error_text(directory))
 
     def _started_in(self, directory: Path) -> dict[str, RunDirectory]:
         return {

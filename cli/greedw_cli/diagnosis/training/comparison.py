@@ -62,8 +62,6 @@ def _problems(alone: ScriptOutcome, run: ScriptOutcome, work: ClusterWork) -> It
     expected, found = _without_contexts(alone, run)
     if expected and found > _MEMORY_RATIO_MAX * expected + NOISE_BYTES:
         yield f"it needed {found / expected:.2f} times the device memory"
-    if any(note.startswith("warning: ") for note in run.notes):
-        yield "greedw run printed a warning"
 
 
 def _splitting_text(work: ClusterWork) -> str:

@@ -1,6 +1,7 @@
 """Child processes that end with their context."""
 
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Generator, Mapping, Sequence
@@ -13,6 +14,7 @@ from greedw_p2p.errors import DaemonError
 
 _KILL_TIMEOUT_S: Final = 5.0
 _ERROR_LINES: Final = 12
+_EXCEPTION: Final = re.compile(r"[\w.]+(Error|Exception|Failed): ")
 
 
 @contextmanager
@@ -59,7 +61,11 @@ def stderr_lines(directory: Path) -> list[str]:
 
 
 def error_text(directory: Path) -> str:
-    """Return greedw's error message from that output, or else its last lines."""
+    """Return greedw's error message from that output, or else its last exception or lines."""
     lines = stderr_lines(directory)
-    starts = (number for number, line in enumerate(lines) if line.startswith("error: "))
-    return "\n".join(lines[next(starts, -_ERROR_LINES) :][: 2 * _ERROR_LINES])
+    if errors := [number for number, line in enumerate(lines) if line.startswith("error: ")]:
+        return "\n".join(lines[errors[0] :][: 2 * _ERROR_LINES])
+    # PyTorch's messages can have hundreds of lines, of which the first has the cause.
+    if raised := [number for number, line in enumerate(lines) if _EXCEPTION.match(line)]:
+        lines = lines[: raised[-1] + _ERROR_LINES // 2]
+    return "\n".join(lines[-_ERROR_LINES:])

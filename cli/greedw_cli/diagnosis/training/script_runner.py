@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 
 from greedw_cli.diagnosis.training.device_monitor import DeviceMonitor
 from greedw_cli.diagnosis.training.processes import child_process, error_text, stderr_lines
+from greedw_daemon.system.gpus import GPUS_VARIABLE
 from greedw_daemon.worker.hosting.process import ProcessExit
 
 SCRIPT: Final = Path(__file__).with_name("script.py")
 RUN_NAME: Final = "greedw-doctor"
 GREEDW: Final = (sys.executable, "-P", "-m", "greedw_cli")
-_GPUS_VARIABLE: Final = "CUDA_VISIBLE_DEVICES"
 
 RUN_TIMEOUT_S: Final = 600.0
 """Enough for a member to compile the model, or for the steps on a link of 20 Mbit/s."""
@@ -70,13 +70,13 @@ class ScriptRunner:
         kind, _, index = self.monitor.setup.device.partition(":")
         if kind != "cuda":
             return ""
-        visible = self.environment.get(_GPUS_VARIABLE)
+        visible = self.environment.get(GPUS_VARIABLE)
         return visible.split(",")[int(index)] if visible else index
 
     def _run(
         self, launcher: Sequence[str], directory: Path, arguments: Sequence[str]
     ) -> ScriptOutcome:
-        environment = {**self.environment, _GPUS_VARIABLE: self._monitored_gpu()}
+        environment = {**self.environment, GPUS_VARIABLE: self._monitored_gpu()}
         directory.mkdir(parents=True)
         script = shutil.copyfile(SCRIPT, directory / f"{RUN_NAME}.py")
         self.monitor.start_measurement()
