@@ -8,12 +8,14 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import forking
+from tests.scripts.compositions import composition, seeds
 from tests.scripts.conftest import (
     WAIT_S,
     Reference,
     assert_further_job_takes_over,
     assert_same_output,
     assert_same_values,
+    compare_composed,
 )
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -55,13 +57,25 @@ def test_trainer_logs_saves_stops_early_and_resumes_as_it_does_alone(greedw, pai
     assert_same_output(*steps)
 
 
-def test_callback_that_changes_the_gradient_is_refused_before_training(greedw, pair):
+def test_callback_that_changes_the_gradient_is_refused_unless_checks_are_ignored(greedw, pair):
     words = "trainer_lm.py", "out", "--change-gradient"
     done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
     assert (done.code, done.out) == (1, ""), done
     assert "first gradient differs from the script's own" in done.err
+    assert "To train anyway: greedw run --ignore-checks" in done.err
+
+    done = greedw(
+        "run", "--state-dir", pair.first.state_dir, "--ignore-checks", *words, limit_s=WAIT_S
+    )
+    assert done.code == 0, done
+    assert "warning: greedw's first gradient differs" in done.err
 
 
 def test_further_job_takes_over_a_training_that_a_callback_has_changed(greedw, pair):
     features = "accumulation", "unfreezing", "data-attribute", "moments-reset"
     assert_further_job_takes_over(greedw, pair, "trainer", *features)
+
+
+@pytest.mark.parametrize("seed", seeds("4:5"))
+def test_composed_script_has_pythons_result(greedw, pair, seed):
+    compare_composed(greedw, pair, "trainer", *composition(seed))
