@@ -1,6 +1,7 @@
 """What a training step writes besides gradients: statistics, weight averages and variables."""
 
 import math
+import warnings
 from collections.abc import Callable, Generator, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
@@ -61,7 +62,14 @@ class StepWrites:
 
         try:
             calls = torch.nn.modules.module.register_module_forward_pre_hook(self._note_call)
-            with calls, uncompiled(), self.names.tracing(), intercepting(watch):
+            with (
+                calls,
+                uncompiled(),
+                self.names.tracing(),
+                intercepting(watch),
+                warnings.catch_warnings(),
+            ):
+                warnings.filterwarnings("ignore", ".* when there are global hooks on modules")
                 step()
         finally:
             aliased = {key for key, alias in aliases if alias is None or version_of(alias)}

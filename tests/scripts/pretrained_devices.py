@@ -40,3 +40,8 @@ def test_changed_gradient_is_refused_despite_the_noise_of_bfloat16(machines, scr
     found = re.search(r"first gradient differs .*", machines.run("gpu", *words, code=1).err)
     assert found
     print(found[0])  # noqa: T201
+
+
+def test_batches_are_split_although_their_halves_use_another_kernel(machines, script):
+    done = machines.run("gpu", script, "out", "pretrained", "lora", "bfloat16", "kernels")
+    assert "stay whole" not in done.err, done.err

@@ -66,6 +66,19 @@ def _support_bfloat16(module):
     module.is_torch_bf16_gpu_available = module.is_bf16_available = lambda *_: is_supported
 
 
+def _honor_use_cpu(module):
+    """Accelerate's variable would override ``use_cpu``, which a real GPU does not."""
+    finish = module.TrainingArguments.__post_init__
+
+    def choose_and_finish(arguments):
+        if arguments.use_cpu:
+            os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
+        finish(arguments)
+
+    module.TrainingArguments.__post_init__ = choose_and_finish
+
+
+after_import("transformers.training_args", _honor_use_cpu)
 strict_device.STATE.on_reserve = _record
 strict_device._GENERATOR.manual_seed(_initial_seed())
 torch.save, torch.load = _save, _load

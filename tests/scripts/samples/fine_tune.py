@@ -6,6 +6,8 @@ from pathlib import Path
 
 import torch
 from transformers import (
+    AttentionInterface,
+    AttentionMaskInterface,
     AutoModelForCausalLM,
     AutoTokenizer,
     LlamaConfig,
@@ -14,6 +16,7 @@ from transformers import (
     TrainingArguments,
     set_seed,
 )
+from transformers.models.llama.modeling_llama import eager_attention_forward
 
 OUT, OPTIONS = Path(sys.argv[1]), set(sys.argv[2:])
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -22,7 +25,10 @@ if "pretrained" in OPTIONS:
     from pydoc_data.topics import topics
 
     model = AutoModelForCausalLM.from_pretrained(PRETRAINED, dtype=torch.float32)
-    tokenizer, tokens = AutoTokenizer.from_pretrained(PRETRAINED), 200
+    tokenizer, tokens = (
+        AutoTokenizer.from_pretrained(PRETRAINED),
+        40 if "kernels" in OPTIONS else 200,
+    )
     pages = [" ".join(text.split()[:300]) for _, text in sorted(topics.items()) if len(text) > 1500]
     texts = [torch.tensor(tokenizer(page)["input_ids"]) for page in pages[:34]]
 else:
@@ -38,6 +44,18 @@ else:
     dtype = torch.bfloat16 if "bfloat16-weights" in OPTIONS else torch.float32
     model, tokens = AutoModelForCausalLM.from_config(config, dtype=dtype), 8
     texts = [torch.arange(tokens) * number % 20 + 1 for number in range(66)]
+
+
+def attend(module, query, *args, **kwargs):
+    """Imitate a GPU, whose kernel and rounding depend on the shape."""
+    kernel = eager_attention_forward if len(query) > 2 else AttentionInterface()["sdpa"]
+    return kernel(module, query, *args, **kwargs)
+
+
+if "kernels" in OPTIONS:
+    AttentionInterface.register("by_shape", attend)
+    AttentionMaskInterface.register("by_shape", AttentionMaskInterface()["eager"])
+    model.set_attn_implementation("by_shape")
 if "lora" in OPTIONS:
     from peft import LoraConfig, get_peft_model
 
@@ -68,12 +86,15 @@ class Hooks(TrainerCallback):
 
 
 is_pretrained = "pretrained" in OPTIONS
+batch, accumulate = (1, 4) if is_pretrained else (2, 2) if "wide" in OPTIONS else (8, 2)
+if "kernels" in OPTIONS:
+    batch, accumulate = 4, 1
 arguments = TrainingArguments(
     str(OUT),
     max_steps=4,
-    per_device_train_batch_size=1 if is_pretrained else 2 if "wide" in OPTIONS else 8,
+    per_device_train_batch_size=batch,
     per_device_eval_batch_size=1,
-    gradient_accumulation_steps=4 if is_pretrained else 2,
+    gradient_accumulation_steps=accumulate,
     learning_rate=1e-3 if OPTIONS & {"pretrained", "wide"} else 1e-2,
     fp16="float16" in OPTIONS,
     bf16="bfloat16" in OPTIONS,
