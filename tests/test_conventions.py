@@ -61,7 +61,7 @@ KNOWN_EXECUTION = {
     ("simulation_pool.py", "uses concurrent.futures.ProcessPoolExecutor"),
     ("start_state.py", "uses torch.load with weights_only"),
     ("submitted_files.py", "calls compile"),
-    ("write_checks.py", "calls compile"),
+    ("own_code.py", "calls compile"),
 }
 """The uses of pickle and ``exec`` that ``docs/security.md`` describes."""
 

@@ -3,7 +3,7 @@
 Nothing here imports a library before the script does.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from typing import Any
@@ -41,19 +41,25 @@ class _FirstUse:
         torch.nn.modules.module.register_module_parameter_registration_hook(on_parameter)
 
     def watch_device_maps(self, module: Any) -> None:  # noqa: ANN401
-        """With a ``device_map``, transformers reserves a model's memory before it loads it."""
-        if (reserve := getattr(module, "caching_allocator_warmup", None)) is None:
-            return
+        """Take the turn before transformers measures the free memory for a ``device_map``."""
+        resolve: Any = getattr(module, "_get_device_map", None)
 
-        @wraps(reserve)
-        def claim_and_reserve(
-            model: object, expanded_device_map: Mapping[str, object], *args: object, **more: object
-        ) -> object:
-            for name in set(expanded_device_map.values()) - {"disk"}:
-                self._note(self._torch.empty(0, device=name).device)
-            return reserve(model, expanded_device_map, *args, **more)
+        def claim_and_resolve(
+            model: object, device_map: Any, *args: object, **more: object
+        ) -> object:  # noqa: ANN401
+            # An index stands for a GPU of any type.
+            for name in (
+                [0] if isinstance(device_map, str) else (device_map or dict[str, int]()).values()
+            ):
+                with suppress(RuntimeError, AssertionError):  # "disk", or there is no GPU
+                    self._note(self._torch.empty(0, device=name).device)
+            return resolve(model, device_map, *args, **more)
 
-        module.caching_allocator_warmup = claim_and_reserve
+        if resolve is not None:
+            module._get_device_map = claim_and_resolve  # noqa: SLF001
+        # It would put the whole model into one segment of the allocator, and any tensor that stays
+        # on the device between two turns would keep that segment reserved.
+        module.caching_allocator_warmup = _skip
 
     def _note(self, device: Any) -> None:  # noqa: ANN401
         if self._is_pending and device.type not in {"cpu", "meta"}:
@@ -62,3 +68,7 @@ class _FirstUse:
             self._is_pending = False
             if self._may_claim():
                 claim_device(device)
+
+
+def _skip(*_: object, **__: object) -> None:
+    """Reserve no memory."""

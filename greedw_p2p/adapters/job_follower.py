@@ -15,19 +15,19 @@ from greedw_p2p.adapters.guards import InputGuard, ScheduleGuard
 from greedw_p2p.adapters.kept_states import KeptState
 from greedw_p2p.adapters.outdated_state import GRADIENTS, OutdatedState, with_aliases
 from greedw_p2p.adapters.own_code import is_own_module, own_code
-from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
+from greedw_p2p.adapters.own_steps import StepBatches, compute_finite_gradient
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.script_job import ScriptJob
-from greedw_p2p.adapters.side_effects import same_groups, seeded
+from greedw_p2p.adapters.side_effects import assigned, same_groups, seeded
 from greedw_p2p.adapters.start_state import place_moments
 from greedw_p2p.adapters.step_inputs import InputChange, Path, undone
 from greedw_p2p.adapters.step_probe import calibrate_loss_scale
 from greedw_p2p.adapters.weight_averages import load_average, tensors_of
-from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.seeding import seed_of
+from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE
 from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
 from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
@@ -365,7 +365,8 @@ class JobFollower:
                 stack.callback(parameter.requires_grad_, parameter.requires_grad)
                 parameter.requires_grad_(is_trainable)
             stack.callback(setattr, optimizer, "param_groups", optimizer.param_groups)
-            self._compute_steps()
+            with assigned(recipe.loss_scale, scale=INITIAL_SCALE):
+                self._compute_steps()
             torch.clear_autocast_cache()
             if not keeps_gradients:
                 recipe.zero_grad()
@@ -376,15 +377,12 @@ class JobFollower:
     def _compute_steps(self) -> None:
         recipe, optimizer = self._recipe, self._recipe.optimizer
         batches = StepBatches(recipe, recipe.orders.batches)
-        may_overflow = recipe.settings.precision is Precision.FLOAT16
         for step, groups in enumerate(self._groups, self.loaded_step):
             optimizer.param_groups = groups
             recipe.zero_grad()
             torch.clear_autocast_cache()  # an outer autocast context would keep the old weights
-            compute_gradient(recipe, step, batches.of(step))
-            gradients = (one.grad for one in recipe.trained if one.grad is not None)
-            if not may_overflow or all(bool(one.isfinite().all()) for one in gradients):
-                optimizer.step()
+            compute_finite_gradient(recipe, step, batches.of(step))
+            optimizer.step()
             for average, model in (self._averages[n] for s, n in self._updates if s == step + 1):
                 average.update_parameters.__wrapped__(average, model)
 

@@ -226,10 +226,11 @@ class _FitAdapter:
 
     def _on_batch_start(self, _trainer: object, _module: object, batch: Batch, index: int) -> None:
         self._batch_stamp = _stamp_of(batch)
-        if self._scaler is not None and self.remote_training is not None:
+        is_first = not index % self._trainer.accumulate_grad_batches
+        if is_first and self._scaler is not None and self.remote_training is not None:
+            self.remote_training.begin_step()  # Lightning reads the scaler before training_step
             is_following = self.remote_training.is_following
-            if not index % self._trainer.accumulate_grad_batches:
-                self._trainer.precision_plugin.scaler = None if is_following else self._scaler
+            self._trainer.precision_plugin.scaler = None if is_following else self._scaler
 
     def _on_batch_end(self, *_: object) -> None:
         self.restarts.complete_epoch_means()

@@ -7,9 +7,10 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
-_SCALES: Final = (2.0**16, 2.0**12, 2.0**8, 2.0**4, 1.0)
+_SCALES: Final = tuple(2.0**exponent for exponent in range(19, 0, -3))
 _MARGIN: Final = 64
 """The factor by which a batch's gradient may exceed that of the calibration without an overflow."""
 
@@ -18,19 +19,20 @@ class LossScale:
     """A constant scale. Parameters get unscaled gradients, so no other code needs to know it."""
 
     def __init__(self) -> None:
-        self._scale = 1.0
+        self.scale = 1.0
 
     def calibrate(self, gradient_norm: Callable[[], float]) -> None:
         """Choose the scale with a function whose loss is passed to ``apply``."""
         for scale in _SCALES:
-            self._scale = scale
+            self.scale = scale
             if math.isfinite(gradient_norm()):
-                self._scale = scale / _MARGIN
+                self.scale = scale / _MARGIN
                 return
+        self.scale = INITIAL_SCALE / _MARGIN  # the function has failed for another reason
 
     def apply(self, loss: Tensor, parameters: Iterable[Tensor]) -> Tensor:
         """Make the backward pass from a loss use the scale, and return the loss."""
-        scale = self._scale
+        scale = self.scale
 
         def unscale(gradient: Tensor | None) -> Tensor | None:
             return None if gradient is None else gradient / scale

@@ -6,8 +6,12 @@ from typing import Any
 
 from greedw_p2p.adapters.loaders import read_batches
 from greedw_p2p.adapters.recipe import BatchPosition, Recipe
+from greedw_p2p.description.program_settings import Precision
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
+from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE, SCALE_MIN
 from greedw_p2p.pytorch.tensors import torch
 
 
@@ -60,6 +64,26 @@ def compute_gradient(
         total += float(loss.detach())
     recipe.clip()
     return total
+
+
+def compute_finite_gradient(recipe: Recipe, step: int, batches: Iterable[Batch]) -> None:
+    """Compute a gradient as a member does, which repeats a step that overflows in float16."""
+    if recipe.settings.precision is not Precision.FLOAT16:
+        compute_gradient(recipe, step, batches)
+        return
+    stored = list(batches)
+    written = {name: one.clone() for name, one in recipe.state_tensors() if not one.requires_grad}
+    while recipe.loss_scale.scale >= SCALE_MIN:
+        compute_gradient(recipe, step, map(copy_batch, stored))
+        if all(one.grad is None or one.grad.sum().isfinite() for one in recipe.trained):
+            return
+        recipe.loss_scale.scale /= 2
+        recipe.zero_grad()
+        for name, tensor in recipe.state_tensors():
+            if name in written:
+                tensor.detach().copy_(written[name])
+    recipe.loss_scale.scale = INITIAL_SCALE
+    print_warning(f"step {step + 1:,} is skipped, because its gradient is not finite")
 
 
 def _scale_gradients(recipe: Recipe, factor: float) -> None:

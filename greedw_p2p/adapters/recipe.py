@@ -309,14 +309,18 @@ class Recipe:
         with without_breakpoints(), seeded(0), self.generators.restoring():
             yield
 
-    def small_loss(self, step: int, data_seed: int = 0, first: int = 0) -> Tensor:
+    def small_loss(
+        self, step: int, data_seed: int = 0, first: int = 0, *, is_mean: bool = False
+    ) -> Tensor:
         """Return the loss of two samples, or of a whole batch if it needs that, in a dry run."""
         found: Any = None
         with suppress(Exception):
             found = self._first_loss(self.dry_run_batches(step, data_seed, size=2, first=first))
         if found is None or not (found[0] if is_pair(found) else found).isfinite().all():
             found = self._first_loss(self.dry_run_batches(step, data_seed, first=first))
-        return found[0] if is_pair(found) else found
+        if not is_pair(found):
+            return found
+        return found[0] / (found[1] or 1) if is_mean else found[0]
 
     def dry_run_batches(
         self,

@@ -14,7 +14,7 @@ from greedw_p2p.adapters.failed_checks import CheckError, overridable
 from greedw_p2p.adapters.invocation import EntryPointKind, Invocation
 from greedw_p2p.adapters.recipe import Optimizer, Recipe
 from greedw_p2p.adapters.side_effects import seeded
-from greedw_p2p.adapters.step_probe import NOISE_FACTOR, NOISE_SAMPLES, probe_step
+from greedw_p2p.adapters.step_probe import NOISE_FACTOR, NOISE_SAMPLES, probe_step, spread_of
 from greedw_p2p.adapters.weight_averages import AverageRule
 from greedw_p2p.analysis import fingerprint
 from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings
@@ -149,9 +149,11 @@ def _is_repeated(
 ) -> bool:
     """Return whether a value is the expected one, within a tolerance and a GPU's measured noise."""
     values: list[float] = []
-    for _ in range(1 if recipe.device.type == "cpu" else NOISE_SAMPLES):
+    if recipe.device.type == "cpu":
+        return is_same_loss(compute(), expected, tolerance)
+    for _ in range(NOISE_SAMPLES):
         values.append(compute())
-        noise = NOISE_FACTOR * (max(values) - min(values)) / (abs(expected) or 1)
+        noise = NOISE_FACTOR * spread_of(values)
         if is_same_loss(values[-1], expected, tolerance + min(_NOISE_MAX, noise)):
             return True
     return False

@@ -70,7 +70,7 @@ class RemoteTraining:
         self._changed_step, self._interval = self.step, 0
         """The step of the script's newest change, and its distance from the one before."""
 
-        self._kept_period = 0
+        self._kept_period, self._begun_step = 0, -1
         self._update_steps: Final[dict[int, list[int]]] = {}
         self._is_catching_up = self._is_finished = False
         self.is_skipped = False
@@ -127,6 +127,12 @@ class RemoteTraining:
                 self._diverge(Divergence("changed the order of the samples"))
                 self._orders = current
 
+    def begin_step(self) -> None:
+        """Let a further job take over, if it is due. ``begin_batch`` includes this."""
+        is_new, self._begun_step = self._begun_step != self.step, self.step
+        if is_new and self._watch is not None and self.step < self._recipe.settings.steps:
+            self._consider_further_job(self._watch)
+
     def begin_batch(self, index: int | None = None) -> float | None:
         """Return the loss of the current step if the job computes it, and otherwise None.
 
@@ -147,8 +153,8 @@ class RemoteTraining:
             if index in {None, first} and not self.is_outdated:
                 DEVICE_TURN.take()
             self._diverge(self._follower.check(is_quick=index not in {None, first, batches[-1]}))
-        elif self._watch is not None and index in {None, first}:
-            self._consider_further_job(self._watch)
+        elif index in {None, first}:
+            self.begin_step()
         if self._follower is None or self._job is None:
             return None
         try:

@@ -48,7 +48,7 @@ def probe_step(
         with suppress(Exception):
             samples = _samples_digest(recipe)
         with suppress(Exception):
-            value = recipe.small_loss(step)
+            value = recipe.small_loss(step, is_mean=is_scaled)
             loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
             gradient = _gradient_norm(recipe, recipe.scaled(value) if is_scaled else value)
         observe()
@@ -68,6 +68,8 @@ class StepProbe:
         self._recipe, self._step = recipe, step
         self._recorded = StepOutcome(*[math.nan] * len(StepOutcome._fields))
         self._unsteady: set[int] = set()
+        self._spreads: Final = [0.0] * len(self._recorded)
+        """The largest relative spread of each field so far. Rare roundings may not recur."""
 
     def calibrate(self, inputs: StepInputs) -> list[InputChange]:
         """Record the first probe, and return the inputs that it changes."""
@@ -101,8 +103,20 @@ class StepProbe:
             return name == "loss" and math.isnan(found) != math.isnan(recorded)
         if name == "samples":
             return found != recorded
-        noise = NOISE_FACTOR * (max(values) - min(values))
-        return not math.isclose(found, recorded, rel_tol=_TOLERANCE, abs_tol=noise)
+        if self._recipe.device.type != "cpu":
+            self._spreads[field] = max(self._spreads[field], spread_of(values))
+        tolerance = _TOLERANCE + NOISE_FACTOR * self._spreads[field]
+        return not math.isclose(found, recorded, rel_tol=tolerance)
+
+
+def spread_of(values: list[float]) -> float:
+    """Return the relative spread of repeated results, at least the rounding of half precision."""
+    if not all(map(math.isfinite, values)) or not (size := max(map(abs, values))):
+        return 0.0
+    # Short mantissas, such as that of 1.0, are exact constants.
+    bits = math.frexp(size)[0].as_integer_ratio()[0].bit_length()
+    rounding = 2.0**-8 if 2 < bits <= 8 else 2.0**-11 if 8 < bits <= 11 else 0.0
+    return max((max(values) - min(values)) / size, rounding)
 
 
 def _samples_digest(recipe: Recipe) -> float:

@@ -77,14 +77,19 @@ class OffloadedTensors:
             self._has_searched = True
             gc.collect()
         tensors, state = dict[int, list[Tensor]](), list[Tensor]()
-        kinds = {*_with_subclasses(torch.Tensor), *_with_subclasses(torch.optim.Optimizer)}
+        bases, resident = (torch.Tensor, torch.optim.Optimizer, torch.jit.ScriptModule), {0}
+        kinds = {kind for base in bases for kind in _with_subclasses(base)}
         for one in [one for one in gc.get_objects() if type(one) in kinds]:
             if torch.is_tensor(one):
                 tensors.setdefault(self._key_of(one), []).append(one)
-                state += [one] * isinstance(one, torch.nn.Parameter)
+                if isinstance(one, torch.nn.Parameter):  # with the scales of bitsandbytes
+                    state += one, getattr(vars(one).get("quant_state"), "absmax", None)
+            elif isinstance(one, torch.jit.ScriptModule):  # its uses cannot be watched
+                resident.update(map(self._key_of, one.parameters()))
             else:
-                state += filter(torch.is_tensor, flatten_arguments(vars(one).get("state")))
-        keys = set(map(self._key_of, state)) - {0} - self._offloaded.keys()
+                state += flatten_arguments(vars(one).get("state"))
+        keys = set(map(self._key_of, filter(torch.is_tensor, state)))
+        keys -= resident | self._offloaded.keys()
         return {key: found for key, found in tensors.items() if key in keys}
 
     def _key_of(self, tensor: Tensor) -> int:

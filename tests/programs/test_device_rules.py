@@ -1,5 +1,6 @@
 """Rules of GPUs and their libraries that a CPU can show."""
 
+import importlib
 import subprocess
 import sys
 import threading
@@ -7,11 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.support.device_runs import run_on_device
+
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from greedw_p2p.adapters.loss_scale import LossScale  # noqa: E402
 from greedw_p2p.adapters.script_device import share_cuda_graphs  # noqa: E402
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws  # noqa: E402
+from greedw_p2p.pytorch.state.gradient_sums import GradientSums  # noqa: E402
 from greedw_p2p.pytorch.state.paged_state import clear_moments, page_moments  # noqa: E402
 
 
@@ -41,6 +45,14 @@ def test_loss_scale_prevents_an_underflow_and_leaves_no_hook_after_a_failure():
     assert weight.grad == 0
     scale.apply(weight.half().float() * 2**-27, [weight]).backward()
     assert weight.grad == 2**-27
+
+
+def test_gradient_that_is_never_finite_leaves_the_loss_scale_as_it_was():
+    sums = GradientSums([weight := torch.nn.Parameter(torch.ones(()))], keeps_bfloat16=False)
+    weight.grad, before = torch.tensor(torch.nan), sums.scale
+    sums.add_all(1)
+    assert [sums.has_overflowed() for _ in range(25)] == [True] * 24 + [False]
+    assert sums.scale == before
 
 
 class PagedOptimizer(torch.optim.SGD):
@@ -104,7 +116,9 @@ view, expected = model.weight.detach().t()[3], model.weight[:, 3].tolist()
 storages = [one.untyped_storage() for one in model.parameters()]
 guard = WriteGuard([TensorSlot("weight", Role.PARAMETER, model, "weight", model.weight)])
 tensors = OffloadedTensors(torch.device("cpu"))
+scripted = torch.jit.trace(layer := torch.nn.Linear(2, 2), torch.zeros(2))
 tensors.offload(lambda: None)
+assert scripted(torch.zeros(2)).tolist() == layer.bias.tolist()
 assert ([one.nbytes() for one in storages], model.weight.shape) == ([0, 0], (64, 64))
 others = [torch.ones(64, 32) for _ in range(8)]
 assert view.tolist() == expected
@@ -112,3 +126,20 @@ assert [one.nbytes() for one in storages] == [8192, 0]
 tensors.restore(lambda: None)
 assert (type(model.bias), storages[1].nbytes(), guard.written()) == (torch.nn.Parameter, 128, [])
 """)
+
+
+def load_with_device_map(directory):
+    from greedw_p2p.adapters.device_use import claim_before_first_model  # noqa: PLC0415
+
+    transformers = importlib.import_module("transformers")
+    config = transformers.GPT2Config(vocab_size=4, n_embd=4, n_layer=1, n_head=1)
+    transformers.GPT2Model(config).save_pretrained(directory)
+    claim_before_first_model(lambda: sys.exit(torch.strict.max_memory_allocated() > 0))
+    transformers.GPT2Model.from_pretrained(directory, device_map="auto")
+    raise AssertionError("the turn was not claimed")
+
+
+@pytest.mark.slow
+def test_turn_is_claimed_before_a_device_map_is_chosen(tmp_path):
+    pytest.importorskip("accelerate", reason="pip install transformers accelerate")
+    run_on_device(load_with_device_map, tmp_path)

@@ -29,12 +29,12 @@ def test_unseeded_script_with_a_default_device_and_unordered_sums_is_followed(ma
     assert newest_job(machines.cluster.first)["steps_done"] == 12
 
 
-def test_lightning_trains_in_float16_and_saves_its_scaler(machines, script):
+def test_lightning_changes_a_float16_training_and_saves_its_scaler(machines, script):
     pytest.importorskip("lightning", reason="pip install lightning")
-    machines.python(script, "alone", "lightning")
-    done = machines.run("gpu", script, "out", "lightning")
+    machines.python(script, "alone", "lightning", "change")
+    done = machines.run("gpu", "--together", script, "out", "lightning", "change")
 
-    assert "do not repeat" not in done.err
+    assert done.err.count("do not repeat") == done.err.count("The job continues the training") == 1
     assert_same_log("out", "alone", 0.01)
     assert torch.load("out/last.ckpt")["MixedPrecision"]["scale"] > 1
 

@@ -66,6 +66,10 @@ def _support_bfloat16(module):
     module.is_torch_bf16_gpu_available = module.is_bf16_available = lambda *_: is_supported
 
 
+def _disable_hub_kernels(module):
+    module.kernelize = lambda *_, **__: None  # it rejects an unknown type of device
+
+
 def _honor_use_cpu(module):
     """Accelerate's variable would override ``use_cpu``, which a real GPU does not."""
     finish = module.TrainingArguments.__post_init__
@@ -78,6 +82,7 @@ def _honor_use_cpu(module):
     module.TrainingArguments.__post_init__ = choose_and_finish
 
 
+after_import("transformers.modeling_utils", _disable_hub_kernels)
 after_import("transformers.training_args", _honor_use_cpu)
 strict_device.STATE.on_reserve = _record
 strict_device._GENERATOR.manual_seed(_initial_seed())

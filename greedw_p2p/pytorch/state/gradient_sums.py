@@ -16,8 +16,10 @@ from typing import Final
 
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
-_INITIAL_SCALE: Final = 2.0**16
-_SCALE_MIN: Final = 2.0**-8
+INITIAL_SCALE: Final = 2.0**16
+"""The first scale of PyTorch's ``GradScaler``."""
+
+SCALE_MIN: Final = 2.0**-8
 """A loss that is a sum over many elements may need a scale below 1."""
 
 _SCALE_MAX: Final = 2.0**24
@@ -43,7 +45,8 @@ class GradientSums:
 
     def reset_scale(self) -> None:
         """Set the initial loss scale."""
-        self.scale, self._checks_passed = _INITIAL_SCALE, 0
+        self.scale = self._working_scale = INITIAL_SCALE
+        self._checks_passed = 0
 
     def clear(self) -> None:
         """Reset the sums for a new share."""
@@ -77,9 +80,12 @@ class GradientSums:
 
     def has_overflowed(self) -> bool:
         """Adapt the loss scale, and return whether the sums must be computed again with it."""
-        if self.scale > _SCALE_MIN and not self._are_finite():
-            self.scale, self._checks_passed = self.scale / 2, 0
-            return True
+        if not self._are_finite():
+            has_overflowed, self._checks_passed = self.scale > SCALE_MIN, 0
+            # A gradient that is finite at no scale says nothing about the next one.
+            self.scale = self.scale / 2 if has_overflowed else self._working_scale
+            return has_overflowed
+        self._working_scale = self.scale
         self._checks_passed += 1
         if self._checks_passed >= _GROWTH_INTERVAL and self.scale < _SCALE_MAX:
             self.scale, self._checks_passed = self.scale * 2, 0

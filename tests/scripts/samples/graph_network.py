@@ -40,6 +40,8 @@ def loss_of(model, batch):
 @torch.no_grad()
 def evaluate(epoch):
     log[f"held-out {epoch}"] = loss_of(model, graphs[:4].to(DEVICE)).item()
+    if "change" in OPTIONS and epoch == 1:
+        model[0].weight.data.mul_(0.5)
 
 
 def plain_loop():
@@ -52,8 +54,6 @@ def plain_loop():
         if step.ends_epoch:
             evaluate(step.epoch)
             (OUT / "has-evaluated").touch()
-            if "change" in OPTIONS and step.epoch == 1:
-                model[0].weight.data.mul_(0.5)
 
 
 def lightning_fit():
@@ -72,7 +72,7 @@ def lightning_fit():
             return loss_of(model, batch)
 
         def on_train_epoch_end(self):
-            evaluate(self.current_epoch)
+            evaluate(self.current_epoch + 1)
 
         def configure_optimizers(self):
             return optimizer
