@@ -14,7 +14,7 @@ from greedw_daemon.control.call import Call
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.scheduling.installations import INSTALLING
+from greedw_p2p.node.scheduling.installations import DEVICE_WAIT, INSTALLING
 from greedw_p2p.node.status import JobStage
 
 REPORT_AFTER_S: Final = 3.0
@@ -116,7 +116,7 @@ class WaitingClient(ControlClient):
         self._preparing = preparing
         reasons = [job.reason for job in jobs if job.state is JobStage.PREPARING]
         for reason in reasons:
-            if _DATA_TRANSFER_MARKER in reason or INSTALLING in reason:
+            if any(marker in reason for marker in (_DATA_TRANSFER_MARKER, INSTALLING, DEVICE_WAIT)):
                 self._progress_s = time.monotonic()
                 return reason
         return self._wait_reason

@@ -45,8 +45,11 @@ class _FirstUse:
         resolve: Any = getattr(module, "_get_device_map", None)
 
         def claim_and_resolve(
-            model: object, device_map: Any, *args: object, **more: object
-        ) -> object:  # noqa: ANN401
+            model: object,
+            device_map: Any,  # noqa: ANN401
+            *args: object,
+            **more: object,
+        ) -> object:
             # An index stands for a GPU of any type.
             for name in (
                 [0] if isinstance(device_map, str) else (device_map or dict[str, int]()).values()

@@ -89,7 +89,7 @@ def check_first_step(
     error, tolerance = expected.error_of(own), _TOLERANCE
     for factor in _ROUNDING_FACTORS:
         if error > tolerance:
-            noise = own.error_of(_own_gradient(recipe, batches, factor, lambda *_: None))
+            noise = own.error_of(_own_gradient(recipe, batches, factor))
             tolerance = max(tolerance, _TOLERANCE + min(NOISE_FACTOR * noise, _NOISE_MAX))
     if error > tolerance:
         raise CheckError(
@@ -113,7 +113,7 @@ def _own_gradient(
     recipe: Recipe,
     batches: Sequence[Batch],
     factor: float,
-    observe: Callable[[Batch, Tensor], None],
+    observe: Callable[[Batch, Tensor], None] = lambda _batch, _loss: None,
 ) -> _Gradient:
     """Compute the gradient of a step. ``factor`` affects only its rounding."""
     weights, divisor = list[float](), 0.0

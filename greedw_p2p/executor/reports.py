@@ -25,6 +25,9 @@ class Stage(StrEnum):
     COMPUTING = "computing"
     """The worker is computing a share, and reports this periodically until it is done."""
 
+    WAITING = "waiting"
+    """The worker has waited long for its turn on a GPU, and reports this periodically."""
+
     SCORING = "scoring"
     """The worker is evaluating within a solo segment, and is silent until it has finished."""
 

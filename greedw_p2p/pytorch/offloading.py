@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.devices import Device
 from greedw_p2p.pytorch.tensor_watch import unwatch, watch
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
@@ -83,12 +84,12 @@ class OffloadedTensors:
             if torch.is_tensor(one):
                 tensors.setdefault(self._key_of(one), []).append(one)
                 if isinstance(one, torch.nn.Parameter):  # with the scales of bitsandbytes
-                    state += one, getattr(vars(one).get("quant_state"), "absmax", None)
+                    state += one, getattr(attributes_of(one).get("quant_state"), "absmax", None)
             elif isinstance(one, torch.jit.ScriptModule):  # its uses cannot be watched
                 resident.update(map(self._key_of, one.parameters()))
             else:
-                state += flatten_arguments(vars(one).get("state"))
-        keys = set(map(self._key_of, filter(torch.is_tensor, state)))
+                state += flatten_arguments(attributes_of(one).get("state"))
+        keys = {self._key_of(one) for one in state if torch.is_tensor(one)}
         keys -= resident | self._offloaded.keys()
         return {key: found for key, found in tensors.items() if key in keys}
 

@@ -48,7 +48,11 @@ def test_waiting_run_and_further_job_need_little_more_memory_than_python(
         first = start_greedw(*command, script, "first", "wide", "endless")
         machines.cluster.wait_for(Path("first/has-evaluated").exists, WAIT_S, "an evaluation")
         running = newest_job(daemon)["id"]
-        second = start_greedw(*command, "--together", script, "out", "wide", "change")
+        second = start_greedw(*command, "--together", script, "out", "wide", "change", "hold")
+    machines.cluster.wait_for(
+        lambda: "a script is using the GPU of gpu" in str(daemon.call("jobs")), WAIT_S, "a wait"
+    )
+    Path("released").touch()
     machines.cluster.wait_for(
         lambda: any(job["position"] for job in daemon.call("jobs")["jobs"]), WAIT_S, "a queued job"
     )

@@ -8,7 +8,6 @@ from typing import Final
 from greedw_cli.scripts.execution import CommandExecution
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 
-DEVICE_WAIT: Final = "this machine's GPU, which another run is using"
 _REPORT_AFTER_S: Final = 30.0
 """A shorter wait is usually for a step of the script's own worker."""
 
@@ -53,5 +52,5 @@ class DeviceSharing:
 
     def _report(self, waited_s: float) -> None:
         if waited_s > _REPORT_AFTER_S and not self._has_reported:
-            sys.stderr.write(f"Waiting for {DEVICE_WAIT}; greedw jobs lists the runs ...\n")
+            sys.stderr.write("Waiting for this machine's GPU, which another run is using ...\n")
         self._has_reported = waited_s > _REPORT_AFTER_S

@@ -16,7 +16,6 @@ from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import read_status
 from greedw_cli.jobs.member_notices import MemberNotices
-from greedw_cli.scripts.device_sharing import DEVICE_WAIT
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_members
 from greedw_cli.waiting import reporting_wait
@@ -363,8 +362,6 @@ class RemoteJob:
             raise DaemonError(f"the job {job.id} is {job.state} before step {step:,}{reason}")
         if run is not None and run.waits_for:
             return _Wait(run.waits_for)
-        if DEVICE_TURN.is_wanted():
-            return _Wait(DEVICE_WAIT, is_local=True)
         return _Wait(_ROUTINE_WAITS[job.mode is not None and bool(job.mode.solo_trainer)])
 
     def _fetch(self, subject: StepResult, step: int) -> _Wait | None:

@@ -41,7 +41,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
-from greedw_p2p.executor.reports import Report, StageReached
+from greedw_p2p.executor.reports import Report, Stage, StageReached
 from greedw_p2p.executor.requests import BeginSpeculation, Request
 from greedw_p2p.ids import NO_STATE, ContentDigest, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo
@@ -49,6 +49,7 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, InstallState, LoadJob
 from greedw_p2p.node.events import (
     AttemptFinished,
+    InstallProgress,
     JobLoaded,
     ResultFetched,
     ResultNotFetched,
@@ -59,6 +60,7 @@ from greedw_p2p.node.events import (
     WorkerFailed,
     WorkerLost,
 )
+from greedw_p2p.node.scheduling.installations import DEVICE_WAIT
 from greedw_p2p.reduction.content import block_digest, blocks_of, combine_digests
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, SoloLosses, StealingMessage
@@ -293,6 +295,9 @@ class ActiveJob:
         """Handle a report from the worker."""
         if isinstance(report, StageReached):
             self.stage = report.stage.value
+            if report.stage is Stage.WAITING:
+                self.stage = DEVICE_WAIT
+                self._context.post(InstallProgress(self.id, DEVICE_WAIT))
             if report.rounds_done:
                 self.solo_progress = report.rounds_done, report.loss
             if report.losses or report.step_values:

@@ -11,7 +11,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import threadpoolctl
@@ -71,6 +71,9 @@ from greedw_p2p.programs.host import ProgramHost
 if TYPE_CHECKING:
     from greedw_daemon.worker.early_imports import EarlyImports
     from greedw_p2p.loading.program_loader import ProgramLoader
+
+_LONG_WAIT_S: Final = 5.0
+"""The status names a longer wait for the device."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,11 +238,11 @@ class JobLoader:
         with stoppable_children():
             self._programs.load(path)
 
-    def _keep_alive(self, _waited_s: float) -> None:
+    def _keep_alive(self, waited_s: float) -> None:
         """Keep the watchdog from counting a wait for the device as a stall."""
         if (now_ns := time.perf_counter_ns()) - self._keepalive_ns > 500 * KEEPALIVE_US:
             self._keepalive_ns = now_ns
-            self._report(StageReached(Stage.LOADING))
+            self._report(StageReached(Stage.WAITING if waited_s > _LONG_WAIT_S else Stage.LOADING))
 
     @contextmanager
     def _timing_load(self) -> Generator[None]:

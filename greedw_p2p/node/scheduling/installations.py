@@ -2,7 +2,8 @@
 
 An installing node reports its activity to all members every second. The reports only inform the
 user and extend the timeout of a submission; the leader waits for such a node as for any member that
-is loading a program. A node that joins with an unsuitable device reports a failure in the same way.
+is loading a program. A node that joins with an unsuitable device reports a failure in the same way,
+and a node whose worker waits for its turn on a GPU reports that as its activity.
 """
 
 from typing import Final
@@ -17,6 +18,9 @@ from greedw_p2p.wire.messages import InstallStatus
 
 INSTALLING: Final = "installing packages"
 """Text that is part of a job's reason while a node installs its packages."""
+
+DEVICE_WAIT: Final = "a script is using the GPU"
+"""The activity of a node whose worker waits for its turn, which is also part of a job's reason."""
 
 
 class Installations:
@@ -60,7 +64,9 @@ class Installations:
             if of == job:
                 names.setdefault(activity, []).append(self._context.name_of(member.node))
         return "; ".join(
-            f"{INSTALLING} on {join_names(sorted(group))}: {activity}"
+            f"{DEVICE_WAIT} of {join_names(sorted(group))}; greedw jobs lists the runs"
+            if activity == DEVICE_WAIT
+            else f"{INSTALLING} on {join_names(sorted(group))}: {activity}"
             for activity, group in names.items()
         )
 

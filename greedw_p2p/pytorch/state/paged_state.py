@@ -45,5 +45,5 @@ def page_moments(optimizer: Any) -> None:  # noqa: ANN401
                 state[name] = optimizer.get_state_buffer(parameter, loaded.dtype).copy_(loaded)
 
 
-def _is_paged(value: object) -> bool:
+def _is_paged(value: Tensor) -> bool:
     return getattr(value, "is_paged", False)

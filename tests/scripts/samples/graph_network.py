@@ -1,6 +1,7 @@
 """graph_network.py DIRECTORY OPTION...: a small network that sums over nodes, on a GPU if any."""
 
 import json
+import os
 import sys
 import time
 from pathlib import Path
@@ -24,6 +25,8 @@ if "default-device" in OPTIONS:
     torch.set_default_device(DEVICE)
 layers = [nn.Linear(4, WIDTH), *(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))]
 model = nn.Sequential(*layers).to(DEVICE)
+while "hold" in OPTIONS and "GREEDW_MEMBER" not in os.environ and not os.path.exists("released"):
+    time.sleep(0.1)
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3 if "wide" in OPTIONS else 0.02)
 
 
