@@ -1,7 +1,6 @@
 """``greedwd``: the entry point."""
 
 # ruff: noqa: E402 - the check of the system precedes the imports that fail on other systems
-from greedw_daemon.configuration.secondary_role import secondary_role
 from greedw_daemon.system.platforms import require_linux
 
 require_linux("greedwd", 78)
@@ -20,6 +19,7 @@ import uvloop
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.configuration.last_start import save_last_start
 from greedw_daemon.configuration.options import parse_raw_settings, parse_settings
+from greedw_daemon.configuration.secondary_role import secondary_role
 from greedw_daemon.configuration.settings import Settings, all_settings, read_settings
 from greedw_daemon.configuration.sources import RawSetting, unknown_variables
 from greedw_daemon.control.client import ControlClient

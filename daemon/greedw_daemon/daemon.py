@@ -304,6 +304,7 @@ class Daemon:
             return
         self._authenticator.set_contexts(TlsContexts.of(self._directory.path))
         nodes = 1 + len(self._secondaries) if self._role is None else self._role.nodes
+        previous = self._runtime
         runtime = self._runtime = NodeRuntime(
             self._directory,
             record,
@@ -323,6 +324,8 @@ class Daemon:
             installs_packages=lambda: self._program_permission.installs_packages,
             data_limits=lambda: self._settings.data_limits,
         )
+        if previous is not None:
+            runtime.programs.credentials.take_over(previous.programs.credentials)
         self._tasks.start(self._watch(runtime), "watch the node")
         self._feed.record(
             Severity.INFO,

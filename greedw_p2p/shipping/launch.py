@@ -54,7 +54,19 @@ _SECRET: Final = re.compile(
 _SECRET_CHARS_MIN: Final = 8
 """A shorter value is a setting, such as ``EOS_TOKEN=</s>``, unless its name says otherwise."""
 
-_CERTAIN_NAME: Final = re.compile(r"(\w*(PASSWORD|PASSWD|SECRET|API_KEY)|HF_TOKEN)", re.IGNORECASE)
+_CERTAIN_NAME: Final = re.compile(
+    r"\w*(PASSWORD|PASSWD|PASSPHRASE|SECRET|API_KEY|(DB|SQL)_(PASS|PWD))|HF_TOKEN", re.IGNORECASE
+)
+
+_SETTING: Final = re.compile(
+    r"""\w+=([01]|true|false|yes|no|none)
+    | \w*TOKEN=(<.*>|\[\w+\])
+    | (\w+_)?(LABEL|TEXT|IMAGE|INPUT|OUTPUT|TARGET|PROMPT|METRIC|SORT)_KEY=[a-z_./]+\d?
+    | \w+_(FILE|DIR|COLUMN|FIELD|TYPE|MODE|BUDGET|LIMIT)=[\w./~-]+""",
+    re.IGNORECASE | re.VERBOSE,
+)
+"""Matches a ``NAME=VALUE`` that only resembles a credential, such as a tokenizer's special token.
+Its value must remain readable in the output, and be stored for a resumed job."""
 
 
 class LaunchSettings(Record, frozen=True):
@@ -165,6 +177,8 @@ def is_secret_variable(name: str, value: str) -> bool:
 
     The path of a key file is no secret, and members need it translated.
     """
+    if _SETTING.fullmatch(f"{name}={value}"):
+        return may_hold_secret(name, os.fsencode(value))
     if _CERTAIN_NAME.fullmatch(name):
         return bool(value)
     is_setting = len(value) < _SECRET_CHARS_MIN or os.path.exists(value)

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -194,5 +195,9 @@ def test_every_selected_gpu_trains_the_owners_script_after_up(tmp_path, monkeypa
         greedw(desk, "down", "--yes")
     assert not RawClient(secondary_directory(desk, 1), WAIT_S).is_running()
     assert list(secondary_directory(desk, 1).rglob("*.safetensors"))
+    shutil.copytree(desk / "gpus/1", project / "copy", symlinks=True)
     greedw(desk, "clean", "--yes", job)
+    assert not list(desk.rglob("*.safetensors"))
+    (project / "copy").rename(secondary_directory(desk, 2))
+    greedw(desk, "clean", "--yes", job)  # only a secondary node has the job
     assert not list(desk.rglob("*.safetensors"))

@@ -31,6 +31,22 @@ def test_credentials_are_distinguished_from_settings() -> None:
         assert not is_secret_variable(*setting.split("=", 1)), setting
 
 
+@pytest.mark.parametrize(
+    ("setting", "secret"),
+    [
+        ("EOS_TOKEN=<|endoftext|>", "BOT_TOKEN=endoftext"),
+        ("LABEL_KEY=sentence1", "TARGET_KEY=9f8a7b6c5d"),
+        ("KEY_COLUMN=customer_id", "KEY_COLUMN=hf_" + "Qz" * 17),
+        ("TOKEN_BUDGET=100000000", "TOKEN=100000000"),
+        ("TOKEN_DIR=out/tokens", "TOKEN_DIR=ftp://me:word@host/tokens"),
+        ("USE_API_KEY=1", "DB_PASS=hunter2"),
+    ],
+)
+def test_setting_is_no_credential_despite_a_similar_name(setting: str, secret: str) -> None:
+    assert not is_secret_variable(*setting.split("="))
+    assert is_secret_variable(*secret.split("="))
+
+
 def test_programs_with_credentials_have_no_values_and_never_share_a_digest() -> None:
     assert b"private" not in packed_program()
     assert packed_program() != packed_program()

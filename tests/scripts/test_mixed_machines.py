@@ -22,6 +22,7 @@ SCRIPT = "demanding.py"
 TOKEN = "hf_" + "Qz" * 17
 PROGRAM = """\
 import os
+import time
 import torch
 
 assert len(os.environ["DB_PASSWORD"]) == 37
@@ -30,6 +31,7 @@ def model():
     return torch.nn.Linear(2, 2)
 
 def loss(model, batch):
+    time.sleep(0.02)  # an endless job must leave the processor idle
     return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
 
 def data():
@@ -95,6 +97,12 @@ def assert_no_token(cluster, *results):
                 assert TOKEN.encode() not in path.read_bytes(), path
 
 
+def start_endless_job(laptop, *options):
+    Path("endless.py").write_text(PROGRAM)
+    options += "--without", "desk", "--env", f"DB_PASSWORD={TOKEN}", "--detach", "--json"
+    return laptop("train", "endless.py", "--epochs", 100_000, *options).json()["job"]
+
+
 def test_laptop_runs_a_gated_script_on_the_desktop_only(cluster, laptop, hub, expected):
     done = laptop("run", "--without", "laptop", *hub, "--env", f"HF_TOKEN={TOKEN}", SCRIPT)
     assert done.code == 0, done
@@ -125,7 +133,7 @@ def test_errors_name_the_remedy_for_a_401_and_hide_the_token(cluster, laptop, hu
 def test_stopped_run_resumes_with_the_token_of_the_shell(
     cluster, laptop, hub, expected, start_greedw, monkeypatch
 ):
-    ahead = laptop("train", "mnist-2nn", "--epochs", 100_000, "--detach", "--json").json()["job"]
+    ahead = start_endless_job(laptop)
     options = "--together", "--without", "laptop", *hub, "--env", f"HF_TOKEN={TOKEN}"
     viewer = start_greedw("--state-dir", cluster.first.state_dir, "run", *options, SCRIPT)
     run = next(line for line in viewer.stderr if line.startswith("Job ")).split()[1].rstrip(":")
@@ -139,6 +147,21 @@ def test_stopped_run_resumes_with_the_token_of_the_shell(
     assert done.code == 0, done
     assert_same_output(done.out, expected)
     assert_no_token(cluster, done)
+
+
+def test_only_copy_of_a_token_survives_the_rollback_after_a_lost_worker(cluster, laptop):
+    job, daemon = start_endless_job(laptop, "--together"), cluster.first
+
+    def train():
+        target = daemon.newest_job()["round"] + 20
+        cluster.wait_for(lambda: daemon.newest_job()["round"] > target or None, WAIT_S, "rounds")
+
+    train()
+    daemon.kill_workers()
+    cluster.wait_for(lambda: "node began a new life" in daemon.log() or None, WAIT_S, "a rollback")
+    cluster.wait_for_members(cluster.daemons, WAIT_S)
+    train()
+    assert laptop("stop", job).code == 0
 
 
 def test_laptop_exports_and_resumes_a_program_that_it_did_not_train(cluster, laptop, monkeypatch):

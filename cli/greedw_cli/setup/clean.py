@@ -86,11 +86,12 @@ def clean(
 
 def _remove_and_list(directory: Path, names: Sequence[str]) -> list[StoredItem]:
     """Remove items from all nodes of this machine; return the others, with their total sizes."""
-    items = {item.name: item for item in _clean_node(directory, names)}
-    for secondary in secondary_directories(directory):
-        stored = _clean_node(secondary, ())
-        if chosen := [item.name for item in stored if item.name in names]:
-            stored = _clean_node(secondary, chosen)
+    items: dict[str, StoredItem] = {}
+    secondaries = secondary_directories(directory)
+    for node in (directory, *secondaries):
+        stored = _clean_node(node, () if secondaries else names)
+        if secondaries and (chosen := [item.name for item in stored if item.name in names]):
+            stored = _clean_node(node, chosen)  # a node refuses names that only another one has
         for item in stored:
             if (total := items.setdefault(item.name, item)) is not item:
                 total.parts = dict(Counter(total.parts) + Counter(item.parts))

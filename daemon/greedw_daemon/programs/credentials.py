@@ -9,7 +9,7 @@ import re
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Final, Self
 
 import msgspec
 
@@ -88,6 +88,11 @@ class ProgramCredentials:
             await asyncio.sleep(_RETRY_S)
         self._keep(digest, values)
         return values
+
+    def take_over(self, previous: Self) -> None:
+        """Move the values from this daemon's previous incarnation, whose jobs may continue."""
+        while previous._values:
+            self._keep(*previous._values.popitem())
 
     def tick(self, elapsed_us: int) -> None:
         """Discard the values of the jobs that have ended, or have never entered the log."""
