@@ -43,6 +43,7 @@ simulation: mutants
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile tie-breaker
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile deferred-repair
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile gpus
+	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile exclusions
 
 mutants:
 	$(PYTHON) -m greedw_cli simulate --mutants

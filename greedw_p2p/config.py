@@ -1,6 +1,6 @@
 """The cluster config: the ordered members, and the quorum rule."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import cached_property
 from typing import Annotated, Final
 
@@ -186,3 +186,16 @@ class Config(Record, frozen=True, dict=True):
         replaced = {member.node for member in newcomers}
         kept = (m for m in self.members if m.id not in removed_ids and m.node not in replaced)
         return Config((*kept, *newcomers), self.chosen_tie_breaker)
+
+
+def config_for_job(config: Config, without: Collection[NodeId]) -> Config:
+    """Return the config in which a job runs without these nodes, which may move the vote."""
+    if not without:
+        return config
+    remaining = [member.id for member in config.voters if member.node not in without]
+    if config.is_quorum(remaining):
+        return config
+    for member in remaining:
+        if (moved := config.with_tie_breaker(member.node)).is_quorum(remaining):
+            return msgspec.structs.replace(moved, chosen_tie_breaker=config.chosen_tie_breaker)
+    return config

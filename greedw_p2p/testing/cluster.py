@@ -5,7 +5,7 @@ The same seed produces the same sequence of effects, and therefore the same trac
 
 import functools
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 import msgspec
@@ -196,10 +196,13 @@ class SimCluster:
         fastest: bool = False,
         auto_steps: bool = False,
         local: LocalSgd | None = None,
+        without: Collection[int] = (),
+        unsuitable: Collection[int] = (),
     ) -> JobId:
         """Submit a job on a host, and return its id.
 
-        ``batch`` is the size of a round. With ``local``, each micro-batch of it is a step.
+        ``batch`` is the size of a round. With ``local``, each micro-batch of it is a step. The job
+        excludes the hosts in ``without``, and those in ``unsuitable`` refuse it for their devices.
         """
         self._last_request_id += 1
         if local is not None:
@@ -225,7 +228,10 @@ class SimCluster:
                 is_fastest=fastest,
             ),
             sizes=JOB_SIZES,
+            excluded_nodes=tuple(sorted(self.hosts[n].node_id for n in without)),
         )
+        for other in unsuitable:
+            self.hosts[other].data.unsuitable_jobs.add(spec.id)
         host = self.hosts[number]
         host.load_for_submission(spec, INITIAL_STATE)
         step_time = measured_step_time(spec, host.unit_us)

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
+from greedw_p2p.errors import UNSUITABLE_DEVICE
 from greedw_p2p.ids import JobId
 from greedw_p2p.node import effects, events
 
@@ -43,8 +44,13 @@ class SimData:
 
     def __init__(self, host: DataHost) -> None:
         self.is_present = True
+        self.unsuitable_jobs: set[JobId] = set()
         self._host = host
         self._waiting: dict[JobId, effects.LoadJob] = {}
+
+    def refusal_of(self, job: JobId) -> str:
+        """Return why the host cannot run a job; empty if it can."""
+        return UNSUITABLE_DEVICE if job in self.unsuitable_jobs else self._host.refusal_reason
 
     def load(self, request: effects.LoadJob) -> None:
         """Load a job, or report it as loaded again if its worker is already available.
@@ -52,8 +58,8 @@ class SimData:
         For a job that is waiting for its data, the latest request replaces earlier ones.
         """
         job, host = request.spec.id, self._host
-        if host.refusal_reason:
-            host.deliver_later(host.load_us, events.JobRefused(job, host.refusal_reason))
+        if refusal := self.refusal_of(job):
+            host.deliver_later(host.load_us, events.JobRefused(job, refusal))
             return
         if (worker := host.workers.get(job)) is not None:
             (worker.post if worker.spec == request.spec else host.change_mode)(request)

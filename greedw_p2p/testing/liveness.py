@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.testing.arithmetic import with_rounding
@@ -61,6 +62,7 @@ class LivenessCheck:
         return job is not None and all(
             host.member.id in holders
             or job.spec.id in host.failed_jobs
+            or _is_left_out(host, job)
             or not holders.intersection(self.reachable_members(host))
             for host in self._hosts
             if self.is_member(host)
@@ -93,6 +95,7 @@ class LivenessCheck:
             h
             for h in unpaused
             if job.spec.id not in h.failed_jobs and h.has_live_workers and h.data.is_present
+            if not _is_left_out(h, job)
         ]
         connected = [
             host
@@ -120,14 +123,14 @@ class LivenessCheck:
     def all_are_members(self) -> bool:
         """Return whether every running host is a member of the newest config.
 
-        Three kinds of hosts are exempt. A host that has abandoned the job is admitted only after
-        the job ends. A host that no possible leader can reach is never admitted, and neither is one
-        without a running contact.
+        Three kinds of hosts are exempt. A host that has abandoned the job or is left out is
+        admitted only after the job ends. A host that no possible leader can reach is never
+        admitted, and neither is one without a running contact.
         """
         job = running_job(self._newest_entry())
         return all(
             self.is_member(host)
-            or (job is not None and _has_abandoned(host, job.spec.id))
+            or (job is not None and (_has_abandoned(host, job.spec.id) or _is_left_out(host, job)))
             or not (self._has_running_contact(host) and self._may_be_admitted(host))
             for host in self._hosts
             if host.is_up
@@ -212,6 +215,11 @@ class LivenessCheck:
     def _newest_entry(self) -> Entry:
         history = self._histories[self._recovery.newest]
         return history.entries[history.chosen[history.newest]]
+
+
+def _is_left_out(host: SimHost, job: JobState) -> bool:
+    """Return whether the user has excluded a host from a job, or its device is unsuitable."""
+    return host.node_id in job.spec.excluded_nodes or job.spec.id in host.data.unsuitable_jobs
 
 
 def _has_abandoned(host: SimHost, job: JobId) -> bool:

@@ -29,14 +29,10 @@ from greedw_p2p.node import effects, events
 from greedw_p2p.node.consensus.parameter_repair import reference_member
 from greedw_p2p.testing.arithmetic import UNREPAIRED, gradient, value_of, with_rounding
 from greedw_p2p.testing.attempt import SimAttempt
+from greedw_p2p.testing.entry_checks import check_entry, check_skipped_round
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.liveness import LivenessCheck
-from greedw_p2p.testing.oracle_history import (
-    LineageHistory,
-    check_entry,
-    check_skipped_round,
-    state_after,
-)
+from greedw_p2p.testing.oracle_history import LineageHistory, state_after
 from greedw_p2p.testing.oracle_history import ViolationError as ViolationError
 from greedw_p2p.testing.queue_oracle import QueueOracle
 from greedw_p2p.testing.recovery_oracle import RecoveryOracle
@@ -441,7 +437,7 @@ class Oracle:
             "the job's state was lost"
         ) and self._has_lost_state(message.job)
         self._require(
-            has_diverged or is_state_lost or bool(host.refusal_reason),
+            has_diverged or is_state_lost or bool(host.data.refusal_of(message.job)),
             f"{host.name} abandons {message.job} without cause",
         )
         host.failed_jobs.add(message.job)

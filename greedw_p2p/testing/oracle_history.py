@@ -1,4 +1,4 @@
-"""The oracle's history of each lineage, and its checks of chosen entries.
+"""The oracle's history of each lineage, and the states after its chosen entries.
 
 Nothing in this history comes from a node's internal state. Votes are counted from the messages that
 cast them, states are derived from the chosen entries, and gradients are recomputed from the
@@ -6,19 +6,17 @@ samples.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from typing import Final
 
 from greedw_p2p.config import Config
-from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX, JobPhase, JobState
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import (
     NO_STATE,
     Ballot,
     EntryId,
     EntryIndex,
     Incarnation,
-    JobId,
     LineageId,
     MemberId,
     NodeId,
@@ -135,83 +133,6 @@ def has_quorum_of_running_nodes(config: Config, incarnations: Mapping[NodeId, In
     recovery requires it.
     """
     return config.is_quorum([m for m in config.ids if incarnations.get(m.node, 0) >= m.incarnation])
-
-
-def check_entry(require: Require, before: Entry, before_id: EntryId, entry: Entry) -> None:
-    """Check that an entry is a valid successor of the previous one."""
-    label = f"entry {entry.index} of {short(entry.lineage)}"
-    require(entry.previous == before_id, f"{label} breaks the hash chain")
-    require(bool(entry.config.members), f"{label} has an empty config")
-    require(
-        entry.config.find(entry.leader) is not None, f"{label} names a leader that is not a member"
-    )
-    kept = [m.id for m in entry.config.members if m.id in before.config]
-    in_order = [m for m in before.config.ids if m in kept]
-    if entry.config.is_tie_breaker_chosen:  # only the chosen member may move, and only to the front
-        in_order.sort(key=lambda member: member.node != entry.config.chosen_tie_breaker)
-    if (running := running_job(entry)) is not None and in_order:
-        included = [m for m in entry.config.ids if m.node not in running.excluded_nodes]
-        if in_order[0] not in included and not entry.config.with_tie_breaker(
-            in_order[0].node
-        ).is_quorum(included):
-            # The job's members need the vote.
-            in_order.sort(key=lambda member: member != entry.config.tie_breaker.id)
-    require(
-        list(entry.config.ids[: len(kept)]) == in_order,
-        f"{label} does not keep the members in admission order",
-    )
-    _check_job(require, before, entry, label)
-    if entry.kind is not EntryKind.CONFIG:
-        require(running_job(before) is not None, f"{label} is a round without a running job")
-        job, previous_job = entry.job, before.job
-        require(
-            job is not None and previous_job is not None and job.spec == previous_job.spec,
-            f"{label} is a round of another job",
-        )
-
-
-def check_skipped_round(
-    require: Require, before: Entry, entry: Entry, faulty: AbstractSet[tuple[JobId, int]]
-) -> None:
-    """Check that only ``faulty`` rounds are skipped, and that the skip limit holds."""
-    previous_job, job = running_job(before), entry.job
-    if (
-        previous_job is None
-        or job is None
-        or job.consecutive_skips <= previous_job.consecutive_skips
-    ):
-        return
-    label = f"entry {entry.index} of {short(entry.lineage)}"
-    number = previous_job.next_round
-    require(
-        (job.spec.id, number) in faulty,
-        f"{label} skips round {number}, whose gradients were finite",
-    )
-    require(
-        job.consecutive_skips < CONSECUTIVE_SKIPS_MAX or job.phase is not JobPhase.RUNNING,
-        f"{label} continues the job after {job.consecutive_skips} consecutive skipped rounds",
-    )
-
-
-def _check_job(require: Require, before: Entry, entry: Entry, label: str) -> None:
-    """Check that only rounds advance a job, and that it starts and ends only once."""
-    previous_job, job = running_job(before), entry.job
-    if previous_job is not None:
-        require(job is not None and job.spec == previous_job.spec, f"{label} drops the running job")
-        if job is not None and not entry.kind.trains:
-            skipped = (
-                job.consecutive_skips - previous_job.consecutive_skips
-                if entry.kind is EntryKind.CONFIG
-                else 0
-            )
-            advanced = job.next_round - previous_job.next_round
-            require(advanced == skipped in (0, 1), f"{label} skips samples without a round")
-    elif job != before.job:
-        starts = job is not None and job.next_round == job.spec.first_round
-        require(
-            starts and running_job(entry) is not None,
-            f"{label} does not start its job at the first round",
-        )
 
 
 def state_after(require: Require, before: Entry, state: StateDigest, entry: Entry) -> StateDigest:

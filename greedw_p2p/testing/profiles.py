@@ -122,6 +122,9 @@ class RunProfile:
     secondary_percent: int = 0
     """Percentage of the hosts after the founder that are secondary nodes, which have no vote."""
 
+    excludes_members: bool = False
+    """Whether jobs leave out random members, by request or because of their devices."""
+
     batches: int = 5
     """Number of rounds per epoch, and thus between evaluations."""
 
@@ -474,7 +477,21 @@ GPUS: Final = RunProfile(
     secondary_percent=60,
 )
 
-NAMED_ONLY: Final = (CHURN, LONG_ROUNDS, TIE_BREAKER, DEFERRED_REPAIR, GPUS)
+EXCLUSIONS: Final = RunProfile(
+    "exclusions",
+    "jobs leave out members, including the tie-breaker and the submitter",
+    (2, 5),
+    _MIXED | {"power": 4, "leaves": 3, "stops": 4},
+    spare_hosts=1,
+    horizon_us=12 * SECOND,
+    solo_enabled=True,
+    chooses_modes=True,
+    moves_tie_breaker=True,
+    secondary_percent=20,
+    excludes_members=True,
+)
+
+NAMED_ONLY: Final = (CHURN, LONG_ROUNDS, TIE_BREAKER, DEFERRED_REPAIR, GPUS, EXCLUSIONS)
 """Profiles that run only when they are selected by name."""
 
 

@@ -162,9 +162,9 @@ class Run:
         ):
             if profile.moves_tie_breaker:
                 self._tie_breaker.make_request()
-            if profile.queues_jobs:
+            if profile.queues_jobs or (profile.excludes_members and plan.seed % 3 == 0):
                 self._use_queue()
-            else:
+            elif not profile.excludes_members or cluster.agenda.now_us >= SECOND:  # needs members
                 self._submit_job_if_idle()
             self._advance()
 
@@ -269,6 +269,8 @@ class Run:
         fastest = plan.profile.chooses_modes and rng.randrange(2) == 0
         # Such short jobs gain from local SGD only if their batches cannot be split.
         is_unsplittable = fastest and not any(plan.profile.roundings) and rng.randrange(3) > 0
+        left_out = self._draw_left_out(number) if plan.profile.excludes_members else []
+        unsuitable = [n for n in left_out if n != number and rng.randrange(2)]
         self.cluster.submit(
             number,
             samples=plan.batch * plan.profile.batches,
@@ -280,7 +282,17 @@ class Run:
             may_queue=may_queue,
             fastest=fastest and not is_unsplittable,
             auto_steps=is_unsplittable,
+            without=[n for n in left_out if n not in unsuitable],
+            unsuitable=unsuitable,
         )
+
+    def _draw_left_out(self, submitter: int) -> list[int]:
+        """Return up to half of the members, often with the tie-breaker or the submitter."""
+        cluster, rng = self.cluster, self.cluster.rng
+        config = cluster.oracle.liveness.newest_config()
+        numbers = {host.node_id: number for number, host in enumerate(cluster.hosts)}
+        choices = [submitter, *(numbers[node] for node in (config.tie_breaker.node, *config.nodes))]
+        return sorted(set(rng.choices(choices, k=len(config.members) // 2)))
 
 
 def run(plan: RunPlan) -> RunOutcome:

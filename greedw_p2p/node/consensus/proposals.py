@@ -24,7 +24,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from greedw_p2p.config import Config, Member
+from greedw_p2p.config import Config, Member, config_for_job
 from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, EntryIndex, MemberId, NodeId
@@ -109,6 +109,8 @@ class Proposals:
         # The vote moves in its own entry, because the other changes assume the current quorums.
         if (tie_breaker := self._tie_breaker.pending(ledger.config)) is not None:
             return Change(tie_breaker=tie_breaker)
+        if with_job_quorum(self._context, ledger.config, ledger.job) is not ledger.config:
+            return Change()  # every config entry moves the vote if the job needs it
         return Change() if self._should_hand_over() or self._follower_reports() else None
 
     def should_publish_links(self) -> bool:
@@ -326,7 +328,8 @@ class Proposals:
         """Return the job state for the next entry, or None if it is unchanged."""
         ledger = self._ledger()
         job, failed = ledger.running_job, self._submission.lost_workers.all()
-        if job is None or ledger.config.is_quorum(m for m in ledger.config.ids if m not in failed):
+        able = (m for m in ledger.config.ids if m not in failed)
+        if job is None or config_for_job(ledger.config, job.excluded_nodes).is_quorum(able):
             return self._submission.requested_job_state()
         return job.ended(JobPhase.FAILED, self._submission.lost_workers.summary(job))
 
@@ -364,8 +367,11 @@ class Proposals:
         present = [m for m in remaining.ids if self._has_confirmed_admission(m)]
         if not remaining.is_quorum(present):
             return False
-        if self._ledger().running_job is None:
+        if (job := self._ledger().running_job) is None:
             return True
+        remaining = config_for_job(remaining, job.excluded_nodes)
+        if not remaining.is_quorum(present):
+            return False
         failed = self._submission.lost_workers.all()
         not_failed = [m for m in present if m not in failed]
         has_state = any(self._participant_selection.has_state(m) for m in config.ids)

@@ -10,6 +10,7 @@ dead.
 
 from collections.abc import Callable
 
+from greedw_p2p.config import config_for_job
 from greedw_p2p.ids import EntryIndex
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry
@@ -187,7 +188,9 @@ class Departure:
                 for peer in newcomers
             )
         remaining = config.changed(removed=(context.id,))
-        return remaining.is_quorum(m for m in remaining.ids if context.peers.is_reachable(m))
+        for_job = config_for_job(remaining, tuple(filter(context.job_excludes, remaining.nodes)))
+        reachable = tuple(filter(context.peers.is_reachable, remaining.ids))
+        return remaining.is_quorum(reachable) and for_job.is_quorum(reachable)
 
     def _abort(self, request: int) -> None:
         """Abort the leave, because no leader can remove this node or the others need it."""

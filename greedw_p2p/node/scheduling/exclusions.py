@@ -8,23 +8,10 @@ oldest of them. A tie-breaker that a user has chosen gets it back when the job h
 
 from collections.abc import Callable, Collection
 
-import msgspec
-
-from greedw_p2p.config import Config
+from greedw_p2p.config import Config, config_for_job
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import NodeId
 from greedw_p2p.node.context import Context
-
-
-def config_for_job(config: Config, without: Collection[NodeId]) -> Config:
-    """Return the config in which a job runs without these nodes."""
-    remaining = [member.id for member in config.voters if member.node not in without]
-    if config.is_quorum(remaining):
-        return config
-    for member in remaining:
-        if (moved := config.with_tie_breaker(member.node)).is_quorum(remaining):
-            return msgspec.structs.replace(moved, chosen_tie_breaker=config.chosen_tie_breaker)
-    return config
 
 
 def with_job_quorum(context: Context, config: Config, job: JobState | None) -> Config:
@@ -34,7 +21,8 @@ def with_job_quorum(context: Context, config: Config, job: JobState | None) -> C
     """
     if job is None or job.phase is not JobPhase.RUNNING or context.config is None:
         return config
-    moved = config_for_job(config, job.excluded_nodes)
+    if (moved := config_for_job(config, job.excluded_nodes)) is config:
+        return config
     present = tuple(filter(context.peers.is_reachable, context.config.ids))
     return moved if moved.tie_breaker.id in present and moved.is_quorum(present) else config
 

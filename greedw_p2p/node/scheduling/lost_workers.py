@@ -6,12 +6,18 @@ to run users' programs. The node then catches up with the job, and stops countin
 as it can compute.
 """
 
+from typing import Final
+
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import JobId, MemberId
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.reduction.faults import Fault, group_by_cause
 from greedw_p2p.wire.messages import Propose, RequestKind
+
+_MEMBERS_LEFT: Final = (
+    "too few of the job's members remain in the cluster; when they are back, use greedw resume"
+)
 
 
 class LostWorkers:
@@ -102,7 +108,8 @@ class LostWorkers:
         excluded = (
             reason for m, reason in self.all().items() if self._context.job_excludes(m.node)
         )
-        return "\n".join((*map(str, job.with_earlier_machines(self.faults())), *excluded))
+        causes = job.with_earlier_machines(self.faults()) or (_MEMBERS_LEFT,)
+        return "\n".join((*map(str, causes), *excluded))
 
     def committed(self, job: JobState, *, is_start: bool) -> None:
         """Record that a job starts without this node, or discard the failures of an ended job."""

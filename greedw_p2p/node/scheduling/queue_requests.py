@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.config import config_for_job
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
@@ -30,7 +31,7 @@ from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Reply, UnloadJob
 from greedw_p2p.node.events import JobStored, SubmitJob
 from greedw_p2p.node.peers.reachability import reachable_through
-from greedw_p2p.node.scheduling.exclusions import config_for_job, exclusion_error
+from greedw_p2p.node.scheduling.exclusions import exclusion_error
 from greedw_p2p.node.scheduling.loading import JobLoading
 from greedw_p2p.node.scheduling.queue_storage import QueueStorage
 from greedw_p2p.plan.mode_records import ChosenMode, StepTime

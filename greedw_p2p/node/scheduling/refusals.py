@@ -5,14 +5,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from greedw_p2p.config import Config
+from greedw_p2p.config import Config, config_for_job
 from greedw_p2p.description.kinds import PROGRAM, training_kinds
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import NO_ROOM, UNSUITABLE_DEVICE
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.node.context import Context
-from greedw_p2p.node.scheduling.exclusions import config_for_job, exclusion_error
+from greedw_p2p.node.scheduling.exclusions import exclusion_error
 from greedw_p2p.node.scheduling.job_data import join_names
 
 ANSWER_WAIT_US: Final = 2_000_000

@@ -80,6 +80,8 @@ class _LoadRequest:
     job: JobId
     is_ready: bool = False
     retry_us: int = 0
+    state: StateDigest = NO_STATE
+    """The state with which the worker became ready, until it is used or replaced."""
 
 
 @dataclass(slots=True)
@@ -223,6 +225,7 @@ class StateCatchUp:
         """Record that the worker is ready."""
         if self._load is not None and self._load.job == event.spec.id:
             self._load.is_ready = True
+            self._load.state = event.state if self._context.lacks_state else NO_STATE
 
     def on_snapshot(self, sender: MemberId, message: SnapshotOffer) -> None:
         """Adopt a snapshot of committed state, unless this node's log is further ahead."""
@@ -314,7 +317,7 @@ class StateCatchUp:
             self._install(job, local_checkpoint.state, context.id)
             return
         holders = self._holders(ledger)
-        if not holders:
+        if not holders and not self._use_initial_state(self._load, job):
             self._set_status(f"no reachable peer has the state of job {job.spec.id} yet")
         untried = self._untried(holders)
         if not untried:
@@ -334,6 +337,20 @@ class StateCatchUp:
         # Stop committing rounds, or the snapshot would be older than this node's log.
         self._voting.await_state()
         context.out.send(holder, GetSnapshot())
+
+    def _use_initial_state(self, load: _LoadRequest, job: JobState) -> bool:
+        """Continue with the worker's initial state if that is current; return whether it is.
+
+        With two leaders, all members may be changing the job's mode when it starts. None of them
+        then reports a state, although their workers have it.
+        """
+        state, load.state = load.state, NO_STATE
+        if not state or state != job.initial_state or job.next_round != job.spec.first_round:
+            return False
+        self._end()
+        self._voting.await_state()
+        self._voting.on_state(state)
+        return True
 
     def _request_load(self, load: _LoadRequest, spec: JobSpec) -> None:
         """Request the job's worker periodically, because an earlier one may still be exiting."""
@@ -476,6 +493,8 @@ class StateCatchUp:
 
     def _install(self, job: JobState, state: StateDigest, holder: MemberId) -> None:
         context = self._context
+        if self._load is not None:
+            self._load.state = NO_STATE
         self._transfer = _Transfer(holder, job.spec, state)
         self._voting.await_state()
         name = (

@@ -21,6 +21,8 @@ Rules:
    copy of the state, and a bad sample can make that worker lose its GPU and exit.
 9. A script's job writes a checkpoint after each step whose state the script needs. A solo segment
    ends at such a step.
+10. If the job leaves members out, a leaving member also writes the rounds that end before its
+    removal. The remaining members may have no state.
 """
 
 from greedw_p2p.description.kinds import PROGRAM, is_benchmark
@@ -79,6 +81,7 @@ class CheckpointScheduler:
             _is_large_segment(entry, job)
             or self._is_sole_members_first_round(entry, job)
             or (entry.kind.trains and job.spec.keeps_state_after(job.next_round))
+            or (entry.kind.trains and self._context.leaving and job.excluded_nodes)
         ):
             self._is_pending = True
         elif _has_evaluation(entry) or _ends_epoch_unevaluated(entry, job):

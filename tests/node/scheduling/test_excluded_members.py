@@ -93,7 +93,11 @@ def test_excluded_member_reports_status_while_all_participants_leave() -> None:
         cluster.run_for(SECOND_US // 10)
         assert "host-2" in [member.name for member in cluster.status(2).members]
     job = cluster.jobs(2)[-1]
-    assert (job.state, job.reason) == ("failed", "host-2 is left out (--without)")
+    assert job.state == "failed"
+    assert job.reason.splitlines() == [
+        "too few of the job's members remain in the cluster; when they are back, use greedw resume",
+        "host-2 is left out (--without)",
+    ]
 
 
 def test_job_that_excludes_a_quorum_is_refused_with_member_counts() -> None:

@@ -3,14 +3,21 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from greedw_p2p.description.mode import ExecutionMode, OpenChoice
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TrainingTask, UpdateRule
 from greedw_p2p.ids import ContentDigest, JobId
-from greedw_p2p.node.events import SubmitJob
+from greedw_p2p.node.events import JobLoaded, SubmitJob
+from greedw_p2p.node.scheduling.loading import JobLoading
 from greedw_p2p.program_errors import UnsuitableDeviceError
 from greedw_p2p.testing.cluster import INITIAL_STATE, JOB_SIZES, SimCluster, measured_step_time
+from greedw_p2p.testing.faults import KINDS
+from greedw_p2p.testing.profiles import EXCLUSIONS
+from greedw_p2p.testing.run_plan import plan_seed
+from greedw_p2p.testing.runner import run
+from tests.node.peers.test_secondaries import cluster_of
 from tests.node.scheduling.test_queue import (
     LONG,
     SECOND_US,
@@ -172,3 +179,68 @@ def test_job_is_refused_if_too_few_devices_suit_it(
     submit_without_first(cluster)
     assert f"cannot run it: {REFUSAL}\n{error}" in reply_to(cluster, 0, JOB).error
     assert has_vote(cluster, 0)
+
+
+def test_leaving_member_waits_for_the_member_that_will_need_the_vote() -> None:
+    cluster = SimCluster.formed(3, seed=2)
+    submit_without_first(cluster, MODES["together"], epochs=LONG)
+    wait_for_state(cluster, JOB, "running")
+    cluster.crash(2)
+    cluster.run_for(3 * SECOND_US)
+    cluster.leave(1)
+    cluster.run_until(lambda: bool(cluster.hosts[1].replies), within_us=40 * SECOND_US)
+    assert "the remaining members could not continue" in cluster.hosts[1].replies[0].error
+    cluster.leave(1)
+    cluster.restart(2)
+    cluster.run_until(lambda: has_vote(cluster, 2), within_us=60 * SECOND_US)
+    wait_for_progress(cluster, 0)
+
+
+def test_job_gets_the_vote_after_a_recovery_from_the_state_of_a_secondary_node() -> None:
+    cluster = cluster_of(machines=3, secondaries=1)
+    cluster.hosts[1].disk.full = True
+    submit_without_first(cluster, MODES["together"], epochs=LONG)
+    cluster.run_until(lambda: bool(cluster.hosts[3].disk.checkpoints()), within_us=20 * SECOND_US)
+    cluster.hosts[1].disk.full = False
+    for number in range(4):
+        cluster.crash(number)
+    for number in (0, 1, 3):
+        cluster.restart(number)
+    cluster.run_until(lambda: has_vote(cluster, 1), within_us=90 * SECOND_US)
+    wait_for_progress(cluster, 1)
+
+
+def test_only_included_member_saves_its_last_rounds_when_it_leaves() -> None:
+    cluster = SimCluster.formed(2, seed=1)
+    cluster.hosts[1].unit_us = 20_000
+    job = cluster.submit(0, samples=64_000, alone=True, without=[0])
+    wait_for_state(cluster, job, "running")
+    cluster.run_for(5 * SECOND_US)
+    cluster.leave(1)
+    cluster.run_for(10 * SECOND_US)
+    status = status_of(cluster, 0, job)
+    saved = [c.entry.job.next_round for _, c in cluster.hosts[1].disk.checkpoints() if c.entry.job]
+    assert max(saved) == status.round
+    assert "greedw resume" in status.reason
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+def test_job_trains_if_a_former_leader_resets_the_mode_just_before_the_start(
+    hosts: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    on_prepare_job, loaded = JobLoading.on_prepare_job, JobLoading.loaded
+
+    def confirm_and_reset(self: JobLoading, event: JobLoaded) -> None:
+        loaded(self, event)
+        if (request := self.request_for(JOB)) is not None and request.chosen is not None:
+            on_prepare_job(self, cluster.hosts[0].member.id, replace(request, chosen=None))
+
+    monkeypatch.setattr(JobLoading, "loaded", confirm_and_reset)
+    cluster = SimCluster.formed(hosts, seed=1)
+    submit_without_first(cluster, MODES["fastest"])
+    wait_for_state(cluster, JOB, "finished")
+
+
+@pytest.mark.parametrize("seed", [6, 13])
+def test_jobs_that_leave_out_members_survive_random_faults(seed: int) -> None:
+    assert run(plan_seed(seed, EXCLUSIONS, nodes=None, kinds=frozenset(KINDS))).fault == ""

@@ -1,0 +1,98 @@
+"""The oracle's checks of a chosen entry against its predecessor."""
+
+from collections.abc import Set as AbstractSet
+
+from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX, JobPhase
+from greedw_p2p.ids import (
+    EntryId,
+    JobId,
+    MemberId,
+    short,
+)
+from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.testing.oracle_history import Require, running_job
+
+
+def check_entry(require: Require, before: Entry, before_id: EntryId, entry: Entry) -> None:
+    """Check that an entry is a valid successor of the previous one."""
+    label = f"entry {entry.index} of {short(entry.lineage)}"
+    require(entry.previous == before_id, f"{label} breaks the hash chain")
+    require(bool(entry.config.members), f"{label} has an empty config")
+    require(
+        entry.config.find(entry.leader) is not None, f"{label} names a leader that is not a member"
+    )
+    kept = [m.id for m in entry.config.members if m.id in before.config]
+    in_order = [m for m in before.config.ids if m in kept]
+    first = entry.config.tie_breaker.id
+    # Only the tie-breaker may move, and only to the front. A secondary node may precede it.
+    if first == entry.config.ids[0] and (
+        entry.config.is_tie_breaker_chosen or _job_needs_moved_vote(entry, in_order)
+    ):
+        in_order.sort(key=lambda member: member != first)
+    require(
+        list(entry.config.ids[: len(kept)]) == in_order,
+        f"{label} does not keep the members in admission order",
+    )
+    _check_job(require, before, entry, label)
+    if entry.kind is not EntryKind.CONFIG:
+        require(running_job(before) is not None, f"{label} is a round without a running job")
+        job, previous_job = entry.job, before.job
+        require(
+            job is not None and previous_job is not None and job.spec == previous_job.spec,
+            f"{label} is a round of another job",
+        )
+
+
+def _job_needs_moved_vote(entry: Entry, old_order: list[MemberId]) -> bool:
+    """Return whether the running job's members are a quorum only with the new tie-breaker."""
+    job, config = running_job(entry), entry.config
+    oldest = next((member for member in old_order if member in config.voter_ids), None)
+    if job is None or oldest is None:
+        return False
+    included = [member for member in config.ids if member.node not in job.excluded_nodes]
+    unmoved = config.with_tie_breaker(oldest.node)
+    return config.is_quorum(included) and not unmoved.is_quorum(included)
+
+
+def check_skipped_round(
+    require: Require, before: Entry, entry: Entry, faulty: AbstractSet[tuple[JobId, int]]
+) -> None:
+    """Check that only ``faulty`` rounds are skipped, and that the skip limit holds."""
+    previous_job, job = running_job(before), entry.job
+    if (
+        previous_job is None
+        or job is None
+        or job.consecutive_skips <= previous_job.consecutive_skips
+    ):
+        return
+    label = f"entry {entry.index} of {short(entry.lineage)}"
+    number = previous_job.next_round
+    require(
+        (job.spec.id, number) in faulty,
+        f"{label} skips round {number}, whose gradients were finite",
+    )
+    require(
+        job.consecutive_skips < CONSECUTIVE_SKIPS_MAX or job.phase is not JobPhase.RUNNING,
+        f"{label} continues the job after {job.consecutive_skips} consecutive skipped rounds",
+    )
+
+
+def _check_job(require: Require, before: Entry, entry: Entry, label: str) -> None:
+    """Check that only rounds advance a job, and that it starts and ends only once."""
+    previous_job, job = running_job(before), entry.job
+    if previous_job is not None:
+        require(job is not None and job.spec == previous_job.spec, f"{label} drops the running job")
+        if job is not None and not entry.kind.trains:
+            skipped = (
+                job.consecutive_skips - previous_job.consecutive_skips
+                if entry.kind is EntryKind.CONFIG
+                else 0
+            )
+            advanced = job.next_round - previous_job.next_round
+            require(advanced == skipped in (0, 1), f"{label} skips samples without a round")
+    elif job != before.job:
+        starts = job is not None and job.next_round == job.spec.first_round
+        require(
+            starts and running_job(entry) is not None,
+            f"{label} does not start its job at the first round",
+        )
