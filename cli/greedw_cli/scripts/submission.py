@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from greedw_cli.console import print_stderr
 from greedw_cli.isolation import daemon_environment
-from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, submit
+from greedw_cli.jobs.jobs import submit
 from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files, upload_program
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.submitted_files import START_PREFIX
@@ -40,6 +40,9 @@ from greedw_p2p.shipping.script_imports import script_imports
 
 _SAMPLES_READ: Final = 16
 """Number of evenly spaced samples that are read to find the files of a data set."""
+
+_SUBMIT_TIMEOUT_S: Final = 3600.0
+"""The local worker repeats the set-up and computes several steps, possibly on a laptop's CPU."""
 
 _QUEUE_WAIT: Final = "a place in the queue, which is full"
 _QUEUE_POLL_S: Final = 2.0
@@ -80,7 +83,7 @@ class ScriptSubmission:
         self._recorder.start()
         self._read_samples(recipe)
         self._recorder.stop()
-        client = WaitingClient(self._directory.state_dir, PREPARE_TIMEOUT_S)
+        client = WaitingClient(self._directory.state_dir, _SUBMIT_TIMEOUT_S)
         with self._start_file(recipe, changes) as start:
             program = self._pack(recipe_summary, start)
             uploaded = upload_program(client, program)

@@ -89,9 +89,10 @@ is_pretrained = "pretrained" in OPTIONS
 batch, accumulate = (1, 4) if is_pretrained else (2, 2) if "wide" in OPTIONS else (8, 2)
 if "kernels" in OPTIONS:
     batch, accumulate = 4, 1
+period = 1 if is_pretrained else 2
 arguments = TrainingArguments(
     str(OUT),
-    max_steps=4,
+    max_steps=2 * period,
     per_device_train_batch_size=batch,
     per_device_eval_batch_size=1,
     gradient_accumulation_steps=accumulate,
@@ -102,8 +103,8 @@ arguments = TrainingArguments(
     torch_compile_backend="aot_eager" if "compile" in OPTIONS else None,
     logging_steps=1,
     eval_strategy="steps",
-    eval_steps=2,
-    save_steps=2,
+    eval_steps=period,
+    save_steps=period,
     disable_tqdm=True,
     report_to="none",
 )
