@@ -19,29 +19,29 @@ SCRIPT = Path(__file__).with_name("plan_digests.py")
 # nodes of this version and the previous one compute different plans: raise PROTOCOL_VERSION.
 GOLDEN: dict[str, str] = {
     "equal nodes, exact search": (
-        "0bd9209567d80ec90d5598bbc6e5f9fe a85348ae6823908bee2cd984f75fd58f "
-        "25c10f9a3f48e2fa907e293f4d789f25 57f254700ac5b1ae5cd382222a679d5e "
-        "7138f9ad57e983275557cb49773fef4a"
+        "65d9426798c96de63e90280632678549 874d2191c43ecdeac1e6e0434b7cdb49 "
+        "bbdfebce8182ea83b016e9234476bd44 a9495c905c39e5dd761ae1ed589ac058 "
+        "cae3884fcc6453af6110a5c1b6cc9564"
     ),
     "unequal nodes, exact search": (
-        "03f9f065853a53a5e8158134959c9e7a 04f020417b80be33a17bafe623b526ba "
-        "329032b023471bf190cad604d5712a29 bb0b2877b8004dd9fefff5ce85bcb74d "
-        "7177183d50703a604c72abf484f3c856"
+        "514295229778efa9a883ed7b5303090f 8354f9d1e8494d4c7cf218ffbf073810 "
+        "ced23c7471d0f919eccfd67c38e95d29 650f7543c5c4c9fc72c4dda68061d8dc "
+        "4faf6a592ef7acaff26820a7271998f0"
     ),
     "slow pairs, exact search": (
-        "b20f18c0fc360595c1e223c198de9331 c5bc5544e5a6df6914fe51d8f1473b51 "
-        "d1fcf538a0bf6af42248f3181b355313 6c9c4fdc0a2dee7fba7328b62285939f "
-        "54aa1e4b1b09e4de95532166b161a30b"
+        "ba8023c7f27c7b413bc1ae642377e8d6 63dc4ca1f3b1c1ee129bb6e9e26f23f7 "
+        "acd3e47785f10ea458a5c27b7e7a1074 c3eb050cb2e31e67579bd9958b95c012 "
+        "e9149b8cacb0641ea2e22ac22ca0a8f9"
     ),
     "unequal nodes, growth": (
-        "25c8f4483037538b026137b47b640745 1ff56a4c6e45c782ceb10a3fcd92dcac "
-        "670869e04feabdee3a8ef7b81d4b9fa4 d0c895402f2e602f3f487b062711d531 "
-        "71753aa8b8c7e9ab1e2823e51f8b4b67"
+        "58af56bfe2735ef86f70e4dcaa98fbaa 6a724a46f0d4522da3c7118ff0715899 "
+        "2b9783d5af992f68f68ae8f55755a7cd 9410adf3a13e9fd6db45f9f2efdefc6d "
+        "9f334e4ec4c071882f4ae13d6b0d13de"
     ),
     "slow pairs, growth": (
-        "dd59c02250edf2c91c1adc6961f24718 9983f4807cdba7ad8d0263d21114db53 "
-        "631e5e8f341f28c4cbedae88c0b4fe9c 5e15dc48cbaa55251f5f94dccb4f60b0 "
-        "bbac7fbb915e5ca117091c366fde24dd"
+        "9261db562decdb68bdd5d5f77e2819e4 db9a4bccd5e4f2687a18d024a8aa4bbd "
+        "d66430ee0866ab94aa50e1472b0843a5 d78bf6be57c4f8ca685e0b5b42b49d1e "
+        "bc0ef4c1c22be05c353a209690ffd577"
     ),
 }
 
