@@ -180,8 +180,8 @@ class JobFollower:
         self._schedule.advance(self.step)
         if not self._job.settings.keeps(self.step):
             return None
-        state = KeptState(self._recipe, self._job, self.step)
         self.unlock()
+        state = KeptState(self._recipe, self._job, self.step)
         text = self._check_inputs(is_thorough=True)
         return self._load_kept(state) or (Divergence(text) if text else None)
 

@@ -12,6 +12,7 @@ from greedw_p2p.programs.flat_layout import (
     GroupSettings,
     TrainedArray,
 )
+from greedw_p2p.programs.program import AccumulatedBatch
 from greedw_p2p.reduction.layout import BucketLayout
 
 shapes = st.lists(st.integers(0, 400), max_size=2).map(tuple)
@@ -63,9 +64,10 @@ def test_buckets_are_reported_in_order_as_soon_as_they_are_complete(
         buffers=SimpleNamespace(change=lambda: torch.zeros(flat.buffer_elements)),
     )
     vector = np.full(flat.elements, np.nan, np.float32)
-    sums, sink = ShareSums(state), VectorSink(state.flat, "cpu", vector, ready_buckets.append)
+    sums = ShareSums(state, keeps_bfloat16=False)
+    sink = VectorSink(state.flat, "cpu", vector, ready_buckets.append)
     sums.add_forward(3, 0.0)
-    sums.add_changes(3, sink)
+    sums.add_changes(3, AccumulatedBatch(), sink)
     assert ready_buckets == [0] * bool(buffers)
     numbers = list(range(len(trained)))
     draws.shuffle(numbers)

@@ -127,8 +127,6 @@ class Training:
             self.optimizer.param_groups[0]["lr"] *= 0.3
         if "group-reference" in FEATURES and step == 8:
             self.group["weight_decay"] = 0.5
-        if "moments-replaced" in FEATURES and step == 4:
-            self.optimizer.state = collections.defaultdict(dict)
         if "moments-saved" in FEATURES and step == 4:
             self.log += (
                 one["step"].item() for one in self.optimizer.state_dict()["state"].values()
@@ -141,6 +139,8 @@ class Training:
             self.log.append(self.held_out_loss())
         if "moments-log" in FEATURES and step == 4:
             self.log.append(self.optimizer.state[self.network.head.bias]["exp_avg"][0].item())
+        if "moments-replaced" in FEATURES and step == 4:
+            self.optimizer.state = collections.defaultdict(dict)
         if "average" in FEATURES or ("late-average" in FEATURES and step > 4 and step % 2):
             self.average.update_parameters(self.network)
         return "stop" in FEATURES and step == 11
