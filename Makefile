@@ -52,11 +52,12 @@ mutants:
 fuzz:
 	GREEDW_FUZZ=20 $(PYTHON) -m pytest tests/wire/test_mutated_frames.py tests/node/test_message_fuzzing.py
 
-# The oldest releases that docs/scripts.md names. The download is too large for .ci/run.
+# The oldest releases that docs/scripts.md names. The download is too large for .ci/run. The test
+# device needs a newer PyTorch.
 oldest:
 	$(PYTHON) -m uv run --isolated --no-project --with-editable '.[test]' --with torch==2.6.0 \
 		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate --with trl \
-		python -m pytest -m "slow or not slow" tests/scripts
+		python -m pytest -m "slow or not slow" tests/scripts --ignore-glob '*/test_device*'
 
 # Half precision on the test device, with a model of 135 million parameters, which it downloads.
 pretrained:
