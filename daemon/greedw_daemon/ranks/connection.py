@@ -1,0 +1,123 @@
+"""Blocking connections to the local daemon's rank socket. Each belongs to one thread at a time."""
+
+import mmap
+import os
+import socket
+from collections.abc import Sequence
+from typing import Final, NamedTuple, TypeVar
+
+from greedw_daemon.ranks import protocol
+from greedw_daemon.ranks.protocol import LENGTH_BYTES, LocalMessage, RankSettings
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.ranks.sums import ALIGNMENT_BYTES, LABEL_CHARS_MAX, SUM_BYTES_MAX, Sum, SumKind
+
+_Reply = TypeVar("_Reply")
+
+
+class Connection:
+    """Sends and receives messages. All methods raise DaemonError if the daemon is gone."""
+
+    def __init__(self, state_dir: bytes) -> None:
+        self.socket: Final = socket.socket(socket.AF_UNIX)
+        self.socket.settimeout(None)  # a script may have set a default
+        self.descriptors: Final[list[int]] = []
+        try:
+            self.socket.connect(os.path.join(os.fsdecode(state_dir), protocol.SOCKET_NAME))
+        except OSError as error:
+            self.close()
+            raise _daemon_gone() from error
+
+    def send(self, message: LocalMessage) -> None:
+        """Send a message."""
+        try:
+            self.socket.sendall(protocol.encode(message))
+        except OSError as error:
+            raise _daemon_gone() from error
+
+    def receive(self) -> LocalMessage:
+        """Wait for a message."""
+        return protocol.decode(self._read(int.from_bytes(self._read(LENGTH_BYTES))))
+
+    def call(self, message: LocalMessage, expected: type[_Reply]) -> _Reply:
+        """Send a request and return its reply."""
+        self.send(message)
+        reply = self.receive()
+        if isinstance(reply, protocol.Failure):
+            raise DaemonError(reply.text, hint=reply.hint)
+        assert isinstance(reply, expected), f"{reply} does not answer {message}"
+        return reply
+
+    def close(self) -> None:
+        """Close the connection."""
+        self.socket.close()
+
+    def _read(self, nbytes: int) -> bytearray:
+        received = bytearray()
+        while len(received) < nbytes:
+            try:
+                part, descriptors, _, _ = socket.recv_fds(self.socket, nbytes - len(received), 1)
+            except ConnectionError as error:
+                raise _daemon_gone() from error
+            if not part:
+                raise _daemon_gone()
+            received += part
+            self.descriptors.extend(descriptors)
+        return received
+
+
+class RankConnection(Connection):
+    """A connection of any process of a rank."""
+
+    def __init__(self, settings: RankSettings, *, sums: bool = False) -> None:
+        super().__init__(settings.state_dir)
+        attach = protocol.Attach(settings.run, settings.restarts, settings.rank, sums)
+        self._region = self.call(attach, protocol.Attached).region
+
+    def ask_origin(self, requests: Sequence[bytes]) -> tuple[bytes, ...]:
+        """Return the supervisor's replies to file requests. It serves each once, in any order."""
+        return self.call(protocol.FileMessages(tuple(requests)), protocol.FileMessages).payloads
+
+    def notify(self, text: str) -> None:
+        """Print a line in the user's terminal, unless any rank has sent the same line."""
+        self.send(protocol.Notice(text))
+
+    def refuse(self, text: str, hint: str = "") -> None:
+        """End the run with an error that a restart would repeat."""
+        self.call(protocol.Failure(text, hint), protocol.Notice)
+
+
+class SumResult(NamedTuple):
+    """A sum's bytes, which must not be changed and are valid until the next sum."""
+
+    data: memoryview
+    lost: tuple[int, ...]
+
+
+class SumConnection(RankConnection):
+    """The connection of a rank's process group. ``input`` is shared with the daemon."""
+
+    def __init__(self, settings: RankSettings) -> None:
+        super().__init__(settings, sums=True)
+        self._memory = memoryview(mmap.mmap(self.descriptors[0], 0))
+        os.close(self.descriptors.pop())
+        self.input: Final = self._memory[self._region * SUM_BYTES_MAX :][:SUM_BYTES_MAX]
+
+    def sum(self, kind: SumKind, nbytes: int, label: str, timeout_s: float | None) -> SumResult:
+        """Sum the first bytes of all ranks' inputs; raises TimeoutError and DaemonError."""
+        padded = max(-(-nbytes // ALIGNMENT_BYTES), 1) * ALIGNMENT_BYTES
+        self.input[nbytes:padded] = bytes(padded - nbytes)
+        request = protocol.StartSum(Sum(kind, padded, label[:LABEL_CHARS_MAX]))
+        try:
+            self.socket.settimeout(timeout_s)
+            done = self.call(request, protocol.SumDone)
+        except TimeoutError:
+            self.socket.shutdown(socket.SHUT_RDWR)  # the late reply would answer the next sum
+            raise
+        return SumResult(self._memory[done.region * SUM_BYTES_MAX :][:nbytes], done.lost)
+
+
+def _daemon_gone() -> DaemonError:
+    return DaemonError(
+        "the daemon on this machine has stopped, or has ended the run",
+        hint="greedw status and greedw logs have the details",
+    )

@@ -1,0 +1,171 @@
+"""The messages on a daemon's rank socket. Each is a length and a msgpack array."""
+
+from typing import Final
+
+import msgspec
+
+from greedw_p2p.limits import KIB
+from greedw_p2p.ranks.sums import Sum
+
+SOCKET_NAME: Final = "ranks.sock"
+LENGTH_BYTES: Final = 4
+
+RESULT_REGIONS: Final = 2
+"""Results alternate, because the frames of one may still be queued while the next is summed."""
+
+FILE_MESSAGE_BYTES_MAX: Final = 72 * KIB
+FILE_REQUESTS_MAX: Final = 32
+"""A file request or reply fits 64 KiB and a path. It shares a connection with the heartbeats."""
+
+
+class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    pass
+
+
+class RankSettings(_Message, frozen=True):
+    """The facts that a rank needs at its start.
+
+    Attributes:
+        state_dir: the state directory of the rank's daemon.
+        machines: the name of each rank's node.
+        restarts: the number of earlier starts of this run.
+        may_lose_ranks: whether the run continues without a dead rank.
+        device: the daemon's setting, such as ``auto`` or ``cpu``. At most one GPU is visible.
+        sum_s_per_mib: the predicted time of a large sum.
+    """
+
+    state_dir: bytes
+    run: str
+    rank: int
+    machines: tuple[str, ...]
+    restarts: int = 0
+    restarts_max: int = 0
+    may_lose_ranks: bool = False
+    is_fastest: bool = False
+    device: str = "auto"
+    sum_s_per_mib: float = 0.0
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks."""
+        return len(self.machines)
+
+
+# -- from a rank's processes ----------------------------------------------------------------------
+
+
+class Attach(_Message, frozen=True):
+    """Opens a connection. One that ``sums`` gets the shared memory; a rank has one at a time."""
+
+    run: str
+    restarts: int
+    rank: int
+    sums: bool
+
+
+class Attached(_Message, frozen=True):
+    """The index of the rank's input region, which follows the result regions."""
+
+    region: int
+
+
+class StartSum(_Message, frozen=True):
+    """Says that the rank's input region is filled."""
+
+    sum: Sum
+
+
+class SumDone(_Message, frozen=True):
+    """The result's region, and the ranks that have not contributed."""
+
+    region: int
+    lost: tuple[int, ...]
+
+
+class FileMessages(_Message, frozen=True):
+    """Requests for the user's machine, or its replies in the same order."""
+
+    payloads: tuple[bytes, ...]
+
+
+class Failure(_Message, frozen=True):
+    """From a rank: ends the run without a restart. From the daemon: a request has failed."""
+
+    text: str
+    hint: str = ""
+
+
+class Notice(_Message, frozen=True):
+    """A line for the user's terminal."""
+
+    text: str
+
+
+# -- from and to the run's supervisor -------------------------------------------------------------
+
+
+class Submit(_Message, frozen=True):
+    """Starts a run, which lasts at most as long as the connection. 0 ``ranks`` means all nodes.
+
+    The daemon sends ``RankSettings`` for each start of rank 0, ``StopRank`` before a restart, and
+    finally ``Finished`` or ``Failure``.
+    """
+
+    run: str
+    program: bytes
+    ranks: int
+    ranks_min: int
+    restarts_max: int
+    is_fastest: bool
+    without: tuple[str, ...]
+
+
+class StopRank(_Message, frozen=True):
+    """Asks the supervisor to end rank 0."""
+
+
+class Exited(_Message, frozen=True):
+    """The exit status of rank 0's command; negative for a signal."""
+
+    restarts: int
+    status: int
+
+
+class FileCall(_Message, frozen=True):
+    """A rank's file request, or the supervisor's reply with the same number."""
+
+    number: int
+    rank: int
+    payload: bytes
+
+
+class Finished(_Message, frozen=True):
+    """Says that all ranks have ended without an error."""
+
+    summary: str
+
+
+LocalMessage = (
+    RankSettings
+    | Attach
+    | Attached
+    | StartSum
+    | SumDone
+    | FileMessages
+    | Failure
+    | Notice
+    | Submit
+    | StopRank
+    | Exited
+    | FileCall
+    | Finished
+)
+
+_DECODER: "msgspec.msgpack.Decoder[LocalMessage]" = msgspec.msgpack.Decoder(LocalMessage)
+decode: Final = _DECODER.decode
+
+
+def encode(message: LocalMessage) -> bytes:
+    """Return a message with its length."""
+    body = msgspec.msgpack.encode(message)
+    return len(body).to_bytes(LENGTH_BYTES) + body

@@ -1,0 +1,10 @@
+"""The state machines of ``greedw run --ranks``, whose ranks run a script's own loop.
+
+Every collective of ``torch.distributed`` becomes a *sum*, an all-reduce outside the log. Rank 0 is
+the user's process and cannot be replaced, so its node coordinates without consensus.
+
+- ``records``: the messages between the nodes.
+- ``coordinator``: the decisions of rank 0's node: the start, recovery, restarts and the end.
+- ``participant``: the sums of one node.
+- ``placement``, ``trees``, ``pace``: the ranks' nodes, a sum's trees, and the slowest rank.
+"""

@@ -1,0 +1,35 @@
+"""The description of one sum. Each Python process of a rank imports this module."""
+
+from enum import IntEnum
+from typing import Annotated, Final
+
+import msgspec
+
+from greedw_p2p.limits import MIB
+from greedw_p2p.record import Record
+
+SUM_BYTES_MAX: Final = 32 * MIB
+"""Larger tensors are summed in pieces. DistributedDataParallel's buckets have about 25 MiB."""
+
+ALIGNMENT_BYTES: Final = 64
+LABEL_CHARS_MAX: Final = 300
+
+
+class SumKind(IntEnum):
+    """The interpretation of a sum's bytes."""
+
+    FLOAT32 = 0
+    BITS = 1
+    """int64 values. This moves any bytes exactly if the other ranks add zeros, which are not sent.
+    """
+
+    INT8 = 2
+    """float32 values that are quantized to int8 blocks for the network."""
+
+
+class Sum(Record, frozen=True):
+    """A sum that all ranks must request identically. ``label`` describes it in errors."""
+
+    kind: SumKind
+    nbytes: Annotated[int, msgspec.Meta(gt=0, le=SUM_BYTES_MAX, multiple_of=ALIGNMENT_BYTES)]
+    label: Annotated[str, msgspec.Meta(max_length=LABEL_CHARS_MAX)]
