@@ -1,0 +1,15 @@
+"""``torch.distributed`` on the daemon's sums, inside a rank's processes.
+
+These modules do not import PyTorch:
+
+- ``variables``, ``hooks``: a rank's environment, and the entry point in each of its processes.
+- ``launch_commands``: the command lines of torchrun and ``accelerate launch``.
+- ``frameworks``: the changes to Accelerate and Lightning.
+
+These are loaded when the script imports PyTorch:
+
+- ``channel``: the thread that runs collectives in order, and its connection to the daemon.
+- ``collectives``: reductions and data movement, expressed as sums.
+- ``group``, ``backend``: the process group, and its installation in place of every backend.
+- ``guards``: the detection of separate copies and of sharded state.
+"""

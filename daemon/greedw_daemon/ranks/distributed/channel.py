@@ -1,0 +1,276 @@
+"""The collective thread of a process, and its connection to the daemon.
+
+One thread runs the collectives of all groups in the order of their calls, while the script
+continues with its backward pass. On a GPU, it uses its own stream, which first waits for the
+kernels that the caller had queued. A collective is complete once that stream is idle, so its
+result is valid on every stream.
+"""
+
+# ruff: noqa: ANN401
+
+import atexit
+import os
+import queue
+import socket
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, closing, suppress
+from datetime import timedelta
+from functools import cache
+from importlib import import_module
+from typing import Any, Final, NoReturn
+
+from greedw_daemon.ranks.connection import RankConnection, SumConnection
+from greedw_daemon.ranks.protocol import RankSettings
+from greedw_p2p.errors import DaemonError, GreedwError
+from greedw_p2p.limits import KIB
+from greedw_p2p.ranks.sums import SumKind
+
+torch: Any = import_module("torch")
+Tensor = Any
+
+DEFAULT_TIMEOUT_S: Final = 1800.0
+"""PyTorch's default for gloo."""
+
+_SMALL_BYTES: Final = 16 * KIB
+_SMALL_WORK: Final = deque[object](maxlen=2048)
+_UNAWAITED_WORK: Final = deque[object](maxlen=8)
+"""DDP's C++ code keeps handles without their Python objects, and would wait forever on a collected
+one. It keeps those of small tensors for a whole step, and at most two others until it waits."""
+
+
+class UnsupportedCallError(GreedwError, NotImplementedError):
+    """A script uses a part of ``torch.distributed`` that greedw lacks."""
+
+    def __init__(self, feature: str) -> None:
+        super().__init__(f"greedw run --ranks does not support {feature}")
+
+
+class CollectiveWork(torch.distributed.Work):  # type: ignore[misc]
+    """A collective's handle. The one from ``_create_work_from_future`` hides errors in ``wait``."""
+
+    def __init__(self, outputs: Sequence[Tensor]) -> None:
+        torch.distributed.Work.__init__(self)
+        self.outcome: Final = Future[None]()
+        self._outputs = [one.detach() if one.grad_fn else one for one in outputs]
+        is_small = len(outputs) == 1 and not outputs[0].is_sparse
+        is_small = is_small and outputs[0].untyped_storage().nbytes() <= _SMALL_BYTES
+        (_SMALL_WORK if is_small else _UNAWAITED_WORK).append(self)
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        """Block until the outputs are written, or raise the collective's error."""
+        try:
+            self.outcome.result(timeout.total_seconds() if timeout else None)
+        except TimeoutError:
+            raise RuntimeError(f"the wait for a collective timed out after {timeout}") from None
+        self._release()
+        return True
+
+    synchronize = block_current_stream = wait
+
+    def is_completed(self) -> bool:
+        """Return whether the collective has succeeded or failed."""
+        return self.outcome.done()
+
+    def is_success(self) -> bool:
+        """Return whether the collective has not failed so far."""
+        return self.exception() is None
+
+    def exception(self) -> BaseException | None:
+        """Return the error of a failed collective."""
+        return self.outcome.exception() if self.outcome.done() else None
+
+    def result(self) -> list[Tensor]:
+        """Wait for the outputs, and return them."""
+        self.wait()
+        return self._outputs
+
+    def get_future(self) -> Any:
+        """Return a future of the outputs. Its consumers wait for the kernels of its callbacks."""
+        gpus = {one.device for one in self._outputs if one.device.type in {"cuda", "xpu"}}
+        finished = torch.futures.Future(devices=list(gpus))
+        outputs, errors = self._outputs, list[BaseException]()
+
+        def finish(outcome: Future[None]) -> None:
+            if (error := outcome.exception()) is not None:
+                errors.append(error)
+            finished.set_result(None)
+
+        def result(_: object) -> list[Tensor]:
+            if errors:  # C++ sees a callback's error, but not one from set_exception
+                raise errors[0]
+            return outputs
+
+        future = finished.then(result)
+        self.outcome.add_done_callback(finish)
+        self._release()
+        return future
+
+    def _release(self) -> None:
+        with suppress(ValueError):
+            _UNAWAITED_WORK.remove(self)
+
+
+class SumChannel:
+    """Runs functions on the collective thread, where they may use ``input`` and ``sum``.
+
+    Attributes:
+        before_script_collective: called on the script's thread before each of its collectives
+            among all ranks. Functions that they submit run before that collective.
+        lost: the ranks that did not contribute to the last sum.
+        on_lost: called after such a sum, before its result is used.
+        is_sharded: whether the ranks were seen to hold different parts of the training state.
+    """
+
+    def __init__(
+        self, settings: RankSettings, before: Callable[[], None], after: Callable[[], None]
+    ) -> None:
+        self.settings: Final = settings
+        self.before_script_collective: Final[list[Callable[[], None]]] = []
+        self.lost: tuple[int, ...] = ()
+        self.on_lost: Callable[[], None] = lambda: None
+        self.is_sharded = False
+        self._before, self._after = before, after
+        self._connection: SumConnection | None = None
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+        atexit.register(self._finish)
+
+    def submit(
+        self,
+        function: Callable[[], object],
+        outputs: Sequence[Tensor] = (),
+        inputs: Sequence[Tensor] = (),
+    ) -> CollectiveWork:
+        """Queue a collective that writes ``outputs`` and reads ``inputs``."""
+        work, tensors = CollectiveWork(outputs), [*outputs, *inputs]
+        events = {
+            device: torch.get_device_module(device).current_stream(device).record_event()
+            for device in {one.device for one in tensors}
+            if _stream_of(device) is not None
+        }
+
+        def run() -> None:
+            try:
+                is_inference = any(one.is_inference() for one in tensors)
+                with torch.inference_mode(is_inference), torch.no_grad():
+                    self._run(function, events)
+            except BaseException as error:  # noqa: BLE001 - the handle raises it
+                work.outcome.set_exception(error)
+            else:
+                work.outcome.set_result(None)
+
+        if threading.current_thread() is self._thread:
+            run()  # a future's callback may wait for a collective, as PowerSGD's does
+            return work
+        with self._lock:
+            if self._thread.ident is None:
+                self._thread.start()
+        self._tasks.put(run)
+        return work
+
+    def input(self, nbytes: int) -> Tensor:
+        """Return the shared memory for this rank's part of the next sum, as bytes."""
+        return _as_tensor(self._connect().input[:nbytes])
+
+    def sum(self, kind: SumKind, nbytes: int, label: str, timeout_s: float) -> Tensor:
+        """Return the bytes of the inputs' sum, which are read-only and valid until the next sum."""
+        if not self._has_summed:
+            self._has_summed = True
+            self._before()
+        try:
+            data, self.lost = self._connect().sum(kind, nbytes, label, timeout_s)
+        except TimeoutError:
+            raise torch.distributed.DistBackendError(
+                f"{label} timed out after {timeout_s:g} s on rank {self.settings.rank}. If another "
+                "rank needs longer, raise the timeout of init_process_group"
+            ) from None
+        if self.lost:
+            self.on_lost()
+        return _as_tensor(data)
+
+    def disconnect(self) -> None:
+        """Finish the queued collectives, and let another process of this rank connect."""
+        self._tasks.join()
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    def notify(self, text: str) -> None:
+        """Print a line in the user's terminal, once per run. Any thread may call this."""
+        with closing(RankConnection(self.settings)) as connection:
+            connection.notify(text)
+
+    def end_run(self, text: str, hint: str) -> None:
+        """End the run with an error and without a restart. Any thread may call this."""
+        with suppress(DaemonError), closing(RankConnection(self.settings)) as connection:
+            connection.refuse(text, hint)
+
+    def refuse(self, text: str, hint: str) -> NoReturn:
+        """End the run, and raise its error so that the script does not continue."""
+        self.end_run(text, hint)
+        raise RuntimeError(text)
+
+    def _reset(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = None
+        self._failure: BaseException | None = None
+        self._has_summed = False
+        self._lock = threading.Lock()
+        self._tasks = queue.Queue[Callable[[], None]]()
+        self._thread = threading.Thread(target=self._serve, name="greedw-collectives", daemon=True)
+
+    def _connect(self) -> SumConnection:
+        if self._connection is None:
+            self._connection = SumConnection(self.settings)
+        return self._connection
+
+    def _serve(self) -> None:
+        while True:
+            self._tasks.get()()
+            self._tasks.task_done()
+
+    def _run(self, function: Callable[[], object], events: dict[Any, Any]) -> None:
+        if self._failure is not None:  # this rank's sums would be paired with the wrong ones
+            raise RuntimeError(f"an earlier collective has failed: {self._failure}")
+        self._has_summed = False
+        try:
+            with ExitStack() as streams:
+                for device, event in events.items():
+                    stream = _stream_of(device)
+                    streams.enter_context(torch.get_device_module(device).stream(stream))
+                    streams.callback(stream.synchronize)
+                    stream.wait_event(event)
+                function()
+            if self._has_summed:
+                self._after()
+        except BaseException as error:
+            self._failure = error
+            raise
+
+    def _finish(self) -> None:
+        """Leave the thread idle: Python aborts if it ends a thread inside PyTorch."""
+        if isinstance(error := getattr(sys, "last_value", None), UnsupportedCallError):
+            self.end_run(str(error), "use collectives among all ranks, as DDP and FSDP do")
+        if error is not None and self._connection is not None:
+            with suppress(OSError):
+                self._connection.socket.shutdown(socket.SHUT_RDWR)
+        self._tasks.join()
+
+
+@cache
+def _stream_of(device: Any) -> Any:
+    """Return the collective thread's stream, or None if the device has no streams."""
+    if device.type == "cpu" or not hasattr(module := torch.get_device_module(device), "Stream"):
+        return None
+    return module.Stream(device, priority=-1)
+
+
+def _as_tensor(memory: memoryview) -> Tensor:
+    if not memory:
+        return torch.empty(0, dtype=torch.uint8, device="cpu")
+    return torch.frombuffer(memory, dtype=torch.uint8)

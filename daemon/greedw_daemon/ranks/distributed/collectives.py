@@ -1,0 +1,219 @@
+"""Reductions and data movement, expressed as the daemon's sums.
+
+Floats of up to 32 bits are summed as float32. Data moves in an integer sum to which the other ranks
+add zeros, which preserves every bit. All other reductions gather the values and combine them in
+the order of the ranks. Tensors pass through the shared memory in pieces, so a contiguous tensor is
+copied once in each direction and needs no other memory.
+
+After the loss of a rank, float sums are scaled up to the world size, and rank 0's values replace
+the lost ones elsewhere.
+"""
+
+import ctypes
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager
+from functools import reduce
+from typing import Final
+
+from greedw_daemon.ranks.distributed.channel import DEFAULT_TIMEOUT_S, SumChannel, Tensor, torch
+from greedw_p2p.ranks.sums import SUM_BYTES_MAX, SumKind
+
+REDUCTIONS: Final = {
+    "sum": torch.add,
+    "avg": torch.add,
+    "product": torch.mul,
+    "min": torch.minimum,
+    "max": torch.maximum,
+    "band": torch.bitwise_and,
+    "bor": torch.bitwise_or,
+    "bxor": torch.bitwise_xor,
+}
+
+_Pieces = Iterator[tuple[int, Tensor]]
+"""Offsets with their values, each valid until the next is requested."""
+
+
+class Collective:
+    """The sums of one collective. Its methods run in a function given to ``SumChannel.submit``."""
+
+    def __init__(
+        self,
+        channel: SumChannel,
+        label: str,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        ranks: Sequence[int] = (),
+    ) -> None:
+        """All ranks must give the same ``label``. ``ranks`` are all ranks, or only this one."""
+        self._channel, self._label, self._timeout_s = channel, label, timeout_s
+        self._ranks = ranks or range(channel.settings.world_size)
+        self._size, self._rank = len(self._ranks), self._ranks.index(channel.settings.rank)
+
+    def barrier(self) -> None:
+        """Wait for all ranks."""
+        if self._size == self._channel.settings.world_size:
+            self._channel.sum(SumKind.BITS, 0, self._label, self._timeout_s)
+
+    def all_reduce(self, tensor: Tensor, op: str, kind: SumKind = SumKind.FLOAT32) -> None:
+        """Reduce a tensor in place. ``op`` is in ``REDUCTIONS``; ``kind`` applies to float sums."""
+        if tensor.is_sparse:
+            self._sum_sparse(tensor, op)
+        else:
+            self.reduce(tensor, [tensor], op, kind=kind)
+
+    def reduce(
+        self,
+        source: Tensor,
+        targets: Sequence[Tensor],
+        op: str,
+        offset: int = 0,
+        kind: SumKind = SumKind.FLOAT32,
+    ) -> None:
+        """Reduce ``source``, and fill each target with the result's values from ``offset`` on."""
+        with _flat_outputs(targets) as outputs:
+            for start, values in self._reduced(_flat(source), op, kind):
+                for output in outputs:
+                    low, high = max(start, offset), min(start + len(values), offset + len(output))
+                    if low < high:
+                        part = values[low - start : high - start]
+                        _copy(output[low - offset : high - offset], part)
+
+    def broadcast(self, tensor: Tensor, root: int) -> None:
+        """Copy the root's tensor to the other ranks."""
+        is_root = self._rank == root
+        with _flat_outputs([] if is_root else [tensor]) as outputs:
+            for start, rows in self._moved({0: tensor} if is_root else {}, 1, tensor):
+                self._require(root)
+                for output in outputs:
+                    _copy(output[start : start + len(rows[0])], rows[0])
+
+    def scatter(self, sources: Sequence[Tensor], target: Tensor, root: int) -> None:
+        """Give each rank one of the root's tensors. The other ranks have no ``sources``."""
+        with _flat_outputs([target]) as (output,):
+            for start, rows in self._moved(dict(enumerate(sources)), self._size, target):
+                self._require(root)
+                _copy(output[start : start + len(rows[0])], rows[self._rank])
+
+    def gather(self, source: Tensor, targets: Sequence[Tensor]) -> None:
+        """Collect the ranks' tensors in one target each, in a single target, or nowhere."""
+        if len({one.numel() for one in targets}) > 1:  # NCCL accepts unequal sizes
+            targets[self._rank].copy_(source.reshape_as(targets[self._rank]))
+            for root, target in enumerate(targets):
+                self.broadcast(target, root)
+            return
+        with _flat_outputs(targets) as flat:
+            outputs = flat[0].view(self._size, source.numel()) if len(flat) == 1 else flat
+            for start, rows in self._gathered(source):
+                for output, row in zip(outputs, rows, strict=False):
+                    _copy(output[start : start + len(row)], row)
+
+    def _reduced(self, source: Tensor, op: str, kind: SumKind) -> _Pieces:
+        if op in {"sum", "avg"} and source.is_floating_point() and source.itemsize <= 4:
+            for start, count in _spans(len(source), 4):
+                memory = self._input(4 * count)
+                _copy(memory.view(torch.float32), source[start : start + count])
+                total = self._sum(kind, memory).view(torch.float32)
+                divisor = (self._size - len(self._lost)) / (1 if op == "avg" else self._size)
+                if divisor != 1:
+                    total = torch.div(total, divisor, out=memory.view(torch.float32))
+                yield start, total
+            return
+        rounding = None if source.is_floating_point() or source.is_complex() else "trunc"
+        for start, rows in self._gathered(source):
+            total = reduce(REDUCTIONS[op], rows)
+            yield start, total.div(self._size, rounding_mode=rounding) if op == "avg" else total
+
+    def _sum_sparse(self, tensor: Tensor, op: str) -> None:
+        own = tensor.detach().coalesce()
+        counts = torch.empty(self._size, dtype=torch.int64, device="cpu")
+        self.gather(counts.new_tensor(len(own.values())), [counts])
+        length = int(counts.max())
+
+        def gathered(rows: Tensor) -> Tensor:
+            padded = rows.new_zeros(self._size, length, *rows.shape[1:])
+            padded[self._rank, : len(rows)] = rows
+            self.gather(padded[self._rank], [padded])
+            return padded
+
+        parts = gathered(own.indices().t()), gathered(own.values())
+        alive = [at for at, rank in enumerate(self._ranks) if rank not in self._lost]
+        indices, values = (torch.cat([part[at, : counts[at]] for at in alive]) for part in parts)
+        if (divisor := len(alive) / (1 if op == "avg" else self._size)) != 1:
+            values = (values / divisor).to(values.dtype)
+        total = torch.sparse_coo_tensor(indices.t(), values, own.shape, check_invariants=True)
+        tensor.copy_(total.coalesce())
+
+    def _gathered(self, source: Tensor) -> _Pieces:
+        for start, rows in self._moved({self._rank: source}, self._size, source):
+            for rank in self._lost:
+                rows[self._ranks.index(rank)] = rows[self._ranks.index(0)]
+            yield start, rows
+
+    def _moved(self, own: dict[int, Tensor], row_count: int, like: Tensor) -> _Pieces:
+        """Share a matrix in which one rank supplies each row. Yield lists of the rows' pieces."""
+        sources = {at: _flat(one) for at, one in own.items()}
+        for start, count in _spans(like.numel(), row_count * like.itemsize):
+            memory = self._input(row_count * count * like.itemsize)
+            for at, row in enumerate(memory.view(like.dtype).view(row_count, count)):
+                if at in sources:
+                    _copy(row, sources[at][start : start + count])
+                else:
+                    ctypes.memset(row.data_ptr(), 0, row.nbytes)
+            total = self._sum(SumKind.BITS, memory)
+            yield start, list(total.view(like.dtype).view(row_count, count))
+
+    def _input(self, nbytes: int) -> Tensor:
+        if self._size == 1:
+            return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+        return self._channel.input(nbytes)
+
+    def _sum(self, kind: SumKind, memory: Tensor) -> Tensor:
+        if self._size == 1:
+            return memory
+        return self._channel.sum(kind, len(memory), self._label, self._timeout_s)
+
+    @property
+    def _lost(self) -> tuple[int, ...]:
+        return self._channel.lost if self._size > 1 else ()
+
+    def _require(self, root: int) -> None:
+        if (rank := self._ranks[root]) in self._lost:
+            raise RuntimeError(
+                f"rank {rank} on {self._channel.settings.machines[rank]} is lost, and the run "
+                f"cannot continue without its data for {self._label}"
+            )
+
+
+def _spans(count: int, bytes_each: int) -> Iterator[tuple[int, int]]:
+    """Yield each piece's offset and length. Empty tensors have one, so that labels are compared."""
+    step = SUM_BYTES_MAX // bytes_each
+    for start in range(0, max(count, 1), step):
+        yield start, min(step, count - start)
+
+
+def _flat(tensor: Tensor) -> Tensor:
+    return tensor.contiguous().view(-1)
+
+
+@contextmanager
+def _flat_outputs(tensors: Sequence[Tensor]) -> Generator[list[Tensor]]:
+    """Provide a vector for each tensor, whose values the tensor has afterward."""
+    flat = [one.view(-1) if one.is_contiguous() else one.new_empty(one.numel()) for one in tensors]
+    yield flat
+    for tensor, values in zip(tensors, flat, strict=True):
+        if not tensor.is_contiguous():
+            tensor.copy_(values.view(tensor.shape))
+
+
+def _copy(target: Tensor, source: Tensor) -> None:
+    """Copy between contiguous vectors."""
+    assert len(target) == len(source)
+    if target.dtype == source.dtype and _is_plain(target) and _is_plain(source):
+        # copy_ would start a second team of OpenMP threads, which competes with the backward pass.
+        ctypes.memmove(target.data_ptr(), source.data_ptr(), source.nbytes)
+    else:
+        target.copy_(source)
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    is_lazy = tensor.is_conj() or tensor.is_neg()
+    return bool(tensor.is_cpu) and not is_lazy and type(tensor) is torch.Tensor

@@ -1,0 +1,91 @@
+"""Makes Accelerate, transformers, Fabric and Lightning train as the run's ranks.
+
+With torchrun's variables alone, Accelerate trains a separate copy on each machine without a GPU.
+Fabric and Lightning do so on any machine, unless the script states the number of nodes.
+"""
+
+# ruff: noqa: ANN401, FBT002, SLF001
+
+import re
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, Final
+
+from greedw_p2p.programs.import_hooks import after_import
+
+_CONNECTORS: Final = {
+    "lightning.fabric.connector": "_Connector",
+    "lightning_fabric.connector": "_Connector",
+    "lightning.pytorch.trainer.connectors.accelerator_connector": "_AcceleratorConnector",
+    "pytorch_lightning.trainer.connectors.accelerator_connector": "_AcceleratorConnector",
+}
+
+
+def adapt_frameworks(world_size: int, notify: Callable[[str], None]) -> None:
+    """Change each framework when the script imports it."""
+    after_import("accelerate.state", _adapt_accelerate)
+    for name in _CONNECTORS:
+        after_import(name, partial(_adapt_lightning, world_size, notify))
+    for package in "lightning.fabric", "lightning_fabric":
+        after_import(f"{package}.utilities.distributed", _use_one_backend_name)
+
+
+def _adapt_accelerate(module: Any) -> None:
+    prepare = module.PartialState._prepare_backend
+
+    @wraps(prepare)
+    def prepare_distributed(
+        state: Any, cpu: object = False, sagemaker_dp: object = False, backend: str | None = None
+    ) -> tuple[str, object]:
+        chosen, kind = prepare(state, cpu, sagemaker_dp, backend)
+        if kind == module.DistributedType.NO:  # Accelerate has found no GPU
+            chosen, kind = prepare(state, cpu=True)
+        if kind == module.DistributedType.MULTI_CPU and state.device is None:
+            state.device = module.torch.device("cpu")  # torch.load rejects the default, cpu:0
+        return backend or chosen, kind
+
+    module.PartialState._prepare_backend = prepare_distributed
+
+
+def _adapt_lightning(world_size: int, notify: Callable[[str], None], module: Any) -> None:
+    connector = getattr(module, _CONNECTORS[module.__name__])
+    construct = connector.__init__
+    has_asked_for_several = False
+
+    @wraps(construct)
+    def construct_as_rank(self: object, **options: Any) -> None:
+        nonlocal has_asked_for_several
+        strategy = options.get("strategy", "auto")
+        asked = _device_count(options.get("devices")) * int(options.get("num_nodes", 1))
+        if asked == 1 and strategy == "auto" and has_asked_for_several:
+            # Lightning recommends a second Trainer with one device for the final test.
+            construct(self, **options)
+            return
+        has_asked_for_several |= asked != 1
+        if asked not in {0, world_size}:
+            notify(
+                f"the script's devices and num_nodes give a world size of {asked}, but --ranks "
+                f"sets it to {world_size}"
+            )
+        if isinstance(strategy, str):
+            strategy = re.sub(r"^auto$|^ddp_(spawn|fork|notebook)", "ddp", strategy)
+        elif hasattr(strategy, "_start_method"):
+            strategy._start_method = "popen"
+        construct(self, **options | {"devices": 1, "num_nodes": world_size, "strategy": strategy})
+
+    connector.__init__ = construct_as_rank
+
+
+def _device_count(devices: object) -> int:
+    """Return the number of devices in a count or a list of indices, or 0 for all devices."""
+    text = str(devices).strip()
+    return int(text) if text.isdecimal() else len(re.findall(r"(?<!-)\d+", text))
+
+
+def _use_one_backend_name(module: Any) -> None:
+    """Lightning chooses collectives by the backend, so ranks with and without a GPU must agree."""
+
+    def backend_for(_device: object) -> str:
+        return "gloo"
+
+    module._get_default_process_group_backend_for_device = backend_for

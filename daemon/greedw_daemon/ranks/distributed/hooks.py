@@ -1,0 +1,118 @@
+"""Prepares a Python process of a rank's command. PyTorch is changed only once it is imported."""
+
+# ruff: noqa: ANN401
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Any, NoReturn
+
+from greedw_daemon.ranks.connection import RankConnection
+from greedw_daemon.ranks.distributed.frameworks import adapt_frameworks
+from greedw_daemon.ranks.distributed.launch_commands import PYTHON, parse_launcher
+from greedw_daemon.ranks.protocol import RankSettings
+from greedw_p2p.errors import Exit
+from greedw_p2p.programs.import_hooks import after_import
+
+
+def install(
+    settings: RankSettings,
+    before_collective: Callable[[], None],
+    after_collective: Callable[[], None],
+) -> None:
+    """Make ``torch.distributed`` use the daemon. A launcher's process is replaced by its script.
+
+    The collective thread calls the two functions around the sums of each collective.
+    """
+
+    def adapt_torch(torch: Any) -> None:
+        if missing := _missing_part(torch):
+            _exit(
+                settings,
+                f"--ranks cannot use PyTorch {torch.__version__} on "
+                f"{settings.machines[settings.rank]}, which lacks {missing}",
+                "install a release from 2.6 to 2.14",
+            )
+        from greedw_daemon.ranks.distributed import backend, channel, guards  # noqa: PLC0415
+
+        sums = channel.SumChannel(settings, before_collective, after_collective)
+        backend.replace_backends(sums, guards.TrainingGuard(sums))
+
+    _replace_launcher(settings)
+    if (neighbors := settings.machines.count(settings.machines[settings.rank])) > 1:
+        os.environ.setdefault("OMP_NUM_THREADS", str(max((os.cpu_count() or 1) // neighbors, 1)))
+    after_import("torch", adapt_torch)
+    after_import("torch.distributed.launcher.api", _replace_agent)
+    adapt_frameworks(settings.world_size, partial(_notify, settings))
+
+
+def _missing_part(torch: Any) -> str:
+    """Return the name of a required part that this release of PyTorch lacks, or ""."""
+    for path in (
+        "accelerator",
+        "_C._current_graph_task_id",
+        "distributed.distributed_c10d._new_process_group_helper",
+        "distributed.distributed_c10d._world.pg_map",
+        "distributed.distributed_c10d._world.pg_backend_config",
+    ):
+        part = torch
+        for name in path.split("."):
+            if (part := getattr(part, name, None)) is None:
+                return f"torch.{path}"
+    return ""
+
+
+def _replace_launcher(settings: RankSettings) -> None:
+    """Run a launcher's script as this one rank, since every rank starts the launcher."""
+    try:
+        if (launch := parse_launcher([PYTHON, *sys.orig_argv[1:]])) is None:
+            return
+    except ValueError as error:
+        _exit(settings, str(error))
+    for note in launch.notes:
+        _notify(settings, note)
+    if launch.ranks not in {0, settings.world_size}:
+        _notify(
+            settings,
+            f"the command's launcher asks for a world size of {launch.ranks}, but --ranks sets it "
+            f"to {settings.world_size}",
+        )
+    if launch.restarts_max > settings.restarts_max:
+        _notify(settings, "the command's launcher restarts nothing; use greedw run --max-restarts")
+    program = sys.executable if launch.words[0] == PYTHON else launch.words[0]
+    try:
+        os.execvpe(program, [program, *launch.words[1:]], os.environ | launch.variables)  # noqa: S606
+    except OSError as error:
+        _exit(settings, f"rank {settings.rank} cannot start {program}: {error.strerror}")
+
+
+def _replace_agent(api: Any) -> None:
+    """Do the same for a program that calls torchrun as a library."""
+    import subprocess  # noqa: PLC0415 - most processes do not need it
+
+    def run_as_rank(
+        _config: object, entry: Callable[..., object] | str, arguments: Sequence[Any], **_: object
+    ) -> dict[int, object]:
+        rank = int(os.environ["RANK"])
+        if not isinstance(entry, str):
+            return {rank: entry(*arguments)}
+        words = [str(word).replace("${local_rank}", "0") for word in arguments]
+        subprocess.run([entry, *words], check=True)  # noqa: S603
+        return {rank: None}
+
+    api.launch_agent = run_as_rank
+
+
+def _notify(settings: RankSettings, text: str) -> None:
+    with closing(RankConnection(settings)) as connection:
+        connection.notify(text)
+
+
+def _exit(settings: RankSettings, text: str, hint: str = "") -> NoReturn:
+    """End the run. Python ignores exceptions at its start, and scripts those of an import."""
+    try:
+        RankConnection(settings).refuse(text, hint)
+    finally:
+        os._exit(Exit.FAILED)
