@@ -82,7 +82,7 @@ def test_directory_provides_training_and_held_out_splits(write: Callable[..., st
     ("lines", "message"),
     [
         (["good film"], "line 41: it has 1 column, not 2: 'good film'"),
-        (["good\ta\tb"], "line 41: it has 3 columns, not 2"),
+        (["good\ta\tb"] * 5, "line 41: it has 3 columns, not 2"),
         (["\tfilm"], "line 41: its label is empty"),
     ],
 )

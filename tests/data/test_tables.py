@@ -89,6 +89,34 @@ def test_table_is_the_same_in_every_format(file: Path, form: str) -> None:
     assert texts.digest.hex() == DIGEST
 
 
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+@pytest.mark.parametrize("header", [[], [("v1", "v2")]])
+@pytest.mark.parametrize("width", [0, 5])
+def test_texts_that_spill_into_further_cells_are_read_whole(
+    file: Path, separator: str, header: list[tuple[str, ...]], width: int
+) -> None:
+    cells, quoted = ("warm", ' "Sol"', "cold soups"), needs_quotes(separator)
+    whole = ("good", separator.join(cells))
+    expected = read(file, table([whole, *ROWS, whole], separator, quoted=quoted))
+    rows = [row + ("",) * (width - len(row)) for row in [("good", *cells), *ROWS, ("good", *cells)]]
+    texts = read(file, table(header + rows, separator, quoted=quoted))
+    assert texts.digest == expected.digest
+    note = f"extra cells are read as part of the text: line {len(header) + 1} and 1 more of {file}"
+    assert note in texts.notes
+    corpus, has_labels = read_new_texts(file, texts, notes := [])
+    assert has_labels
+    assert len(corpus.tokens) == len(texts.train.tokens) + len(texts.held_out.tokens)
+    assert note in notes
+
+
+@pytest.mark.parametrize("header", ["label,text,author", "label,author,text", "text,author,label"])
+def test_extra_cells_are_refused_if_another_column_may_have_spilled(
+    file: Path, header: str
+) -> None:
+    with pytest.raises(DataSetError, match="line 42: it has 4 columns, not 3"):
+        read(file, f"{header}\n" + "a,a,a\nb,b,b\n" * 20 + "a,a,a,a\n")
+
+
 def test_quotes_that_belong_to_a_text_are_kept(file: Path) -> None:
     texts = read(file, 'good\t"Sol" is warm\nbad\t5" too cold\n' * 3)
     assert '"' in texts.vocabulary

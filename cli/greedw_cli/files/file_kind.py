@@ -129,7 +129,7 @@ def _kind_of_lines(text: str) -> FileKind:
     if all(map(_ARROW.search, lines)) and _are_mostly_true([len(row) == 2 for row in body]):
         return FileKind.GRAPH
     is_header = len(rows[0]) == 2 and all(map(_is_number, rows[0]))
-    if is_header or _are_mostly_true(list(map(_is_vector, body))):
+    if is_header or _are_mostly_true(list(map(_is_vector, body))) or _end_in_vectors(lines):
         return FileKind.VECTORS
     return _names_or_texts(lines)
 
@@ -167,6 +167,13 @@ def _is_edge(row: Sequence[str]) -> bool:
 
 def _is_vector(row: Sequence[str]) -> bool:
     return len(row) > _DIMENSION_MIN and all(map(_is_number, row[1:]))
+
+
+def _end_in_vectors(lines: Sequence[str]) -> bool:
+    """Return whether the lines are word vectors, some of whose words contain spaces."""
+    rows = [line.split() for line in lines]
+    dimension = min((len(row) - 1 for row in rows if _is_vector(row)), default=0)
+    return _are_mostly_true([_is_vector(row[-dimension - 1 :]) for row in rows])
 
 
 def _is_number(field: str) -> bool:

@@ -54,6 +54,9 @@ _SAMPLE_ROWS: Final = 1000
 _REPEATED_FRACTION: Final = 0.8
 """Minimum fraction of the rows of a label column whose value occurs more than once."""
 
+_SPILLED_FRACTION_MAX: Final = 0.1
+"""Maximum fraction of rows whose text continues in further cells; more suggest another column."""
+
 _AS_CSV: Final = "write the labels and texts as CSV with a header"
 _UNSUPPORTED_FORMATS: Final = tuple(
     (re.compile(pattern, re.IGNORECASE), f"it is in {what} format", hint)
@@ -198,31 +201,50 @@ def labelled_rows(
 ) -> Iterator[tuple[int, str, str]]:
     """Yield the line number, label and text of each row; the label is empty if unlabeled.
 
-    ``notes`` receives a note if rows have cells beyond the last named column.
+    A text with unquoted separators *spills* into cells beyond the table's width. These cells are
+    joined to the text if such rows are rare and other rows have their labels. A new label suggests
+    that the label was split instead. A column with an empty name in the header is ignored like any
+    other column: it may hold remarks, and the data digests of stored jobs omit it. ``notes``
+    receives a note in both cases.
 
     Raises:
         DataSetError: a row has the wrong columns; the message names the file and line.
     """
     label_at, text_at, width = columns.label, columns.text, columns.width
     names = list(columns.names)
-    overflow_lines: list[int] = []
+    can_spill = label_at == text_at - 1 and text_at == columns.min_width - 1
+    labels = Counter[str]()
+    spilled: list[Row] = []
+    ignored_lines: list[int] = []
     for number, row in table.rows():
         if number <= columns.header_line or row == names:  # concatenated tables repeat the header
             continue
+        if can_spill and len(row) > width and (used := _used_width(row)) > width:
+            spilled.append((number, row))
+            yield number, row[text_at - 1].strip(), table.separator.join(row[text_at:used])
+            continue
         fields = row if len(row) == width else _fit_row(table, number, row, columns)
         if columns.min_width < width and _used_width(fields) > columns.min_width:
-            overflow_lines.append(number)
+            ignored_lines.append(number)
         label = "" if label_at is None else fields[label_at].strip()
         if label or (label_at is None and not is_blank(row)):
+            labels[label] += 1
             yield number, label, fields[text_at]
         elif label_at is not None and any(map(str.strip, fields)):
             raise malformed(table.file, number, "its label is empty", HINT)
-    if overflow_lines and notes is not None:
-        more = f" and {len(overflow_lines) - 1:,} more" if len(overflow_lines) > 1 else ""
-        notes.append(
-            f"cells in unnamed columns are ignored: line {overflow_lines[0]:,}{more} of "
-            f"{path_text(table.file)}"
-        )
+    are_rare = len(spilled) <= _SPILLED_FRACTION_MAX * (labels.total() + len(spilled))
+    for number, row in spilled:
+        if not are_rare or row[text_at - 1].strip() not in labels:
+            raise _width_error(table, number, row, columns)
+    if notes is not None:
+        notes += _lines_note(table, "cells in unnamed columns are ignored", ignored_lines)
+        spilled_lines = [number for number, _ in spilled]
+        notes += _lines_note(table, "extra cells are read as part of the text", spilled_lines)
+
+
+def _lines_note(table: Table, note: str, lines: list[int]) -> Notes:
+    more = f" and {len(lines) - 1:,} more" if len(lines) > 1 else ""
+    return [f"{note}: line {lines[0]:,}{more} of {path_text(table.file)}"] if lines else []
 
 
 def normalize_label(label: str) -> str:
@@ -358,11 +380,15 @@ def _fit_row(table: Table, number: int, row: list[str], columns: TextColumns) ->
     """Pad or trim a row to the table's width; a blank row becomes empty fields."""
     used = 0 if is_blank(row) else _used_width(row)
     if used > columns.width or (used and len(row) < columns.min_width):
-        count = max(used, min(len(row), columns.width))
-        reason = f"it has {count} column{'s' * (count != 1)}, not {columns.min_width}"
-        shown = " ".join(row)[:_SHOWN_CHARS]
-        raise malformed(table.file, number, f"{reason}: {shown!r}", _QUOTING_HINT)
+        raise _width_error(table, number, row, columns)
     return (row[:used] + [""] * columns.width)[: columns.width]
+
+
+def _width_error(table: Table, number: int, row: list[str], columns: TextColumns) -> DataSetError:
+    count = max(_used_width(row), min(len(row), columns.width))
+    reason = f"it has {count} column{'s' * (count != 1)}, not {columns.min_width}"
+    shown = " ".join(row)[:_SHOWN_CHARS]
+    return malformed(table.file, number, f"{reason}: {shown!r}", _QUOTING_HINT)
 
 
 def _reject_unsupported_formats(table: Table, first: Row) -> None:

@@ -7,8 +7,10 @@ contain words that are not UTF-8 or that include spaces; the tokenizer never pro
 
 import hashlib
 import re
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +32,7 @@ _BINARY_HINT: Final = (
     " binary=True).save_word2vec_format(NEW_FILE)"
 )
 _BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1f]")
+_SAMPLE_LINES: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,25 +54,36 @@ class VectorSummary:
 
 
 def dimension_of(path: str) -> int:
-    """Return the dimension of the vectors in a file, based on its first line.
+    """Return the dimension of the vectors in a file, based on its first lines.
 
     Raises:
         DataSetError: the file is unreadable or is not a vector file.
     """
     file = path_of(path)
     head = next(pieces_of(file, []), b"")
-    first = head.partition(b"\n")[0].split()
+    rows = [line.split() for line in head.split(b"\n", _SAMPLE_LINES)[:_SAMPLE_LINES]]
+    first = rows[0]
     if _is_header(first) and _BINARY.search(head[: 4 * KIB]):
         raise malformed(file, 2, "it is in word2vec's binary format", _BINARY_HINT)
-    dimension = int(first[1]) if _is_header(first) else len(first) - 1
+    dimension = int(first[1]) if _is_header(first) else _usual_dimension(rows) or len(first) - 1
     if not 2 <= dimension <= VECTOR_FLOATS_MAX:
         reason = (
             f"vectors must have 2 to {VECTOR_FLOATS_MAX} numbers, this one has {max(dimension, 0)}"
         )
         raise malformed(file, 1, reason, _HINT)
     if not _is_header(first):
-        _vector(file, 1, first[1:])
+        _vector(file, 1, first[1:][-dimension:])
     return dimension
+
+
+def _usual_dimension(rows: Sequence[Sequence[bytes]]) -> int:
+    """Return the most common count of numbers at the end of a row, or 0 if no row has several.
+
+    One line is not enough, because its word may contain spaces and end in a number.
+    """
+    lengths = (len([*takewhile(_is_number, reversed(row[1:]))]) for row in rows)
+    counts = Counter(length for length in lengths if length > 1)
+    return max(counts, key=counts.__getitem__, default=0)
 
 
 def read_embeddings(path: str, vocabulary: tuple[str, ...], embedding: NDArray[np.float32]) -> int:
@@ -147,6 +161,7 @@ class _VectorScan:
         self._file = path_of(path)
         self._rows = {word.encode(): row for row, word in enumerate(vocabulary)}
         self._irregular_lines: list[int] = []
+        self._words_with_spaces = 0
 
     def matches(self) -> Iterator[tuple[int, int, list[bytes]]]:
         """Yield the line number, vocabulary index and values of each vocabulary word found."""
@@ -184,9 +199,13 @@ class _VectorScan:
             reason = f"the word has {len(fields) - 1} numbers, not {self.dimension}"
             raise malformed(self._file, number, reason, _HINT)
         self._irregular_lines.append(number)
+        # With a number before the vector, the line may instead have a longer vector.
+        if len(fields) > self.dimension and not _is_number(fields[-self.dimension - 1]):
+            self._words_with_spaces += 1
 
     def _report_irregular_lines(self) -> None:
-        if len(self._irregular_lines) > self.words:
+        unexplained = len(self._irregular_lines) - (self._words_with_spaces if self.words else 0)
+        if unexplained > self.words:
             reason = (
                 f"this line and most others are not one word followed by {self.dimension} numbers"
             )

@@ -236,7 +236,7 @@ def read_new_texts(
     class_by_normalized_label = {normalize_label(name): name for name in texts.classes}
 
     def rows() -> Iterable[tuple[int, str, str]]:
-        for number, label, text in labelled_rows(table, columns):
+        for number, label, text in labelled_rows(table, columns, notes):
             known = (
                 label
                 if label in texts.classes

@@ -22,7 +22,9 @@ def write(file: Path, *lines: str) -> Path:
 
 @pytest.mark.parametrize("separator", [",", ";", "\t"])
 @pytest.mark.parametrize("heading", ["", "label,Inhalt", "Art,Inhalt", "Art,text"])
-@pytest.mark.parametrize("row", [SPILLED, "a line without its label", ",its label is empty"])
+@pytest.mark.parametrize(
+    "row", ["so,so,a split label", "a line without its label", ",its label is empty"]
+)
 def test_malformed_row_is_named_with_its_line(
     greedw: Run, tmp_path: Path, separator: str, heading: str, row: str
 ) -> None:

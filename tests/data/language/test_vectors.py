@@ -35,6 +35,8 @@ def vectors(file: Path) -> list[list[float]]:
         PLAIN.replace(" ", "  ").replace("\n", " \r\n").encode(),
         PLAIN.replace(" ", "\t", 1).encode(),
         PLAIN.encode() + b"caf\xe9 7 7\nis it 7 7\n. . . 7 7\n 7 7\n",
+        b"route 66 7 7\n" + PLAIN.encode(),
+        b". . . 7 7\nis it 7 7\n" * 3 + PLAIN.encode(),
     ],
 )
 def test_vectors_are_the_same_in_every_format(file: Path, content: bytes) -> None:
@@ -73,3 +75,17 @@ def test_decimal_comma_is_rejected_with_its_line(file: Path, text: str) -> None:
     file.write_text(text)
     with pytest.raises(DataSetError, match=r"line [13]: '0,1' is not a number"):
         summarize_vectors(str(file), WORDS)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("2 2\nis 1 2\ngood 1 2 3\nother 1 2 3\n", "line 3: this line and most others"),
+        ("is it 1 2\nso good 1 2\n", "line 1: this line and most others"),
+        ("is 1 2\ngood 1 2 3\nother 1 2 3\n", "line 1: the word has 2 numbers, not 3"),
+    ],
+)
+def test_irregular_vectors_are_rejected(file: Path, text: str, message: str) -> None:
+    file.write_text(text)
+    with pytest.raises(DataSetError, match=message):
+        summarize_vectors(str(file), ())
