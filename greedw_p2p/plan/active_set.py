@@ -2,6 +2,9 @@
 
 The other members are on standby. They take part in no round, and fetch the state periodically and
 at the end of the job. ``plan.mode`` chooses among the candidates.
+
+The candidates are each site, each group with one rounding signature, and all members except the
+poorly connected ones. An active set is a quorum of at least two members.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -27,6 +27,11 @@ single-node mode (``Speed.solo_ns``). That time does not share the rounds' delay
 during a script's evaluation, so the second condition needs more evidence: the cumulative sum of the
 measured rounds' losses (``View.lost_ns``) must reach ``LOST_PERCENT`` of the remaining time. The
 gains of faster rounds, earlier ones included, count against it.
+
+**Solo trainer.** Among members of similar speed, the one with the fastest uplink trains, because
+the others download its state. On another machine than the script's, a round costs at least the
+transfer of the kept states. The prediction error of data-parallel rounds decays in this mode, so
+the cluster occasionally retries them.
 """
 
 from collections.abc import Container, Iterable, Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Stripe selection: pick the candidate with the best predicted time, with hysteresis."""
+"""Stripe selection: pick the candidate with the best predicted time, with hysteresis.
+
+The leader is the root of stripe 0, so the hysteresis also avoids leader changes.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,1 +1,7 @@
-"""The all-reduce of one attempt: gradient layout (buckets, chunks) and the state machine."""
+"""The all-reduce of one attempt: gradient layout (buckets, chunks) and the state machine.
+
+Two neighbors in a stripe's trees have one connection for that stripe, which later attempts reuse.
+The child dials; if each is the other's child, the sender of partial sums does. Frames are written
+whole, so an aborted attempt leaves the connection usable. A receiver without buffer space stops
+reading. Empty stripes are omitted, except for stripe 0, which carries metrics and measurements.
+"""

@@ -4,6 +4,9 @@ A result is split into fixed-size blocks that are hashed separately, and its dig
 the block hashes in order. The digest can therefore be computed while the result arrives, in any
 order of the stripes, with each block hashed while it is still in the CPU cache. Hashing the
 complete result gives the same digest.
+
+All hashes are XXH3-128. The digest in a stripe's ``ResultSummary`` is computed in the same way from
+its pieces, each of which is the stripe's part of one block.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -2,7 +2,8 @@
 
 A sparse body consists of the nonzero lines, followed by a bitmap with one bit for each line of the
 chunk. It is shorter than the chunk, which distinguishes it from a dense body. Lines are compared by
-their bits, so the encoding suits every number format and preserves -0.0 and NaN.
+their bits, so the encoding suits every number format and preserves -0.0 and NaN. The bitmap
+starts with the most significant bit.
 """
 
 from typing import Final

@@ -3,6 +3,11 @@
 After a data-parallel round, each participant whose optimizer rounds differently from the leader's
 fetches the float32 parameters from the leader. It cannot compute before they arrive, so the
 transfer overlaps with nothing.
+
+For P bytes and K receivers, it takes one round trip plus P x max(K / the leader's upload, 1 / the
+lowest download, the receivers in one site / their cut). Deferred repair divides this by the mean
+number of rounds per repair. Signatures are published after a member's first entry, so the mode of a
+job's first entry ignores the broadcast. Single-node mode and local SGD need none.
 """
 
 from collections import Counter

@@ -3,6 +3,9 @@
 The model is derived from the view's link cells. A cost is an inverse bandwidth, in ns per MiB. An
 unreachable pair has no link: for example, two machines behind NAT cannot dial each other and must
 relay through a machine that both can dial.
+
+A node's cost comes from its reported total bandwidth, or from its fastest link if it has reported
+none or only a lower bound. A node without any measurement counts as fast as the fastest node.
 """
 
 from collections.abc import Iterable, Sequence

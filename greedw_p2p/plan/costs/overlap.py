@@ -1,4 +1,8 @@
-"""The part of an all-reduce that runs during the backward pass."""
+"""The part of an all-reduce that runs during the backward pass.
+
+A PyTorch model sends its buckets during the last backward pass of a share. No overlap is expected
+with float16, low-rank compression or local SGD, or if the CPU limits the all-reduce.
+"""
 
 from collections.abc import Sequence
 from typing import Final

@@ -1,4 +1,8 @@
-"""The cost of a snapshot of a job's state, and the intervals and timeouts derived from it."""
+"""The cost of a snapshot of a job's state, and the intervals and timeouts derived from it.
+
+The interval applies to solo segments, to the copies of standby members, and to periodic checkpoints
+and those after epochs and evaluations. A segment that ends for a user's request is not delayed.
+"""
 
 from typing import Final
 

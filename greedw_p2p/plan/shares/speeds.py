@@ -7,6 +7,9 @@ hundred short ones. ``speed_groups.py`` combines them.
 
 Samples may differ in cost, as padded texts do. Even long rounds are then noisy, so a node with high
 *jitter* between its reports is averaged over more rounds.
+
+Otherwise one much faster report resets an estimate, because interference can only slow a node down.
+In a lab, and where the kernel does not report it, the run-queue wait counts as compute time.
 """
 
 from collections.abc import Iterable

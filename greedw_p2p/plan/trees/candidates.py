@@ -1,4 +1,9 @@
-"""Candidate generation: greedy trees, striped trees and baselines, simplest first."""
+"""Candidate generation: greedy trees, striped trees and baselines, simplest first.
+
+A child costs download bandwidth in the reduce phase and upload bandwidth in the broadcast, so
+asymmetric links can favor a separate tree for each. Large clusters omit the ring and the sharded
+star, because N stripes over N nodes need N squared connections.
+"""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
