@@ -114,7 +114,8 @@ def _images(file: Path) -> FileSummary:
 def _vectors(file: Path, texts: Path | None) -> FileSummary:
     vocabulary = () if texts is None else load_texts(path_text(texts.absolute())).vocabulary
     vectors = summarize_vectors(path_text(file.absolute()), vocabulary)
-    line = f"{formatting.plural(vectors.words, 'word')}, with vectors of dimension {vectors.dimension}"
+    words = formatting.plural(vectors.words, "word")
+    line = f"{words}, with vectors of dimension {vectors.dimension}"
     fields = {"words": vectors.words, "dimension": vectors.dimension}
     if texts is not None:
         line = f"{vectors.coverage_summary(vocabulary)}; the file has {line}"
