@@ -9,7 +9,7 @@ import shutil
 import stat
 import sys
 import tempfile
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial, reduce, update_wrapper, wraps
 from importlib.machinery import PathFinder
@@ -35,10 +35,22 @@ _NATIVE: Final[tuple[tuple[str, str, int, str, int | None], ...]] = (
     ("h5py", "File.__init__", 1, "name", None),
     ("huggingface_hub.file_download", "xet_get", 0, "incomplete_path", _UPDATE),
     ("pyarrow", "memory_map", 0, "path", None),
+    ("pyarrow", "input_stream", 0, "source", _READ),
+    ("pyarrow.csv", "read_csv", 0, "input_file", _READ),
+    ("pyarrow.feather", "read_table", 0, "source", _READ),
+    ("pyarrow.feather", "write_feather", 1, "dest", _WRITE),
+    ("pyarrow.ipc", "RecordBatchFileReader.__init__", 1, "source", _READ),
+    ("pyarrow.ipc", "RecordBatchFileWriter.__init__", 1, "sink", _WRITE),
+    ("pyarrow.ipc", "RecordBatchStreamReader.__init__", 1, "source", _READ),
+    ("pyarrow.ipc", "RecordBatchStreamWriter.__init__", 1, "sink", _WRITE),
+    ("pyarrow.json", "read_json", 0, "input_file", _READ),
+    ("pyarrow.parquet", "ParquetFile.__init__", 1, "source", _READ),
     ("pyarrow.parquet", "read_table", 0, "source", _READ),
     ("pyarrow.parquet", "write_table", 1, "where", _WRITE),
     ("safetensors", "safe_open", 0, "filename", _READ),
     ("safetensors", "serialize_file", 1, "filename", _WRITE),
+    ("sentencepiece", "SentencePieceProcessor.LoadFromFile", 1, "arg", _READ),
+    ("soundfile", "SoundFile.__init__", 1, "file", None),
     ("sqlite3", "connect", 0, "database", _UPDATE),
     ("sqlite3", "dbapi2.connect", 0, "database", _UPDATE),
     ("tokenizers", "Tokenizer.from_file", 0, "path", _READ),
@@ -48,6 +60,7 @@ _NATIVE: Final[tuple[tuple[str, str, int, str, int | None], ...]] = (
     ("torch", "jit.RecursiveScriptModule.save", 1, "f", _WRITE),
     ("torch", "serialization._open_zipfile_writer", 0, "name_or_buffer", _WRITE),
     ("torch", "UntypedStorage.from_file", 0, "filename", _READ),
+    ("torchvision.io.image", "read_file", 0, "path", _READ),
 )
 """Functions that open a path in native code: the module, the name, the position and name of the
 path argument, and the flags. Without flags, the next argument is a mode."""
@@ -116,12 +129,14 @@ def _is_active() -> bool:
 class _Hook:
     """Replaces a built-in function. Like that, it can be pickled and never becomes a method."""
 
-    def __init__(self, function: Callable[..., Any], call: Callable[..., Any]) -> None:
+    def __init__(
+        self, function: Callable[..., Any], call: Callable[..., Any], is_active: Callable[[], bool]
+    ) -> None:
         update_wrapper(self, function, updated=())
-        self._function, self._call = function, call
+        self._function, self._call, self._is_active = function, call, is_active
 
     def __call__(self, *args: object, **options: object) -> Any:
-        if not _is_active():
+        if not self._is_active():
             return self._function(*args, **options)
         return self._call(self._function, *args, **options)
 
@@ -191,9 +206,9 @@ def _open(
     return descriptor
 
 
-def _open_file(function: Any, *args: object, **options: object) -> Any:
+def _open_file(opener: Any, function: Any, *args: object, **options: object) -> Any:
     if len(args) < 8 and options.get("opener") is None:  # other openers call os.open
-        options["opener"] = partial(_open, posix.open, mode=0o666)
+        options["opener"] = partial(opener, posix.open, mode=0o666)
     return function(*args, **options)
 
 
@@ -264,17 +279,37 @@ _CALLS: Final[dict[Callable[..., Any], tuple[str, ...]]] = {
 }  # fmt: skip
 
 
-@cache
-def _install() -> None:
+def hook_file_functions(
+    calls: Mapping[Callable[..., Any], Sequence[str]],
+    to_open: Callable[[str, int], str],
+    is_active: Callable[[], bool] = lambda: True,
+) -> None:
+    """Replace the file functions of this process.
+
+    Args:
+        calls: the names in ``os`` for each replacement, whose first argument is the original.
+        to_open: returns the path that a native library must open with some flags.
+        is_active: returns whether the replacements apply.
+    """
+    open_file = partial(_open_file, next(call for call in calls if "open" in calls[call]))
     hooks: dict[object, object] = {}
-    replaced = [(os, name, call) for call, names in _CALLS.items() for name in names]
-    for module, name, call in (*replaced, (io, "open", _open_file)):
-        hook = hooks[getattr(module, name)] = _Hook(getattr(module, name), call)
+    replaced = [(os, name, call) for call, names in calls.items() for name in names]
+    for module, name, call in (*replaced, (io, "open", open_file)):
+        hook = hooks[getattr(module, name)] = _Hook(getattr(module, name), call, is_active)
         replace_function(module, hook)
     builtins.__dict__["open"] = io.open
     _replace_imported(hooks)
     for module_name in dict.fromkeys(row[0] for row in _NATIVE):
-        after_import(module_name, _wrap_native)
+        after_import(module_name, partial(_wrap_native, to_open))
+
+
+def _to_open(path: str, flags: int) -> str:
+    return _active[0].to_open(path, flags) if _is_active() else path
+
+
+@cache
+def _install() -> None:
+    hook_file_functions(_CALLS, _to_open, _is_active)
     for package in ("multiprocessing", "multiprocess"):
         after_import(f"{package}.spawn", _wrap_spawn)
     after_import("subprocess", _wrap_popen)
@@ -309,7 +344,7 @@ def _replace_imported(hooks: dict[object, object]) -> None:
             variables[name] = hooks.get(variables[name], variables[name])
 
 
-def _wrap_native(module: ModuleType) -> None:
+def _wrap_native(to_open: Callable[[str, int], str], module: ModuleType) -> None:
     for package, name, position, keyword, flags in _NATIVE:
         *owners, attribute = name.split(".")
         if package != module.__name__:
@@ -317,23 +352,25 @@ def _wrap_native(module: ModuleType) -> None:
         with suppress(AttributeError, TypeError):  # another release of the library
             owner = reduce(getattr, owners, module)
             own = getattr(owner, attribute)
-            wrapper: Any = _with_location(own, position, keyword, flags)
+            wrapper: Any = _with_location(to_open, own, position, keyword, flags)
             setattr(owner, attribute, wrapper)
             for variables in _libraries() if package == "safetensors" else ():
                 if variables.get(attribute) is own and variables["__name__"] != own.__module__:
                     variables[attribute] = wrapper
 
 
-def _with_location(function: Any, position: int, name: str, flags: int | None) -> object:
+def _with_location(
+    to_open: Callable[[str, int], str], function: Any, position: int, name: str, flags: int | None
+) -> object:
     @wraps(function, updated=())
     def call(*args: Any, **options: Any) -> object:
         path = args[position] if position < len(args) else options.get(name)
-        text = _text(path) if _is_active() and not isinstance(path, int) else ""
+        text = "" if isinstance(path, int) else _text(path)
         if not text or text.startswith((":memory:", "file:")) or "://" in text:
             return function(*args, **options)
         mode = str(args[position + 1] if position + 1 < len(args) else options.get("mode", "r"))
         by_mode = next((v for start, v in _MODES.items() if mode.startswith(start)), _READ)
-        location = _active[0].to_open(text, by_mode if flags is None else flags)
+        location = to_open(text, by_mode if flags is None else flags)
         if location != text:
             path = Path(location) if isinstance(path, Path) else location
         if position < len(args):

@@ -25,6 +25,9 @@ LAYOUT_FILE: Final = ".greedw-layout"
 METADATA_DIRECTORY: Final = ".greedw-metadata"
 """Holds the names, versions and entry points of the installed packages that are sent."""
 
+INSTALLED_PREFIX: Final = ".installed"
+"""Starts the name of each directory that holds the files of such packages."""
+
 CONFIGURATION_SUFFIXES: Final = (
     ".cfg", ".conf", ".gin", ".ini", ".json", ".json5", ".jsonnet", ".toml", ".yaml", ".yml",
 )  # fmt: skip
@@ -73,6 +76,12 @@ class FileLayout(Record, frozen=True):
     checked_files: dict[bytes, int | None] = msgspec.field(default_factory=dict[bytes, int | None])
     """Some of the sent files, by which a machine recognizes the original. Only data has a size,
     because the user may edit the source during the job."""
+
+    shared: tuple[bytes, ...] = ()
+    """For ranks: the absolute paths of the projects, and those that the command names."""
+
+    working: bytes = b""
+    """For ranks: the absolute path of the working directory."""
 
     @classmethod
     def read(cls, directory: Path) -> Self:

@@ -6,8 +6,7 @@ package that may hold a credential is not sent either.
 """
 
 import os
-import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,15 +34,15 @@ class LocalPackage:
         return {_top_module(name) for name in self.sizes if name.endswith(".py")}
 
 
-def find_local_packages(inventory: Inventory) -> Iterator[LocalPackage]:
-    """Yield the packages that this process has loaded and that can be sent."""
+def find_local_packages(inventory: Inventory, modules: Collection[str]) -> Iterator[LocalPackage]:
+    """Yield the packages that provide one of some modules and that can be sent."""
     excluded = {*inventory.closure({GREEDW, *PYTORCH}), *inventory.editable_sources().values()}
     for name in sorted(filter(inventory.is_local, inventory.versions.keys() - excluded)):
         distribution = inventory.distributions[name]
         directory = Path(os.path.abspath(str(distribution.locate_file(""))))
         recorded = filter(is_valid_name, map(str, distribution.files or ()))
         files = [one for one in recorded if ".dist-info/" not in one and not one.endswith(".pyc")]
-        loaded = {_top_module(one) for one in files if one.endswith(".py")} & sys.modules.keys()
+        loaded = {_top_module(one) for one in files if one.endswith(".py")}.intersection(modules)
         is_pure = not any(".so" in Path(one).suffixes for one in files)
         if is_pure and any(not module.startswith("_") for module in loaded):
             with suppress(OSError):  # the members then need their own installation

@@ -29,7 +29,10 @@ class OwnModule:
 
 
 def find_own_modules(
-    loaded: Iterable[str], known: Collection[Path], accesses: FileAccesses, inventory: Inventory
+    loaded: Iterable[tuple[str, str]],
+    known: Collection[Path],
+    accesses: FileAccesses,
+    inventory: Inventory,
 ) -> list[OwnModule]:
     """Return the user's modules among the loaded ones.
 
@@ -37,13 +40,13 @@ def find_own_modules(
     suit other machines, unless the script imports it directly from its directory.
 
     Args:
-        loaded: names in ``sys.modules``.
+        loaded: the name and the file of each module outside the libraries.
         known: directories of the user's source.
         accesses: the record of the script's run.
         inventory: the installed distributions.
     """
     files: dict[tuple[str, Path], list[str]] = {}
-    for name, file in _module_files(loaded):
+    for name, file in loaded:
         if not accesses.is_changed_by_run(os.stat(file)) or _is_visible(Path(file), known):
             levels = name.count(".") + (os.path.basename(file) == "__init__.py")
             path = (Path(file), *Path(file).parents)[: levels + 1][-1]
@@ -73,7 +76,7 @@ def leading_import_path() -> list[Path]:
     return [Path(os.path.abspath(entry)) for entry in entries]
 
 
-def _module_files(loaded: Iterable[str]) -> Iterator[tuple[str, str]]:
+def module_files(loaded: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield the name and the file of each module outside the libraries."""
     for key in {*loaded, "__main__"}:
         module = sys.modules.get(key)

@@ -112,7 +112,7 @@ def project_files(
                 continue
             with suppress(OSError):
                 if entry.is_dir(follow_symlinks=False):
-                    if not _is_foreign(entry) and not _is_ignored(entry.path + os.sep, rules):
+                    if not is_foreign(entry) and not _is_ignored(entry.path + os.sep, rules):
                         pending.append(_Directory(entry.path, rules, holds_outputs))
                 elif name.endswith(".py") or name in others or name in _ROOT_MARKERS:
                     status = entry.stat()
@@ -129,7 +129,7 @@ def _entries(directory: str) -> dict[str, os.DirEntry[str]]:
     return {}
 
 
-def _is_foreign(entry: os.DirEntry[str]) -> bool:
+def is_foreign(entry: os.DirEntry[str]) -> bool:
     """Return whether a directory belongs to a tool or to another project."""
     if entry.name in GREEDW_MODULES or is_environment(entry.path):
         return True

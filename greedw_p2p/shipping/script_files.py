@@ -30,6 +30,7 @@ from greedw_p2p.shipping.file_access import REPOSITORIES, FileAccesses, is_libra
 from greedw_p2p.shipping.file_layout import (
     CONFIGURATION_BYTES_MAX,
     CONFIGURATION_SUFFIXES,
+    INSTALLED_PREFIX,
     METADATA_DIRECTORY,
     FileLayout,
     decoded,
@@ -40,7 +41,7 @@ from greedw_p2p.shipping.file_layout import (
 )
 from greedw_p2p.shipping.file_selection import PRIVATE_NOTE, FileSelection, parents_of, select_files
 from greedw_p2p.shipping.local_packages import LocalPackage, find_local_packages
-from greedw_p2p.shipping.own_modules import find_own_modules, leading_import_path
+from greedw_p2p.shipping.own_modules import find_own_modules, leading_import_path, module_files
 from greedw_p2p.shipping.project_files import (
     CONFIGURATIONS_MAX,
     PROJECT_BYTES_MAX,
@@ -55,7 +56,6 @@ _LEVELS_UP_MAX: Final = 2
 """A directory is nearby if it shares a parent this close to the working directory."""
 
 _SOURCE: Final = ".source"
-_INSTALLED: Final = ".installed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +86,9 @@ class ScriptUse:
 
     inherited: Sequence[str] = ()
     """The values of the variables that a launcher has set."""
+
+    found_files: Sequence[tuple[str, str]] | None = None
+    """For a script that has not run: the name and the file of each module outside the libraries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +124,8 @@ class _ScriptSelector:
         given = [*self._main, *filter(Path.is_dir, use.search_path)]
         given = [one for one in given if one in self._main or not is_library_path(f"{one}/")]
         known = [*given, *filter(None, map(marked_project, given))]
-        self._modules = find_own_modules(use.modules, known, use.accesses, self._inventory)
+        files = module_files(use.modules) if use.found_files is None else use.found_files
+        self._modules = find_own_modules(files, known, use.accesses, self._inventory)
         self._aliases = _aliases(use)
         self._main = list(map(self._real, self._main))
         parents = [self._real(module.path).parent for module in self._modules]
@@ -152,7 +156,8 @@ class _ScriptSelector:
         layout = self._with_editable_modules().with_orders(sent, listed)
         texts += tuple(map(os.fsdecode, files.values()))
         layout = absolute.added_to(layout, texts, sent, self._own)
-        local = list(find_local_packages(self._inventory))
+        loaded = sys.modules if self._use.found_files is None else self._use.modules
+        local = list(find_local_packages(self._inventory, set(loaded)))
         for package in local:
             layout = _with_package(layout, package, sizes)
         distributions = {module.distribution for module in self._modules} - {""}
@@ -427,7 +432,9 @@ class _ScriptSelector:
 def _with_package(layout: FileLayout, package: LocalPackage, sizes: dict[str, int]) -> FileLayout:
     """Add an installed package's files to ``sizes``, and return a layout that imports them."""
     directories = decoded(layout.directories)
-    prefix = directories.setdefault(str(package.directory), f"{_INSTALLED}-{len(directories)}")
+    prefix = directories.setdefault(
+        str(package.directory), f"{INSTALLED_PREFIX}-{len(directories)}"
+    )
     sizes |= {os.path.normpath(f"{prefix}/{name}"): size for name, size in package.sizes.items()}
     modules = {
         module: os.fsencode(f"{prefix}/{file}")

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from greedw_cli.scripts.device_sharing import DeviceSharing
 from greedw_cli.scripts.execution import CommandExecution, stdin_identity
-from greedw_cli.scripts.hook_variables import pass_to_children, take_execution
 from greedw_cli.scripts.script_input import use_attached_input
+from greedw_daemon.runs.hook_variables import pass_to_children, take_execution
 from greedw_p2p.adapters import running
 from greedw_p2p.adapters.device_use import claim_before_first_model
 from greedw_p2p.adapters.invocation import EntryPointKind, Invocation, is_installed

@@ -24,7 +24,6 @@ from greedw_cli.scripts.execution import (
     checksum_of,
     stdin_identity,
 )
-from greedw_cli.scripts.hook_variables import path_with_wrappers, with_hook
 from greedw_cli.scripts.output_recorder import OutputRecorder
 from greedw_cli.scripts.script_clock import finish_times
 from greedw_cli.scripts.submitted_files import changed_files
@@ -33,6 +32,7 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.runs.disk_waits import clear_waits
+from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
 from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.clock import process_age_s
 from greedw_daemon.system.parent_death import die_with_parent

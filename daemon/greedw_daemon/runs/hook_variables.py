@@ -17,7 +17,11 @@ from greedw_p2p.program_errors import BASE_FILE
 
 _STARTUP_DIRECTORY: Final = str(Path(__file__).absolute().with_name("startup"))
 
-_EXECUTION: Final = "_GREEDW_EXECUTION"
+EXECUTION_VARIABLE: Final = "_GREEDW_EXECUTION"
+_HOOK: Final = "_GREEDW_HOOK"
+"""Names the module whose ``install`` function ``sitecustomize`` calls."""
+
+_SCRIPT_HOOK: Final = "greedw_cli.scripts.process_hook"
 _SEARCH_PATH: Final = "PYTHONPATH"
 _SPAWN_EVENTS: Final = frozenset({"os.exec", "os.posix_spawn", "os.system", "subprocess.Popen"})
 
@@ -33,9 +37,9 @@ PATH=$_rest exec "$_found" "$@"
 """Looks Python up at each call, because a shell script may have activated another environment."""
 
 
-def path_with_wrappers(execution: Path) -> str:
+def path_with_wrappers(execution: Path, environment: Mapping[str, str] | None = None) -> str:
     """Return a ``PATH`` whose ``python`` has the hook even after ``PYTHONPATH=. python``."""
-    (wrappers := execution / "bin").mkdir()
+    (wrappers := execution / "bin").mkdir(exist_ok=True)
     base_file = Path(sys.prefix, BASE_FILE)  # a job environment replaces its base
     base = os.fsdecode(base_file.read_bytes()) if base_file.is_file() else sys.executable
     for name in ("python", "python3"):
@@ -49,14 +53,20 @@ def path_with_wrappers(execution: Path) -> str:
         (wrappers / name).write_bytes(os.fsencode(source))
         (wrappers / name).chmod(0o700)
     added = [] if os.pathsep in str(wrappers) else [str(wrappers)]
-    return os.pathsep.join([*added, *os.get_exec_path()])
+    return os.pathsep.join([*added, *os.get_exec_path(environment)])
 
 
-def with_hook(environment: Mapping[Any, Any], execution: Path) -> dict[str, str]:
+def with_hook(
+    environment: Mapping[Any, Any], execution: Path, hook: str = _SCRIPT_HOOK
+) -> dict[str, str]:
     """Return an environment in which a Python process takes part in an execution."""
     found = {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()}
     entries = filter(None, [_STARTUP_DIRECTORY, found.get(_SEARCH_PATH)])
-    return found | {_EXECUTION: str(execution), _SEARCH_PATH: os.pathsep.join(entries)}
+    return found | {
+        EXECUTION_VARIABLE: str(execution),
+        _HOOK: hook,
+        _SEARCH_PATH: os.pathsep.join(entries),
+    }
 
 
 def take_execution() -> Path | None:
@@ -64,24 +74,25 @@ def take_execution() -> Path | None:
     entries = os.environ.pop(_SEARCH_PATH, "").split(os.pathsep)
     if own := [entry for entry in entries if entry != _STARTUP_DIRECTORY]:
         os.environ[_SEARCH_PATH] = os.pathsep.join(own)
-    return Path(path) if (path := os.environ.pop(_EXECUTION, "")) else None
+    os.environ.pop(_HOOK, None)
+    return Path(path) if (path := os.environ.pop(EXECUTION_VARIABLE, "")) else None
 
 
-def pass_to_children(execution: Path) -> None:
+def pass_to_children(execution: Path, hook: str = _SCRIPT_HOOK) -> None:
     """Add the variables for each program that this process starts."""
 
     def export() -> None:
         own = {_SEARCH_PATH: os.environ.get(_SEARCH_PATH, "")}
-        for name, value in with_hook(own, execution).items():
+        for name, value in with_hook(own, execution, hook).items():
             os.putenv(name, value)
 
     def adding_variables(start: Callable[..., object], position: int) -> Callable[..., object]:
         @wraps(start)
         def start_with_hook(*args: Any, **kwargs: Any) -> object:  # noqa: ANN401
             if kwargs.get("env") is not None:
-                kwargs["env"] = with_hook(kwargs["env"], execution)
+                kwargs["env"] = with_hook(kwargs["env"], execution, hook)
             elif len(args) > position and args[position] is not None:
-                environment = with_hook(args[position], execution)
+                environment = with_hook(args[position], execution, hook)
                 args = (*args[:position], environment, *args[position + 1 :])
             return start(*args, **kwargs)
 

@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 
 def _has_this_greedw(directory: str) -> bool:
-    spec = find_spec("greedw_cli")
+    spec = find_spec("greedw_daemon")
     if spec is None or spec.origin is None or find_spec("msgspec") is None:
         return False
     package = os.path.dirname(os.path.realpath(spec.origin))
@@ -19,8 +19,8 @@ def _start() -> None:
     sys.path[:] = [entry for entry in sys.path if entry != directory]
     own = sys.modules.pop(__name__)
     try:
-        if _has_this_greedw(directory):
-            import_module("greedw_cli.scripts.process_hook").install()
+        if "_GREEDW_HOOK" in os.environ and _has_this_greedw(directory):
+            import_module(os.environ["_GREEDW_HOOK"]).install()
         if find_spec(__name__) is not None:  # the module that this one hides
             import_module(__name__)
     finally:

@@ -1,0 +1,131 @@
+"""Packs the command of ``greedw run --ranks``, before any rank has started."""
+
+import os
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files
+from greedw_cli.scripts.user_command import UserCommand
+from greedw_daemon.ranks.files.paths import SharedPaths, version_of
+from greedw_daemon.ranks.files.records import RankCommand
+from greedw_daemon.runs.directory import RunRecord
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.record import pack
+from greedw_p2p.shipping.bundle import is_valid_name
+from greedw_p2p.shipping.command_data import named_paths, select_data
+from greedw_p2p.shipping.command_imports import CommandImports, optional_modules
+from greedw_p2p.shipping.declared_requirements import read_declaration
+from greedw_p2p.shipping.file_access import FileAccesses, is_library_path
+from greedw_p2p.shipping.file_layout import (
+    INSTALLED_PREFIX,
+    METADATA_DIRECTORY,
+    FileLayout,
+    decoded,
+    encoded,
+    is_below,
+    is_within,
+    replace_prefix,
+)
+from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.package_listing import list_packages, third_party_imports
+from greedw_p2p.shipping.packages import PackageList
+from greedw_p2p.shipping.script_files import ScriptSelection, ScriptUse, select_script_files
+
+
+def pack_command(record: RunRecord) -> PackedProgram:
+    """Select the files and packages of a command, in its directory and with its interpreter.
+
+    Raises:
+        GreedwError: a file or a variable cannot be sent.
+    """
+    command, working = UserCommand.of(record), Path.cwd()
+    words = command.python_arguments or command.words
+    entries = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    search_path = [Path(os.path.abspath(e)) for e in entries if not is_library_path(f"{e}/")]
+    code = CommandImports(words, search_path)
+    main = next((one for one in code.scripts if one.suffix == ".py"), None)
+    extra = [Path(os.path.abspath(os.fsdecode(path))) for path in record.extra]
+    found = [(name, file) for file, name in code.files.items()]
+    files = select_script_files(
+        ScriptUse(
+            main, working, search_path, (), FileAccesses(), code.modules, extra, found_files=found
+        )
+    )
+    root = Path(files.layout.path_of(os.curdir))
+    try:
+        launch = LaunchSettings.create(
+            files.imported, root, words, map(os.fsdecode, record.variables)
+        )
+    except ValueError as error:
+        raise DaemonError(f"--env: {error}") from error
+    values = (os.fsdecode(v) for n, v in launch.variables.items() if n not in launch.credentials)
+    layout, sizes = _with_data(files, named_paths([*code.words, *values]), extra)
+    bundle, data = bundle_small_files(files.bundle, replace(files.data, sizes=sizes), layout)
+    sent = _paths_of(layout, [*bundle.files, *data.sizes])
+    if code.scripts and str(first := code.scripts[0]) not in sent and first != main:
+        raise ProgramError(
+            f"{first} is hidden or may hold a credential, so it is not sent",
+            hint=f"pass credentials with --env, or send it with --with {os.path.relpath(first)}",
+        )
+    script = RankCommand(
+        is_python=bool(command.python_arguments),
+        search_path=tuple(map(os.fsencode, search_path)),
+        console_scripts={os.fsencode(name): text for name, text in code.console_scripts.items()},
+        shell_scripts=tuple(os.fsencode(one) for one in code.scripts if one.suffix != ".py"),
+        home=os.fsencode(os.path.expanduser("~")),
+        versions=b"".join(version_of(path, os.stat(path)) for path in sent),
+    )
+    packages = _packages(files, code, main or working / "__main__.py")
+    return PackedProgram(bundle, launch, data, packages, layout, script=pack(script))
+
+
+def _with_data(
+    files: ScriptSelection, named: Sequence[str], extra: Iterable[Path]
+) -> tuple[FileLayout, dict[str, int]]:
+    """Return the layout for ranks, and the sizes of all files outside the bundle."""
+    working, directories = os.getcwd(), decoded(files.layout.directories)
+    projects = [os.path.expanduser(path) for path in decoded(files.layout.spellings)]
+    paths = SharedPaths([*projects, working])
+    named = [path for path in named if paths.may_share(path) and "/." not in paths.inner(path)]
+    searched = {one for one in projects if is_within(working, one)}
+    searched |= {working} if searched else set()
+    sizes = dict(files.data.sizes)
+    for path, size in select_data(named, sorted(searched), files.bundle.files.values()).items():
+        if replace_prefix(path, directories) is None:
+            top = next(one for one in named if is_within(path, one))
+            directories[os.path.dirname(top)] = f".data-{len(directories)}"
+        name = replace_prefix(path, decoded(files.layout.directories))
+        name = name or replace_prefix(path, directories) or ""
+        if name not in files.bundle.files and is_valid_name(name):
+            sizes[name] = size
+    shared = {*projects, *named, *map(str, extra)}
+    source = _paths_of(files.layout, files.bundle.files)
+    shared.update([path for path in source if not is_below(path, shared)])
+    # Without spellings, members extract the files unchanged.
+    layout = FileLayout(
+        encoded(directories),
+        modules=files.layout.modules,
+        import_path=files.layout.import_path,
+        shared=tuple(map(os.fsencode, sorted(shared))),
+        working=os.fsencode(working),
+    )
+    return layout, sizes
+
+
+def _paths_of(layout: FileLayout, names: Iterable[str]) -> list[str]:
+    own = (name for name in names if not name.startswith((METADATA_DIRECTORY, INSTALLED_PREFIX)))
+    return sorted(map(layout.path_of, own))
+
+
+def _packages(files: ScriptSelection, code: CommandImports, main: Path) -> PackageList:
+    """List the packages. A configuration can name any module, so all their imports count."""
+    possible = code.modules | third_party_imports(files.bundle) | optional_modules(code.modules)
+    return list_packages(
+        files.imported,
+        read_declaration(main).requirements,
+        possible - files.modules,
+        code.required - files.modules,
+        files.distributions,
+    )

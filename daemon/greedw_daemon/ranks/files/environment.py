@@ -1,0 +1,29 @@
+"""The environment in which a rank's command starts."""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from greedw_daemon.ranks.distributed.variables import rank_variables
+from greedw_daemon.ranks.files.records import HookSettings
+from greedw_daemon.ranks.protocol import RankSettings
+from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
+from greedw_p2p.record import pack
+
+HOOK_MODULE: Final = "greedw_daemon.ranks.files.process_hook"
+SETTINGS_FILE: Final = "settings"
+
+
+def rank_environment(
+    settings: RankSettings,
+    environment: Mapping[str, str],
+    scratch: Path,
+    hook: HookSettings | None = None,
+) -> dict[str, str]:
+    """Add torchrun's variables and greedw's hook. ``scratch`` is the rank's private directory."""
+    scratch = scratch.absolute()
+    (scratch / SETTINGS_FILE).write_bytes(pack(hook or HookSettings(settings, (os.getcwdb(),))))
+    variables = {**environment, **rank_variables(settings)}
+    variables["PATH"] = path_with_wrappers(scratch, environment)
+    return with_hook(variables, scratch, HOOK_MODULE)

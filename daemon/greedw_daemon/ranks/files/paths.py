@@ -1,0 +1,151 @@
+"""The paths that ranks can share, and the small files through which a rank's processes agree."""
+
+import fcntl
+import hashlib
+import io
+import mmap
+import os
+import posix
+import sys
+import time
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from greedw_daemon.system.proc_files import descriptor_path
+from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
+from greedw_p2p.adapters.overlay_hooks import cache_directories
+from greedw_p2p.shipping.file_access import GREEDW_MODULES, is_library_path
+
+MIRROR: Final = "greedw-mirror"
+_SOCKET: Final = "mirror.sock"
+_JOURNAL: Final = "journal"
+REPLACEMENTS: Final = "replacements"
+"""Names in a rank's scratch directory. Only rank 0 has the last two: the paths that it has used,
+and links from a file's ``signature`` to a later version that another rank has written."""
+
+VERSION_BYTES: Final = 8
+
+_SYSTEM: Final = (
+    *SYSTEM_DIRECTORIES, "/bin", "/boot", "/etc", "/lib", "/lib64", "/nix", "/opt/rocm", "/run",
+    "/sbin", "/snap", "/usr", "/var/cache", "/var/lib", "/var/log", "/var/run",
+)  # fmt: skip
+
+
+class SharedPaths:
+    """Separates the user's files from a machine's system, packages, settings and caches."""
+
+    def __init__(self, projects: Iterable[str], local: Iterable[str] = ()) -> None:
+        packages = (sys.modules[name].__path__[0] for name in GREEDW_MODULES & sys.modules.keys())
+        programs = (one for one in os.get_exec_path() if one.endswith("bin"))
+        own = *_SYSTEM, sys.prefix, sys.base_prefix, *cache_directories(), *packages, *programs
+        self._roots = dict.fromkeys((*own, *local), False)
+        self._roots |= dict.fromkeys(("/run/media", *projects), True)
+
+    def may_share(self, path: str) -> bool:
+        """Return whether an absolute path can belong to the shared disk."""
+        if is_library_path(path + os.sep) or "/torchinductor_" in path:
+            return False
+        return self._roots.get(self._root(path), True)
+
+    def inner(self, path: str) -> str:
+        """Return the part of a path that follows its project, or else all of it."""
+        return path.removeprefix(self._root(path))
+
+    def _root(self, path: str) -> str:
+        while path and path not in self._roots:
+            path = path.rpartition(os.sep)[0]
+        return path
+
+
+class Collectives:
+    """The number of a rank's collectives, in memory that its processes share."""
+
+    def __init__(self, scratch: Path) -> None:
+        with (scratch / "collectives").open("a+b") as file:
+            file.truncate(32)
+            self._values = memoryview(mmap.mmap(file.fileno(), 32)).cast("q")
+
+    @property
+    def begun(self) -> int:
+        """The number of collectives that the rank has entered."""
+        return self._values[0]
+
+    @property
+    def ended(self) -> int:
+        """The number of collectives that have returned."""
+        return self._values[1]
+
+    def begun_ns(self, number: int) -> int:
+        """Return the time at which the rank entered one of its last two collectives."""
+        return self._values[2 + number % 2]
+
+    def begin(self) -> None:
+        """Count the start of a collective."""
+        self._values[2 + (self.begun + 1) % 2] = time.time_ns()
+        self._values[0] += 1
+
+    def end(self) -> None:
+        """Count the end of a collective."""
+        self._values[1] += 1
+
+
+def status_of(path: str) -> os.stat_result | None:
+    """Return the status of a file, or None if it is missing. This bypasses all hooks."""
+    try:
+        return posix.stat(path)
+    except OSError:
+        return None
+
+
+def signature(status: os.stat_result | None) -> str:
+    """Return a text that changes with a file's content, but not with its name."""
+    return f"{status.st_ino}-{status.st_size}-{status.st_mtime_ns}" if status else ""
+
+
+def version_of(path: str, status: os.stat_result | None, changes: int = 0) -> bytes:
+    """Identify a file's content. ``changes`` separates writes within one tick of the clock."""
+    text = os.fsencode(f"{path} {signature(status)} {changes}")
+    return hashlib.blake2b(text, digest_size=VERSION_BYTES).digest()
+
+
+def newest(scratch: Path, path: str) -> str:
+    """Return the file that readers of a path get on the user's machine."""
+    if posix.access(directory := f"{scratch}/{REPLACEMENTS}", os.F_OK):
+        link = f"{directory}/{signature(status_of(path)) or None}"
+        if posix.access(link, os.F_OK):
+            return posix.readlink(link)
+    return path
+
+
+def original(path: str) -> str:
+    """Return the origin's path for one in any rank's mirror, and other paths unchanged."""
+    return (path + os.sep).rpartition(f"/{MIRROR}")[2][:-1] or os.sep
+
+
+def digest_of(path: str) -> bytes:
+    """Return the hash of a file's content; raises OSError."""
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+@contextmanager
+def locked_journal(scratch: Path, lock: int = fcntl.LOCK_EX) -> Generator[io.FileIO]:
+    """Open rank 0's journal, whose records are a ``Use`` as a byte, a path and a zero byte."""
+    with io.FileIO(f"{scratch}/{_JOURNAL}", "a+") as file:
+        fcntl.flock(file, lock)
+        try:
+            yield file
+        finally:
+            fcntl.flock(file, fcntl.LOCK_UN)  # a forked process may have the descriptor too
+
+
+@contextmanager
+def socket_path(scratch: Path) -> Generator[str]:
+    """Yield a path of the mirror's socket that is within the limit of 107 bytes."""
+    descriptor = posix.open(scratch, os.O_RDONLY)
+    try:
+        yield str(descriptor_path(descriptor) / _SOCKET)
+    finally:
+        os.close(descriptor)

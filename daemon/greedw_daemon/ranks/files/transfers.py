@@ -1,0 +1,101 @@
+"""A rank's requests to the origin. All methods raise OSError for a refusal, and DaemonError."""
+
+import errno
+import hashlib
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from greedw_daemon.ranks.files import records
+from greedw_daemon.ranks.files.records import CHUNK_BYTES, Entry, Reply, Request
+from greedw_daemon.ranks.protocol import FILE_REQUESTS_MAX
+from greedw_p2p.disk_limit import require_room
+from greedw_p2p.record import pack, unpack
+
+_ATTEMPTS_MAX: Final = 5
+
+
+class Content(NamedTuple):
+    """The size and hash of a delivered file."""
+
+    size: int = 0
+    digest: bytes = b""
+
+
+class Origin:
+    """The user's machine, as the other ranks see it."""
+
+    def __init__(self, ask: Callable[[Sequence[bytes]], Sequence[bytes]]) -> None:
+        self._ask = ask
+
+    def call(self, request: Request) -> Reply:
+        """Return the reply to one request."""
+        return next(self._replies([request]))
+
+    def listings(self, directories: Iterable[str]) -> dict[str, dict[str, Entry]]:
+        """Return the entries of directories, in the origin's order."""
+        found = {directory: dict[str, Entry]() for directory in directories}
+        pending, is_first = list(found), True
+        while pending:
+            asked, pending = pending, list[str]()
+            requests = [records.List(os.fsencode(one), is_first) for one in asked]
+            for directory, reply in zip(asked, self._replies(requests), strict=True):
+                found[directory] |= {os.fsdecode(n): e for n, e in reply.entries.items() if e}
+                pending += [directory] * reply.has_more
+            is_first = False
+        return found
+
+    def download(self, path: str, target: Path) -> None:
+        """Copy a file. A transfer starts again if the file is replaced meanwhile."""
+        for _ in range(_ATTEMPTS_MAX):
+            first = self.call(records.Read(name := os.fsencode(path), 0))
+            require_room(target, first.size)
+            offsets = range(CHUNK_BYTES, first.size, CHUNK_BYTES)
+            with target.open("wb") as file:
+                file.write(first.data)
+                for reply in self._replies(records.Read(name, offset) for offset in offsets):
+                    if reply.inode != first.inode or reply.size < first.size:
+                        break
+                    file.write(reply.data)
+                else:
+                    return
+        raise OSError(errno.EBUSY, "the file keeps changing; read it after a barrier")
+
+    def upload(
+        self, path: str, source: str, sent: Content, base: bytes | None, collectives: int
+    ) -> tuple[Reply, Content]:
+        """Deliver a file, without the bytes that the origin has from ``sent`` or from rank 0."""
+        with open(source, "rb") as file:
+            hashed = hashlib.sha256()
+            while part := file.read(min(CHUNK_BYTES, sent.size - file.tell())):
+                hashed.update(part)
+            kept = sent.size if hashed.digest() == sent.digest else 0
+            digest = hashlib.file_digest(file, lambda: hashed).digest()
+            size, name = file.tell(), os.fsencode(path)
+
+            def chunk(offset: int) -> bytes:
+                # If the file has shrunk meanwhile, its next delivery corrects the padding.
+                nbytes = min(CHUNK_BYTES, size - offset)
+                return os.pread(file.fileno(), nbytes, offset).ljust(nbytes, b"\0")
+
+            tail = chunk(kept) if size - kept <= CHUNK_BYTES else b""
+            commit = records.Commit(name, size, digest, kept, tail, base, collectives)
+            for _ in range(_ATTEMPTS_MAX):
+                if not (reply := self.call(commit)).has_more:
+                    return reply, Content(size, digest)
+                offsets = range(kept := reply.size, size, CHUNK_BYTES)
+                all(self._replies(records.Write(name, n - kept, chunk(n)) for n in offsets))
+                commit = msgspec.structs.replace(commit, kept=kept, tail=b"")
+        raise OSError(errno.EBUSY, "the file keeps changing on the user's machine")
+
+    def _replies(self, requests: Iterable[Request]) -> Iterator[Reply]:
+        payloads = map(pack, requests)
+        while batch := list(islice(payloads, FILE_REQUESTS_MAX)):
+            for payload in self._ask(batch):
+                if (reply := unpack(payload, Reply)).errno:
+                    raise OSError(reply.errno, os.fsdecode(reply.problem))
+                yield reply

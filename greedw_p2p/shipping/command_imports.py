@@ -1,0 +1,139 @@
+"""Finds the Python code and the packages of a command without running or importing any of it."""
+
+import ast
+import importlib.util
+import os
+import re
+import shutil
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from importlib import metadata
+from importlib.machinery import PathFinder
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+from packaging.utils import canonicalize_name
+
+from greedw_p2p.limits import MIB
+from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
+from greedw_p2p.shipping.file_access import GREEDW_MODULES, is_library_path
+from greedw_p2p.shipping.imports import ImportedModule, files_of, imports_of
+
+_SHELL_WORD: Final = re.compile(r"""[^\s"'=;&|<>(){}`\\]+""")
+_SHELL_COMMENT: Final = re.compile(r"(?m)(^|\s)#.*")
+_DEVELOPMENT_EXTRA: Final = re.compile(r"all|dev|test|doc|quality|lint|typ|bench|example|serv")
+
+
+class CommandImports:
+    """The code that a command in the working directory can reach."""
+
+    def __init__(self, words: Sequence[str], search_path: Sequence[Path]) -> None:
+        self.scripts: Final[list[Path]] = []
+        """The Python files and shell scripts that are started."""
+
+        self.console_scripts: Final[dict[str, bytes]] = {}
+        self.words: Final[list[str]] = []
+        """The words of the command and of its shell scripts."""
+
+        self.files: Final[dict[str, str]] = {}
+        """The module name of each file outside the libraries."""
+
+        self.modules: Final[set[str]] = set()
+        self.required: Final[set[str]] = set()
+        """The installed top-level modules, and those that are imported unconditionally."""
+
+        self._search_path = [os.getcwd(), *map(str, search_path)]
+        self._pending: list[tuple[bytes, Path, Path, bool]] = []
+        self._add_words(words)
+        while self._pending:
+            self._add_source(*self._pending.pop(0))
+
+    def _add_words(self, words: Sequence[str]) -> None:
+        self.words.extend(words)
+        here = Path.cwd()
+        for before, word in pairwise(["", *words]):
+            if before == "-m":
+                self._pending.append((os.fsencode(f"import {word}.__main__"), here, here, True))
+            elif before == "-c" and not os.path.isfile(word):
+                self._pending.append((os.fsencode(word), here, here, True))
+                self._add_words(_SHELL_WORD.findall(word))
+            else:
+                with suppress(OSError, ValueError):
+                    self._add_program(word, is_first=len(self.words) == len(words) and not before)
+
+    def _add_program(self, word: str, *, is_first: bool) -> None:
+        directories = [os.path.dirname(sys.executable), *os.get_exec_path()]
+        found = word if os.path.isfile(word) else shutil.which(word, path=":".join(directories))
+        if found is None or (path := Path(os.path.abspath(found))) in self.scripts:
+            return
+        with path.open("rb") as file:
+            source = file.read(MIB)
+        is_python = re.match(rb"#!(/bin/sh\n'''exec')?.*python", source)
+        is_shell = not is_python and (path.suffix == ".sh" or source.startswith(b"#!"))
+        if str(path.parent) in directories and path.parent != Path.cwd():
+            if is_python:
+                self.console_scripts[path.name] = source
+                self._pending.append((source, path, path.parent, is_first))
+        elif is_shell:
+            self.scripts.append(path)
+            self._add_words(_SHELL_WORD.findall(_SHELL_COMMENT.sub("", os.fsdecode(source))))
+        elif is_python or path.suffix == ".py" or (is_first and b"\0" not in source):
+            self._search_path.insert(len(self.scripts), str(path.parent))
+            self.scripts.append(path)
+            self._pending.append((source, path, path.parent, True))
+
+    def _add_source(self, source: bytes, file: Path, root: Path, is_certain: bool) -> None:  # noqa: FBT001
+        try:
+            tree = ast.parse(source)
+        except (SyntaxError, ValueError):  # the command reports that, if it uses the file
+            return
+        plain: list[ast.stmt] = [s for s in tree.body if isinstance(s, ast.Import | ast.ImportFrom)]
+        certain = set(imports_of(ast.Module(plain if is_certain else [], [])))
+        for imported in dict.fromkeys(imports_of(tree)):
+            for base in [root] if imported.level else self._roots(imported, imported in certain):
+                with suppress(OSError, SyntaxError, IndexError):
+                    for path in files_of(imported, file, base):
+                        if str(path) not in self.files:
+                            name = ".".join(path.relative_to(base).with_suffix("").parts)
+                            self.files[str(path)] = name.removesuffix(".__init__")
+                            self._pending.append(
+                                (path.read_bytes(), path, base, imported in certain)
+                            )
+
+    def _roots(self, imported: ImportedModule, is_certain: bool) -> Iterator[Path]:  # noqa: FBT001
+        """Yield the directories that hold a module of the user, or record an installed one."""
+        top = imported.parts[0]
+        if top in sys.stdlib_module_names or top in GREEDW_MODULES or top in {"", "__main__"}:
+            return
+        spec = PathFinder.find_spec(top, self._search_path)
+        if spec is None or spec.origin is None:  # a plain directory does not hide a package
+            with suppress(ValueError, ImportError):
+                spec = importlib.util.find_spec(top) or spec
+        if spec is None:
+            return
+        for place in spec.submodule_search_locations or [spec.origin or ""]:
+            if not is_library_path(place):
+                yield Path(place).parent
+            if is_library_path(place) or os.path.dirname(place) not in self._search_path:
+                self.modules.add(top)
+                self.required.update([top] * is_certain)
+
+
+def optional_modules(modules: Iterable[str]) -> set[str]:
+    """Return the installed modules that the extras of some modules' distributions offer."""
+    inventory = Inventory()
+    providers = {
+        module: {str(canonicalize_name(name)) for name in names if name}
+        for module, names in metadata.packages_distributions().items()
+    }
+    used = {name for module in modules for name in providers.get(module, ())}
+    offered = {
+        name_of(requirement)
+        for name in inventory.closure(used) - inventory.closure({GREEDW, *PYTORCH})
+        for extra in inventory.distributions[name].metadata.get_all("Provides-Extra") or ()
+        if not _DEVELOPMENT_EXTRA.search(extra)
+        for requirement in inventory.requirements_of(name, extra)
+    }
+    return {module for module, names in providers.items() if names & offered}
