@@ -1,4 +1,4 @@
-"""Chooses the file that a process of a rank above 0 must use: the mirror's, or its machine's own."""
+"""Chooses the file that a process of a rank above 0 uses: the mirror's, or its machine's own."""
 
 import errno
 import os
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.ranks.files.mirror import Mirror, copy_attributes
-from greedw_daemon.ranks.files.paths import original, version_of
+from greedw_daemon.ranks.files.paths import original, signature, status_of, version_of
 from greedw_daemon.ranks.files.records import Entry, Kind, Location, Use
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.shipping.file_layout import is_below, is_within, replace_prefix
@@ -145,9 +145,10 @@ class Locator:
     def _stand_in(self, path: str, entry: Entry) -> str:
         """Return a sparse file with an entry's size and time."""
         stand_in = self._stand_ins / version_of(path, None).hex()
-        stand_in.touch()
-        os.truncate(stand_in, entry.size)
-        copy_attributes(entry, stand_in)
+        if not signature(status_of(str(stand_in))).endswith(f"-{entry.size}-{entry.mtime_ns}"):
+            stand_in.touch()
+            os.truncate(stand_in, entry.size)
+            copy_attributes(entry, stand_in)
         return str(stand_in)
 
     def _directory(self, path: str, entry: Entry | None, use: Use) -> Location:

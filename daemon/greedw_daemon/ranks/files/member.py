@@ -121,8 +121,8 @@ class _Member:
         if names := sorted({*private, *filter(os.path.exists, self._locator.local_outputs)}):
             self._daemon.notify(
                 _printable(
-                    "the other ranks' hidden files, credentials, symbolic links and temporary files "
-                    f"are not collected: {format_names(names)}"
+                    "the other ranks' hidden files, credentials, symbolic links and temporary "
+                    f"files are not collected: {format_names(names)}"
                 )
             )
 

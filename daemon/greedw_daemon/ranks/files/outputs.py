@@ -60,7 +60,7 @@ class Outputs:
         self._received[rank] = path, nbytes + len(request.data)
 
     def commit(self, rank: int, path: str, request: Commit, *, is_later: bool) -> Reply:
-        """Store a file. ``is_later`` means that it would replace the present one on a shared disk."""
+        """Store a file. ``is_later`` means that a shared disk would replace the present one."""
         try:
             return self._commit(rank, path, request, is_later=is_later)
         finally:

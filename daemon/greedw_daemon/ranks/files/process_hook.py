@@ -90,7 +90,7 @@ class _RankProcess:
             with suppress(OSError):
                 path = posix.readlink(descriptor_path(arguments[0]))
                 if path != paths.original(path) or (not self._rank and self._paths.may_share(path)):
-                    self._mapped.setdefault(path, paths.signature(paths.status_of(path)))
+                    self._mapped.setdefault(path, "")
 
     def _locate(self, given: str, use: Use) -> Location:
         if (path := paths.original(given)) == given:
@@ -128,7 +128,7 @@ class _RankProcess:
         self._collectives.begin()
 
     def _report_mapped(self, path: str) -> None:
-        """Cause an event for writes through a mapping, which only change the file's time."""
+        """Writes through a mapping only change the file's time. Closing it causes an event."""
         current = paths.signature(paths.status_of(path))
         if current != self._mapped.pop(path, current):
             with suppress(OSError), io.FileIO(path, "r+") as file:

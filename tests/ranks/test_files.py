@@ -1,0 +1,429 @@
+"""The shared disk of ranks: real commands, mirrors and server, around a stand-in for the daemons.
+
+The ranks above 0 run in mount namespaces in which the user's files do not exist.
+"""
+
+import errno
+import os
+import signal
+import socket
+import subprocess
+import sys
+import textwrap
+import threading
+import time
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import psutil
+import pytest
+
+from greedw_cli.scripts.rank_program import pack_command
+from greedw_cli.scripts.user_command import UserCommand
+from greedw_daemon.ranks import protocol
+from greedw_daemon.ranks.files import records
+from greedw_daemon.ranks.files.environment import rank_environment
+from greedw_daemon.ranks.files.server import FileServer
+from greedw_daemon.ranks.files.transfers import Content, Origin
+from greedw_daemon.runs.directory import RunRecord
+from greedw_p2p.disk_limit import publish_limit
+from greedw_p2p.record import unpack
+from greedw_p2p.shipping import bundle
+from greedw_p2p.shipping.file_layout import FileLayout
+
+HIDING = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"']
+
+PRELUDE = """\
+import gc, glob, os, shutil, subprocess, sys, time
+from pathlib import Path
+from greedw_daemon.ranks.connection import RankConnection
+
+(hook,) = (one for one in gc.get_objects() if type(one).__name__ == "_RankProcess")
+rank, daemon = int(os.environ["RANK"]), RankConnection(hook._settings.rank)
+
+def barrier(value=None):
+    hook._before_collective()
+    values = daemon.ask_origin([b"gather", repr(value).encode()])
+    hook._collectives.end()
+    assert len(set(values)) == 1, values
+
+def traffic():
+    return [int(one) for one in daemon.ask_origin([b"traffic"])]
+
+def read(path):
+    return Path(path).read_text()
+
+def write(path, text):
+    Path(path).write_text(text)
+
+def error_of(function, *arguments):
+    try:
+        function(*arguments)
+    except OSError as error:
+        return str(error)
+"""
+"""``barrier`` also checks that all ranks pass the same value."""
+
+
+def write(path, content=""):
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_text(content)
+
+
+def packed(*words, **fields):
+    arguments = UserCommand.resolve(words, sys.executable).python_arguments
+    words, arguments = (tuple(map(os.fsencode, one)) for one in (words, arguments))
+    return pack_command(RunRecord(os.getcwdb(), words, 0, python_arguments=arguments, **fields))
+
+
+class Daemons:
+    """Passes file requests to the server, and gathers values in place of a collective."""
+
+    def __init__(self, state, server, ranks):
+        self.server, self.lock, self.barrier = server, threading.Lock(), threading.Barrier(ranks)
+        self.values, self.calls, self.nbytes, self.messages = {}, Counter(), Counter(), []
+        self.listener = socket.socket(socket.AF_UNIX)
+        self.listener.bind(str(state / protocol.SOCKET_NAME))
+        self.listener.listen()
+        threading.Thread(target=self.serve, daemon=True).start()
+
+    def serve(self):
+        with (
+            suppress(OSError, threading.BrokenBarrierError),
+            self.listener.accept()[0] as peer,
+            peer.makefile("rb") as stream,
+        ):
+            threading.Thread(target=self.serve, daemon=True).start()
+            rank = None
+            while length := stream.read(protocol.LENGTH_BYTES):
+                match message := protocol.decode(stream.read(int.from_bytes(length))):
+                    case protocol.Attach():
+                        rank, reply = message.rank, protocol.Attached(0)
+                    case protocol.FileMessages(payloads):
+                        reply = protocol.FileMessages(self.answer(rank, payloads))
+                    case _:
+                        self.messages.append(message)
+                        reply = isinstance(message, protocol.Failure) and protocol.Notice("")
+                peer.sendall(protocol.encode(reply) if reply else b"")
+
+    def answer(self, rank, payloads):
+        if payloads[0] == b"traffic":
+            return b"%d" % self.calls[rank], b"%d" % self.nbytes[rank]
+        if payloads[0] == b"gather":
+            self.values[rank] = payloads[1]
+            self.barrier.wait()
+            values = tuple(self.values.values())
+            self.barrier.wait()
+            return values
+        with self.lock:
+            replies = tuple(self.server.handle(rank, one) for one in payloads)
+        assert max(map(len, payloads + replies)) <= protocol.FILE_MESSAGE_BYTES_MAX
+        self.calls[rank] += 1
+        self.nbytes[rank] += sum(map(len, payloads + replies))
+        return replies
+
+
+@pytest.fixture(autouse=True)
+def user(tmp_path, monkeypatch):
+    """The user's disk. The working directory is its ``project``."""
+    (tmp_path / "user/project").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "user/project")
+    return tmp_path / "user"
+
+
+@pytest.fixture
+def run(user, tmp_path_factory):
+    def start(source, *words, ranks=2, statuses=None, prefix=(*HIDING, user), free=0, **fields):
+        write("train.py", PRELUDE + textwrap.dedent(source))
+        words, state = words or ("train.py",), tmp_path_factory.mktemp("s")
+        program, directory = packed(*words, **fields), state / "files"
+        files = dict(bundle.unpack(program.pack()).files)
+        files |= {n: Path(program.layout.path_of(n)).read_bytes() for n in program.data.sizes}
+        bundle.write(bundle.Bundle("", files), directory)
+        publish_limit(state, free)
+        for rank in range(ranks):
+            (state / str(rank)).mkdir()
+        daemons, processes = Daemons(state, FileServer(program.layout, state / "0"), ranks), []
+        for rank in range(ranks):
+            settings = protocol.RankSettings(bytes(state), "run", rank, tuple("abc"[:ranks]))
+            if rank:
+                member = [sys.executable, "-P", "-m", "greedw_daemon.ranks.files.member"]
+                command = [*prefix, *member, directory, state / str(rank)]
+                options = {"cwd": state, "env": os.environ | {"PYTHONPATH": ""}}
+            else:
+                command = UserCommand.resolve(words, sys.executable).argv(sys.executable)
+                options = {"env": rank_environment(settings, os.environ, state / "0")}
+            processes.append(
+                subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True, **options)
+            )
+            with processes[-1].stdin as stdin:
+                stdin.write(msgspec.msgpack.encode(settings))
+        try:
+            while None in (found := [one.poll() for one in processes]):
+                if any(found):
+                    daemons.barrier.abort()
+                time.sleep(0.02)
+        finally:
+            for process in processes:
+                process.kill()
+            daemons.listener.shutdown(socket.SHUT_RDWR)
+            daemons.listener.close()
+        assert found == (statuses or [0] * ranks), daemons.messages
+        left = (one for one in directory.rglob("*") if one.is_file())
+        assert {str(one.relative_to(directory)): one.read_bytes() for one in left} == files
+        return SimpleNamespace(notes=daemons.server.finish(), messages=daemons.messages)
+
+    return start
+
+
+READING = """
+    import numpy as np
+    for out in ("out", sys.argv[1], {unnamed!r}):
+        barrier(os.path.exists(out))
+        if rank == 0:
+            os.makedirs(out + "/empty")
+        for step in range(10):
+            if rank == 0:
+                write(out + "/best.pt", str(step))
+                os.mkdir(out + "/partial")
+                write(out + "/partial/model", str(step))
+                shutil.rmtree(out + "/last", ignore_errors=True)
+                os.rename(out + "/partial", out + "/last")
+                write(f"{{out}}/{{step}}", "")
+                Path(f"{{out}}/{{step - 3}}").unlink(missing_ok=True)
+            barrier()
+            assert read(out + "/best.pt") == read(out + "/last/model") == str(step)
+            barrier([list(os.walk(out)), [p.stat().st_mtime_ns for p in Path(out).iterdir()]])
+
+    assert read("data/sent.txt") == "old"
+    barrier()
+    if rank == 0:
+        os.system("printf new > data/sent.txt; rm data/gone.txt; echo X = 1 > generated.py")
+        mapped = np.memmap("out/mapped", "u1", "w+", shape=3_000_000)
+        os.symlink("best.pt", "out/link")
+        write("out/for_cat", "text")
+    barrier()
+    before = traffic()[1]
+    assert os.path.getsize("out/mapped") == 3_000_000 and traffic()[1] - before < 100_000
+    assert subprocess.check_output(["cat", "out/for_cat"]) == b"text"
+    assert read("data/sent.txt") == "new" and not os.path.exists("data/gone.txt")
+    assert __import__("generated").X == 1
+    for step in range(3):
+        barrier()
+        if rank == 0:
+            mapped[-1] = step
+            write("out/best.pt", str(step))
+        barrier()
+        assert np.memmap("out/mapped", mode="r")[-1] == step == int(read("out/link"))
+
+    # Without a collective, each rank waits for the other's file.
+    write(f"out/done{{rank}}", "")
+    while not os.path.exists(f"out/done{{1 - rank}}"):
+        time.sleep(0.05)
+"""
+
+
+@pytest.mark.parametrize("is_hidden", [True, False], ids=["other machine", "same machine"])
+def test_other_ranks_read_what_rank_0_has_saved(run, user, is_hidden):
+    write("data/sent.txt", "old")
+    write("data/gone.txt")
+    source = READING.format(unnamed=str(user / "unnamed/out"))
+    source += f"    assert __import__('posix').access({os.getcwd()!r}, 0) != (rank and {is_hidden})"
+    result = run(source, "train.py", str(user / "named"), **{} if is_hidden else {"prefix": ()})
+    assert result.notes == result.messages == []
+
+
+WRITING = """
+    os.makedirs("out", exist_ok=True)
+    log = open("out/log", "w", buffering=1) if rank == 0 else None
+    barrier()
+    log = log or open("out/log", "a", buffering=1)
+    for step in range(3):
+        print(rank, file=log)
+        write(f"out/partial{rank}", f"{sys.argv[1]} {step} {rank}" * 30_000)
+        os.replace(f"out/partial{rank}", f"out/shard{rank}")
+        os.system(f"mkdir -p out/{rank}/a; printf {step} > out/{rank}/a/native")
+        write("out/equal", str(step))
+        barrier()
+        for other in range(3):
+            assert read(f"out/shard{other}") == f"{sys.argv[1]} {step} {other}" * 30_000
+            assert read(f"out/{other}/a/native") == str(step)
+        barrier(glob.glob("out/**", recursive=True))
+    shutil.rmtree(f"out/{rank}")
+    if rank == 1:
+        write("notes.txt", sys.argv[1])
+        with open("data/large", "r+") as file:
+            file.write("changed")
+        shutil.rmtree("old")
+        assert not os.path.exists("old")
+    barrier()
+    assert read("notes.txt") == sys.argv[1] and read("data/large")[:8] == "changedx"
+    assert read("old/model.pt") == "kept"
+    barrier(os.listdir("out"))
+    write(f"out/last{rank}", "")
+    if rank == 2:
+        time.sleep(0.5)
+        os.kill(os.getpid(), 9)
+"""
+
+
+def test_outputs_are_collected_without_overwriting_also_in_a_second_run(run):
+    originals = {"notes.txt": "mine", "old/model.pt": "kept", "data/large": "x" * 2_000_000}
+    for name, content in originals.items():
+        write(name, content)
+    for word in ("first", "again"):
+        result = run(WRITING, "train.py", word, ranks=3, statuses=[0, 0, -signal.SIGKILL])
+        assert {name: Path(name).read_text() for name in originals} == originals
+        own = {f"{name}{rank}" for name in ("shard", "last") for rank in range(3)}
+        assert set(os.listdir("out")) == {*own, "equal", "log", "log.rank1", "log.rank2"}
+        assert Path("out/shard2").read_text().startswith(f"{word} 2 2")
+        assert Path("notes.txt.rank1").read_text() == word
+        assert Path("out/log").read_text() == "0\n" * 3
+        assert Path("out/log.rank2").read_text().endswith("2\n" * 3)
+        assert len(result.notes) == 1
+        assert "large.rank1" in result.notes[0]
+
+
+def test_sent_samples_and_idle_steps_need_no_round_trips(run, user):
+    for number in range(200):
+        write(f"data/{number}/sample", str(number))
+    for number in range(1200):
+        write(user / f"more/{number:060}", "1")
+    write(".gitignore", "data")
+    source = """
+        import multiprocessing
+        paths = glob.glob("data/*/*") + glob.glob(sys.argv[1] + "/*")
+        barrier(paths)
+        started, before = time.monotonic(), traffic()[0]
+        with multiprocessing.get_context("fork").Pool(2) as pool:
+            assert sum(map(int, pool.map(read, paths))) == sum(range(200)) + 1200
+        for _ in range(100):
+            barrier()
+        assert traffic()[0] - before <= 3 + time.monotonic() - started
+    """
+    run(source, "train.py", str(user / "more"))
+
+
+def test_refused_paths_give_errors_with_a_remedy(run, user):
+    for name in (".env", "secrets.json", ".sent/file", user / "other/file"):
+        write(name, "private")
+    source = f"""
+        if rank == 0:
+            read(".env"), read("secrets.json")
+        barrier(os.listdir())
+        assert read(".sent/file") == "private"
+        if rank:
+            assert "--with" in error_of(read, ".env") and "--with" in error_of(read, "secrets.json")
+            assert "ranks share only" in error_of(read, "{user}/other/file")
+            assert "ranks share only" in error_of(write, "../new", "")
+            write(".envrc", "text")
+        barrier()
+    """
+    (notice,) = run(source, extra=(b".sent",)).messages
+    assert ".envrc" in notice.text
+    assert not os.path.exists(".envrc")
+
+
+def test_shell_script_starts_modules_and_console_scripts(run, user, monkeypatch):
+    write(user / "library/own/__init__.py")
+    write(user / "library/own/__main__.py", "import train")
+    write(user / "bin/tool", "#!/usr/bin/env python\nimport own.__main__")
+    write(
+        "go.sh",
+        f"#!/bin/sh -e\ncd {user}/project\npython -m own a\nPYTHONPATH=$PYTHONPATH:. tool b",
+    )
+    for program in ("go.sh", user / "bin/tool"):
+        os.chmod(program, 0o700)
+    monkeypatch.setenv("PYTHONPATH", str(user / "library"))
+    monkeypatch.setenv("PATH", f"{user}/bin:{Path(sys.executable).parent}:{os.defpath}")
+    source = "write(f'{sys.argv[1]}{rank}', os.environ.get('GIVEN', '')); barrier()"
+    run(source, "./go.sh", variables=(b"GIVEN=value",))
+    assert Path("a1").read_text() == Path("b1").read_text() == "value"
+
+
+def test_no_process_outlives_a_killed_daemon(run):
+    source = """
+        if rank:
+            child = subprocess.Popen(["sleep", "100"], start_new_session=True)
+            write("pids", f"{os.getppid()} {os.getpid()} {child.pid}")
+            hook._before_collective()
+            os.kill(int(os.environ["DAEMON"]), 9)
+            child.wait()
+    """
+    run(source, prefix=["sh", "-c", 'DAEMON=$$ setsid "$@"; true', "-"], statuses=[0, -9])
+    deadline = time.monotonic() + 20
+    for pid in Path("pids").read_text().split():
+        with suppress(psutil.NoSuchProcess):
+            while psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE:
+                assert time.monotonic() < deadline
+                time.sleep(0.05)
+
+
+def test_member_refuses_a_missing_package_and_a_full_disk(run, user, monkeypatch):
+    (failure,) = run("", free=2**60, statuses=[0, 1]).messages
+    assert "free-disk" in failure.text
+    site = user / "site-packages"
+    for name, more in (
+        ("outer", "Provides-Extra: x\nRequires-Dist: lazy; extra == 'x'"),
+        ("lazy", ""),
+    ):
+        write(site / f"{name}.py")
+        write(site / f"{name}-1.dist-info/METADATA", f"Name: {name}\nVersion: 1\n{more}")
+        write(site / f"{name}-1.dist-info/top_level.txt", name)
+    monkeypatch.setenv("PYTHONPATH", str(site))
+    sys.path.append(str(site))
+    try:
+        (failure,) = run("import outer", statuses=[0, 1]).messages
+    finally:
+        sys.path.remove(str(site))
+    assert "no module named 'outer'" in failure.text
+    assert "lazy==1 outer==1" in failure.hint
+
+
+def test_packing_omits_old_outputs_large_unrelated_files_and_secrets():
+    write("train.py", "import helper; open('corpus.bin')")
+    write("unused.yaml", "password: hunter2hunter2")
+    for name in (
+        "helper.py",
+        "labels.csv",
+        ".env",
+        "out/ckpt.pt",
+        "out/checkpoint-5/a",
+        "start.pt",
+    ):
+        write(name, "1")
+    for name in ("corpus.bin", "video.mp4"):
+        write(name)
+        os.truncate(name, 2**26)
+    program = packed("train.py", "--out=out", "--init", "start.pt")
+    assert set(program.files) == {"train.py", "helper.py", "labels.csv", "corpus.bin", "start.pt"}
+
+
+def test_server_validates_requests(user, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(user))
+    private = [".git/config", "id_rsa", "venv/pyvenv.cfg", "../.ssh/config", "../letter"]
+    for name in (*private, "public"):
+        write(name, "text")
+    os.symlink(user / ".ssh", "keys")
+    os.symlink(user, "home")
+    server = FileServer(FileLayout(shared=(os.getcwdb(),), working=os.getcwdb()), tmp_path)
+    origin = Origin(lambda payloads: [server.handle(1, one) for one in payloads])
+    for path in map(os.path.abspath, (*private, "keys/config", "home/letter")):
+        with pytest.raises(PermissionError):
+            origin.download(path, tmp_path / "copy")
+        with pytest.raises(PermissionError):
+            origin.upload(path + "2", "public", Content(), None, 0)
+    listings = origin.listings(map(os.path.abspath, ("..", ".git", "keys", "../.ssh")))
+    assert list(map(list, listings.values())) == [["project"], [], [], []]
+    paths = b"public", os.getcwdb() + b"/../letter", b"/\0", b""
+    for payload in (b"", b"\xc1", *(msgspec.msgpack.encode(records.Read(p, 0)) for p in paths)):
+        assert unpack(server.handle(1, payload), records.Reply).errno == errno.EINVAL
+    origin.call(records.Remove(os.path.abspath(b"public")))
+    assert origin.call(records.Read(os.path.abspath(b"public"), 0)).data == b"text"
+    publish_limit(tmp_path, 2**60)
+    with pytest.raises(OSError, match="free-disk"):
+        origin.upload(os.path.abspath("new"), "public", Content(), None, 0)
+    assert server.finish() == []
