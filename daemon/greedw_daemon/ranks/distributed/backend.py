@@ -44,6 +44,8 @@ def replace_backends(channel: SumChannel, guard: TrainingGuard) -> None:
     _wrap("_new_process_group_helper", backend.create_group)
     _wrap("destroy_process_group", backend.destroy)
     _refuse_rendezvous()
+    if not _C10D.is_nccl_available():  # PyTorch logs the version with each error of such a group
+        torch.cuda.nccl.version = lambda: (0, 0, 0)
 
 
 def _wrap(name: str, wrapper: Callable[[_Function, dict[str, Any]], object]) -> None:

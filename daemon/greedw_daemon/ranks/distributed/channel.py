@@ -134,6 +134,7 @@ class SumChannel:
         self.on_lost: Callable[[], None] = lambda: None
         self.is_sharded = False
         self._before, self._after = before, after
+        self._has_summed = False
         self._connection: SumConnection | None = None
         self._reset()
         os.register_at_fork(after_in_child=self._reset)
@@ -219,7 +220,6 @@ class SumChannel:
             self._connection.close()
         self._connection = None
         self._failure: BaseException | None = None
-        self._has_summed = False
         self._lock = threading.Lock()
         self._tasks = queue.Queue[Callable[[], None]]()
         self._thread = threading.Thread(target=self._serve, name="greedw-collectives", daemon=True)

@@ -124,6 +124,11 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
             self._check_parts("gather", outputs[0], inputs[0])
         return self._gather(f"gather(dst={root})", outputs if is_root else [[]], inputs, opts)
 
+    def gather_single(self, output: Tensor, own: Tensor, opts: Any) -> CollectiveWork:
+        if is_root := self._rank == (root := self._root(opts)):
+            self._check_wholes("gather", [output], [own])
+        return self._gather(f"gather(dst={root})", [[output] if is_root else []], [own], opts)
+
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> CollectiveWork:
         if torch.is_tensor(inputs):
             outputs, inputs = [outputs], [inputs]
@@ -263,7 +268,7 @@ def _reduction(opts: Any, tensors: _Tensors) -> tuple[str, Any]:
     op = getattr(opts, "reduceOp", opts)
     name = "sum" if op is None else getattr(op, "op", op).name.lower()
     if name == "premul_sum":
-        return "sum", op.__getstate__()[1]
+        return "sum", torch.distributed.ReduceOp.__getstate__(op)[1]
     if name not in REDUCTIONS:
         raise UnsupportedCallError(f"the reduction {name}")
     if name in {"band", "bor", "bxor"} and any(one.is_floating_point() for one in tensors):
