@@ -55,6 +55,8 @@ def main() -> None:
     """Preload the modules named on the command line and serve the parent until it disconnects."""
     channel, modules, libraries, kinds = sys.argv[1:5]
     names = modules.split(",")
+    variables = import_time_variables(os.environ)  # before the libraries add their own
+    gc.disable()  # collections take a quarter of the import time
     for name in (*names, *filter(None, libraries.split(","))):
         _load_all(name)
     for name in names:
@@ -63,8 +65,9 @@ def main() -> None:
         importlib.import_module("greedw_daemon.process.warming").warm(kinds.split(","))
     gc.collect()
     gc.freeze()  # otherwise each fork would copy these pages at its first collection
-    server_socket = socket.socket(fileno=int(channel))
-    _serve(ForkServer(server_socket, frozenset(names), import_time_variables(os.environ)))
+    gc.enable()
+    _serve(ForkServer(socket.socket(fileno=int(channel)), frozenset(names), variables))
+    os._exit(0)  # the interpreter's teardown takes seconds with large libraries
 
 
 def _serve(server: ForkServer) -> None:

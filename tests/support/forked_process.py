@@ -38,14 +38,14 @@ _PADDING_BYTES: Final = 4 * 1024
 
 _THREAD_CAP: Final = "_NUM_THREADS"
 _RUN_TIME_VARIABLES: Final = frozenset(
-    {"COLUMNS", "HOME", "KMP_DUPLICATE_LIB_OK", "LINES", "PWD", "TERM", "TMPDIR"}
+    {"COLUMNS", "HOME", "LINES", "PWD", "TERM", "TMPDIR", "TORCHINDUCTOR_CACHE_DIR"}
 )
 """Variables that are not read at import time, so they may differ in a forked process.
 
-numba itself sets ``KMP_DUPLICATE_LIB_OK``.
+Libraries set ``TORCHINDUCTOR_CACHE_DIR`` and the ``KMP_`` variables themselves.
 """
 
-_RUN_TIME_PREFIXES: Final = ("GREEDW_", "PYTEST_", "XDG_")
+_RUN_TIME_PREFIXES: Final = ("GREEDW_", "KMP_", "PYTEST_", "XDG_")
 
 _EXECUTE_CHILD_PARAMETERS: Final = (
     "args", "executable", "preexec_fn", "close_fds", "pass_fds", "cwd", "env", "startupinfo",
