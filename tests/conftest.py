@@ -6,7 +6,8 @@ import os
 import signal
 import subprocess
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from hypothesis import settings
 
 from greedw_daemon.process.kernels import planner_loops
 from greedw_p2p.plan.compiled_loops import LOOPS
-from tests.support.forked_process import ForkedPopen, fork_server
+from tests.support.forked_process import SCRIPTS_VARIABLE, ForkedPopen, ForkServer, fork_server
 
 # No deadline: a first call may compile a kernel, and test machines are often busy. Fifty examples
 # instead of the default 100 suffice, because each run draws different ones.
@@ -35,9 +36,14 @@ os.environ.pop("NOTIFY_SOCKET", None)
 # Without this directory, greedw finds no systemd user instance, and creates no service or scope.
 os.environ["XDG_RUNTIME_DIR"] = os.devnull
 
+# Idle threads of PyTorch and OpenBLAS would spin, and take the cores from the other tests.
+os.environ["OMP_WAIT_POLICY"] = "PASSIVE"
+os.environ["OPENBLAS_THREAD_TIMEOUT"] = "4"
+
 LOOPS.provide = planner_loops  # as in a daemon, large clusters use the compiled planner
 
 SLOW_DESELECTED = pytest.StashKey[int]()
+WITH_DAEMONS = ("shell", "scripts", "runs", "slurm", "stored")
 WITHOUT_KERNELS = frozenset(
     {"links", "log", "membership", "node", "reduction", "simulation", "wire"}
 )
@@ -117,17 +123,19 @@ def spread(items: list[pytest.Item]) -> list[pytest.Item]:
 
     The first file starts daemons, which compile all kernels if the cache is empty. Meanwhile the
     other processes run tests that need no kernels. The remaining files that wait for daemons are
-    spread evenly among the CPU-bound files, longest first, and none is placed at the end.
+    spread evenly among the CPU-bound files, and none is placed at the end.
     """
     files: dict[Path, list[pytest.Item]] = {}
     for item in items:
         files.setdefault(item.path, []).append(item)
-    waiting = sorted((path for path in files if path.parent.name == "shell"), reverse=True)
-    others = [path for path in files if path.parent.name != "shell"]
+    others = [path for path in files if path.parent.name not in WITH_DAEMONS]
     others.sort(key=lambda path: path.parent.name not in WITHOUT_KERNELS)
     places = {path: number / len(others) for number, path in enumerate(others)}
-    places |= {path: 0.2 + 0.5 * number / len(waiting) for number, path in enumerate(waiting)}
-    places |= dict.fromkeys(waiting[:1], -1.0)
+    for directory in WITH_DAEMONS:
+        waiting = sorted((path for path in files if path.parent.name == directory), reverse=True)
+        places |= {path: 0.2 + 0.5 * number / len(waiting) for number, path in enumerate(waiting)}
+        if directory == "shell":
+            places |= dict.fromkeys(waiting[:1], -1.0)
     return [item for path in sorted(files, key=places.__getitem__) for item in files[path]]
 
 
@@ -174,10 +182,46 @@ def forking(*libraries: str) -> Generator[None]:
             yield
 
 
+@pytest.fixture(scope="session")
+def _pytorch_server(fork: None) -> Generator[ForkServer | None]:
+    default = ForkedPopen.server
+    # The first optimizer of a process imports torch._dynamo, which takes as long as torch.
+    with forking("torch._dynamo.config") if find_spec("torch") else nullcontext():
+        server, ForkedPopen.server = ForkedPopen.server, default
+        yield server
+
+
+@pytest.fixture(scope="module")
+def fork_pytorch(_pytorch_server: ForkServer | None) -> Generator[None]:
+    """Fork a module's processes from a shared server that has imported PyTorch, if installed."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ForkedPopen, "server", _pytorch_server)
+        yield
+
+
 @pytest.fixture
 def fork_workers(fork: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make daemon code that runs in the test process fork its workers too."""
     monkeypatch.setattr(subprocess, "Popen", ForkedPopen)
+
+
+@pytest.fixture
+def fork_scripts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fork scripts too, under python and ``greedw run``, and the processes that load programs.
+
+    A forked script has its libraries before greedw's hooks and its seed. Tests of that order, and
+    one test of each framework, must therefore start their scripts normally.
+    """
+    monkeypatch.setenv(SCRIPTS_VARIABLE, "1")
+    monkeypatch.setenv("GREEDW_THREADS", "1")  # as in the fork server
+    monkeypatch.setattr(subprocess, "Popen", ForkedPopen)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _frozen_heap() -> None:
+    """Exclude the libraries and caches of earlier test modules from garbage collection."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

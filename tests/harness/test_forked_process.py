@@ -10,11 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.forked_process import ForkedPopen, fork_server, is_fork_server
+from tests.support.forked_process import SCRIPTS_VARIABLE, ForkedPopen, fork_server, is_fork_server
 
 INSPECTOR_SOURCE = """
-import json, os, signal, sys
+import json, os, signal, subprocess, sys
 from pathlib import Path
+
+if __name__ != "__main__":
+    os.environ["SET_BY_A_LIBRARY"] = "1"
 
 def texts(name):
     return [text for text in Path("/proc/self", name).read_text().split("\\0") if text.strip()]
@@ -27,6 +30,8 @@ def open_file(link):
     return "" if leads_to.startswith("socket:") else f"{link.name} {leads_to.partition(':')[0]}"
 
 def main():
+    if sys.argv[1:] == ["nest"]:
+        os._exit(not subprocess.Popen.server.can_start(sys.orig_argv, os.environ))
     if sys.argv[1:] == ["wait"]:
         print(*Path(f"/proc/self/task/{os.getpid()}/children").read_text().split(), flush=True)
         signal.pause()
@@ -95,6 +100,34 @@ def test_process_is_spawned_if_its_environment_could_configure_libraries_differe
         with started(ForkedPopen, directory, "wait", env=os.environ | change) as process:
             assert is_forked(process) is forks, change
             process.kill()
+
+
+def test_variable_that_an_import_sets_does_not_prevent_a_forks_own_forks(directory):
+    with started(ForkedPopen, directory, "nest") as process:
+        assert process.communicate(timeout=60) == ("", "")
+    assert process.returncode == 0
+
+
+SCRIPT = """
+import sys
+left_open = open("written", "w")
+left_open.write(str("looks" in sys.modules))
+print(__name__, globals().get("__file__"), sys.argv, sys.path, sys.flags, "tests" in sys.modules)
+raise ValueError("on purpose")
+"""
+
+
+@pytest.mark.parametrize("words", [["script.py"], ["-c", SCRIPT]], ids=["file", "code"])
+def test_script_is_forked_only_on_request_and_ends_like_a_spawned_one(directory, words):
+    (directory / "script.py").write_text(SCRIPT)
+    found, piped = [], dict.fromkeys(("stdout", "stderr"), subprocess.PIPE)
+    for change in ({}, {SCRIPTS_VARIABLE: "1"}):
+        command = [sys.executable, *words, "argument"]
+        with ForkedPopen(command, cwd=directory, env=os.environ | change, **piped) as process:
+            out, err = process.communicate(timeout=60)
+        assert (directory / "written").read_text() == str(bool(change))
+        found.append((process.returncode, out, err.splitlines()[:2], err.splitlines()[-1]))
+    assert found[0] == found[1]
 
 
 def test_fork_server_of_a_process_ends_with_it(directory):

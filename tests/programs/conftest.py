@@ -57,7 +57,7 @@ def make_program(tmp_path: Path) -> MakeProgram:
 
 @pytest.fixture
 def start_greedw(fork: None) -> StartCommand:
-    """Return a function that starts ``greedw``. It and the program's process are forked."""
+    """Return a function that starts ``greedw`` by forking."""
 
     def start(*arguments: object, **options: Any) -> "subprocess.Popen[str]":
         command = [sys.executable, "-P", "-m", "greedw_cli", *map(str, arguments)]

@@ -37,6 +37,11 @@ def project(tmp_path, monkeypatch):
 
 
 @pytest.fixture(scope="module")
+def _fork(fork_pytorch):
+    """The fork server of ``pair``. A module overrides it to preload its framework."""
+
+
+@pytest.fixture(scope="module")
 def pair(_fork):
     """Yield two daemons that a module's tests share."""
     cluster = LocalCluster(["a", "b"], popen=ForkedPopen, environment=ENVIRONMENT)

@@ -9,7 +9,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.conftest import forking
 from tests.scripts.compositions import composition, seeds
 from tests.scripts.conftest import (
     ENVIRONMENT,
@@ -24,13 +23,7 @@ from tests.scripts.conftest import (
 from tests.support.training import Training
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _fork():
-    with forking("torch._dynamo.config"):
-        yield
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_pytorch", "project")]
 
 
 @pytest.fixture
@@ -58,6 +51,7 @@ def test_data_parallel_run_prints_and_saves_what_python_does(run, greedw, pair, 
     )
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_script_that_stops_early_has_that_steps_weights_and_ends_its_job(run, pair):
     options = "--norm", "--long", "--stop-early"
     reference = Reference.start("own_loop.py", "alone", *options)
@@ -72,6 +66,7 @@ def test_script_that_stops_early_has_that_steps_weights_and_ends_its_job(run, pa
     assert newest_job(pair.first)["state"] == "stopped"
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_script_that_changes_each_step_computes_them_itself_with_pythons_result(run):
     options = "--evaluate-always", "--set-rate", "--change-loss"
     reference = Reference.start("own_loop.py", "alone", *options)
@@ -83,6 +78,7 @@ def test_script_that_changes_each_step_computes_them_itself_with_pythons_result(
     assert_same_values("out", "alone")
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_fastest_reports_its_mode_and_trains_to_the_end(run, pair):
     done = run("--fastest", "own_loop.py", "out")
     assert (done.code, done.err.count("Estimated time per step")) == (0, 1), done
@@ -124,6 +120,7 @@ list(greedw.train(model, loader, optimizer, lambda m, b: m(b).square().mean(), e
         ("def f():\n    1 / 0\nf()", 'line 3, in <module>\n    f()\n  File "'),
     ],
 )
+@pytest.mark.usefixtures("fork_scripts")
 def test_script_that_cannot_run_says_why(run, source, message):
     Path("gymnasium.py").touch()
     Path("script.py").write_text(source)
@@ -180,6 +177,7 @@ def script_process(daemon):
     return next(p for p in processes if runs in " ".join(p.info["cmdline"] or ()))
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_run_survives_ctrl_c_the_death_of_its_daemon_and_of_its_script(form, greedw, start_greedw):
     reference = Reference.start("own_loop.py", "alone", "--long")
     cluster = form("a", "b", "c", **dict.fromkeys("abc", ENVIRONMENT))
@@ -212,6 +210,7 @@ def test_run_survives_ctrl_c_the_death_of_its_daemon_and_of_its_script(form, gre
     assert (again.code, "Restarting" in again.err, "epoch 40" in again.out) == (0, False, True)
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_restarted_script_follows_its_further_job_with_its_changes(run):
     options = "--long", "--change-once"
     reference = Reference.start("own_loop.py", "alone", *options)
@@ -229,6 +228,7 @@ def evaluations(output):
     return "\n".join(re.findall(r"epoch .*", output))
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_local_sgd_on_one_machine_has_pythons_weights_at_each_kept_step(form, greedw):
     reference = Reference.start("own_loop.py", "alone", "--resume")
     daemon = form("a", a=ENVIRONMENT).first
@@ -240,6 +240,7 @@ def test_local_sgd_on_one_machine_has_pythons_weights_at_each_kept_step(form, gr
     assert (newest_job(daemon)["rounds"], newest_job(daemon)["steps_done"]) == (6, 12)
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_local_sgd_continues_with_equal_replicas_when_a_machine_dies(form, greedw, start_greedw):
     cluster = form("a", "b", "c", **dict.fromkeys("abc", ENVIRONMENT))
     victim, other, user = cluster.daemons.values()
@@ -262,6 +263,7 @@ def test_local_sgd_continues_with_equal_replicas_when_a_machine_dies(form, greed
     assert [int(number) for number in re.findall(r"step (\d+)", out)] == list(range(9, 161))
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_further_jobs_take_over_changed_and_later_trainings(project, greedw, pair):
     features = (
         "average", "average-in-step", "flag", "new-group", "library-attribute", "buffer",
@@ -271,5 +273,6 @@ def test_further_jobs_take_over_changed_and_later_trainings(project, greedw, pai
 
 
 @pytest.mark.parametrize("seed", seeds("5:6"))
+@pytest.mark.usefixtures("fork_scripts")
 def test_composed_script_has_pythons_result(greedw, pair, seed):
     compare_composed(greedw, pair, "loop", *composition(seed))

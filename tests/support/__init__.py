@@ -1,6 +1,7 @@
 """Tools for tests and benchmarks that run real daemons. The installed packages never import them.
 
-- ``forked_process``, ``fork_server``: Start processes by forking a preloaded interpreter.
+- ``forked_process``, ``fork_server``, ``forked_script``: Start processes by forking a preloaded
+  interpreter.
 - ``relay``, ``relay_network``: Partitions and bandwidth limits without privileges.
 - ``faulty_namespaces``: The same faults between network namespaces; needs root.
 - ``training``: Start a job and wait for its rounds.

@@ -2,7 +2,7 @@
 
 The server is single-threaded, so a fork is a complete copy of it. It forks siblings instead of
 children (CLONE_PARENT): the requesting process is their parent, so it receives their exit codes and
-they detect its death. Before it runs its module, each new process forks a fork server of its own,
+they detect its death. Before it runs a preloaded module, a process forks a fork server of its own,
 which a daemon uses to start its workers.
 """
 
@@ -13,20 +13,23 @@ import importlib
 import json
 import os
 import pkgutil
+import runpy
 import signal
 import socket
 import subprocess
 import sys
 import threading
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from fcntl import F_DUPFD_CLOEXEC, fcntl
+from functools import partial
 from io import TextIOWrapper
 from pathlib import Path
 from types import ModuleType
 from typing import IO, Any, Final, NoReturn
 
+from greedw_daemon.system.parent_death import die_with_parent
 from tests.support.forked_process import (
     DESCRIPTORS_MAX,
     REQUEST_BYTES_MAX,
@@ -36,6 +39,9 @@ from tests.support.forked_process import (
     Request,
     import_time_variables,
 )
+from tests.support.forked_script import repeat_start_up, run_script
+
+_SUPERVISOR: Final = "greedw_cli.scripts.supervisor"
 
 _CLONE: Final = {"x86_64": 56, "aarch64": 220}
 _CLONE_PARENT: Final = 0x8000
@@ -67,7 +73,6 @@ def main() -> None:
     gc.freeze()  # otherwise each fork would copy these pages at its first collection
     gc.enable()
     _serve(ForkServer(socket.socket(fileno=int(channel)), frozenset(names), variables))
-    os._exit(0)  # the interpreter's teardown takes seconds with large libraries
 
 
 def _serve(server: ForkServer) -> None:
@@ -104,6 +109,8 @@ def _run_request(request: Request, server: ForkServer, descriptors: Sequence[int
             os.setsid()
         else:
             os.setpgid(0, os.getpgid(os.getppid()) if request.group < 0 else request.group)
+        if request.dies_with_parent:
+            die_with_parent(os.getppid())
         server.channel.close()
         reply_fd = _remap_descriptors(descriptors, request.descriptors)
         os.environ.clear()
@@ -111,11 +118,8 @@ def _run_request(request: Request, server: ForkServer, descriptors: Sequence[int
         _overwrite_proc_strings(
             _ENV_START_FIELD, (f"{name}={text}" for name, text in request.environment.items())
         )
-        _fork_own_server(server)
+        program = _prepare_program(request.command, server)
         _open_streams()
-        module = _load_main(request.command[3])
-        sys.orig_argv[:] = request.command
-        sys.argv[:] = [str(module.__file__), *request.command[4:]]
         # Reply before publishing the command line, because a test that finds the process by its
         # command line may kill it immediately.
         os.write(reply_fd, str(os.getpid()).encode())
@@ -124,7 +128,26 @@ def _run_request(request: Request, server: ForkServer, descriptors: Sequence[int
     except BaseException:  # noqa: BLE001 - two processes must never return from one fork
         traceback.print_exc()
         os._exit(1)
-    _run(module)
+    _run(program)
+
+
+def _prepare_program(command: Sequence[str], server: ForkServer) -> Callable[[], object]:
+    """Return the function that runs a command in this process."""
+    sys.orig_argv[:] = command
+    subprocess.Popen, ForkedPopen.server = ForkedPopen.__base__, None
+    if command[1] != "-P":
+        repeat_start_up()
+        return partial(run_script, command[1:])
+    sys.argv[:] = command[3:]
+    if command[3] == _SUPERVISOR:  # it warns of any lasting child with PyTorch but without the hook
+        _fork_own_server(replace(server, is_single_use=True))
+    if command[3] not in server.modules:
+        sys.modules.pop(command[3], None)  # or runpy would warn
+        return partial(runpy.run_module, command[3], run_name="__main__", alter_sys=True)
+    _fork_own_server(server)
+    module = _load_main(command[3])
+    sys.argv[0] = str(module.__file__)
+    return module.main
 
 
 def _remap_descriptors(descriptors: Sequence[int], targets: Sequence[int]) -> int:
@@ -205,11 +228,11 @@ def _load_main(name: str) -> ModuleType:
     return importlib.import_module(f"{name}.__main__" if is_package else name)
 
 
-def _run(module: ModuleType) -> NoReturn:
-    """Run the module and exit as Python does, but skip the slow interpreter teardown."""
+def _run(program: Callable[[], object]) -> NoReturn:
+    """Run a program and exit as Python does, but skip the slow interpreter teardown."""
     code: object = 0
     try:
-        module.main()
+        program()
     except SystemExit as end:
         code = end.code
     except BaseException:  # noqa: BLE001
@@ -220,6 +243,7 @@ def _run(module: ModuleType) -> NoReturn:
         code = 1
     threading._shutdown()  # joins threads
     atexit._run_exitfuncs()
+    vars(sys.modules["__main__"]).clear()  # closes the files that a script has left open
     try:
         sys.stdout.flush()
     except OSError:

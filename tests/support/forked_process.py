@@ -3,6 +3,9 @@
 ``ForkedPopen`` is a ``subprocess.Popen``. The new process is a child of the caller and has its own
 command line and environment, in /proc too. Only state read at import time can differ from a normal
 start, so the process is started normally whenever that state might differ.
+
+Scripts are forked only where ``SCRIPTS_VARIABLE`` is set, because they can tell the difference:
+their libraries are already imported when they start.
 """
 
 import contextlib
@@ -17,20 +20,28 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, AnyStr, ClassVar, Final
 
+from greedw_daemon.system.parent_death import die_with_parent
+
 SERVER_MODULE: Final = "tests.support.fork_server"
 
+SCRIPTS_VARIABLE: Final = "PYTEST_FORK_SCRIPTS"
+"""Permits forking ``python FILE``, ``python -c CODE`` and the subprocesses of greedw's commands."""
+
+_SCRIPT_VARIABLES: Final = frozenset({"PATH", "PYTHONPATH", "_GREEDW_EXECUTION"})
+"""Variables that the supervisor sets for a script. ``forked_script`` applies ``PYTHONPATH``."""
+
 _SERVER_PROGRAM: Final = (
-    f"import sys; sys.path.insert(0, {str(Path(__file__).parents[2])!r});"
+    f"import sys; sys.path[: not sys.flags.safe_path] = [{str(Path(__file__).parents[2])!r}];"
     f" import tests.support; del sys.path[0]; from {SERVER_MODULE} import main; main()"
 )
 """The server's start-up code. The repository is on ``sys.path`` only to find this package, so that
-forked processes import the installed greedw, as started processes do."""
+forked processes import the installed greedw, as started processes do. It replaces the working
+directory there, because scripts would inherit the flag ``-P``."""
 
 REQUEST_BYTES_MAX: Final = 128 * 1024
 """Maximum request size. It fits in Linux's default socket buffers."""
 
 DESCRIPTORS_MAX: Final = 64
-EXIT_TIMEOUT_S: Final = 10.0
 
 _PADDING_VARIABLE: Final = "GREEDW_ROOM"
 _PADDING_BYTES: Final = 4 * 1024
@@ -65,6 +76,7 @@ class Request:
     group: int
     """The process group, as for ``setpgid``; -1 means the parent's group."""
     is_session: bool
+    dies_with_parent: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,12 +88,20 @@ class ForkServer:
     """Modules that the server can run like ``python -P -m MODULE``."""
     import_time_variables: Mapping[str, str]
     """Environment variables that may have affected the import of those modules."""
+    is_single_use: bool = False
 
     def can_start(self, command: Sequence[str], environment: Mapping[str, str]) -> bool:
         """Return whether a forked process would behave like a normally started one."""
-        start = [sys.executable, "-P", "-m"]
-        is_loaded = list(command[:3]) == start and command[3] in self.modules
-        return is_loaded and import_time_variables(environment) == self.import_time_variables
+        changes = import_time_variables(environment).items() ^ self.import_time_variables.items()
+        changed, has_scripts = {name for name, _ in changes}, SCRIPTS_VARIABLE in environment
+        match command:
+            case [sys.executable, "-P", "-m", module, *_]:
+                is_subprocess = has_scripts and module.startswith("greedw_cli.")
+                return (is_subprocess or module in self.modules) and not changed
+            case [sys.executable, *words] if has_scripts and script_words(words):
+                return changed <= _SCRIPT_VARIABLES
+            case _:
+                return False
 
     def start(self, request: Request, descriptors: Sequence[int]) -> int:
         """Fork a process and return its PID just before it runs its module.
@@ -91,7 +111,8 @@ class ForkServer:
         Raises:
             OSError: the fork failed, or the process exited during setup.
         """
-        message = json.dumps([getattr(request, name) for name in Request.__slots__]).encode()
+        fields = [getattr(request, name) for name in Request.__slots__]
+        message = json.dumps(fields, default=os.fsdecode).encode()
         reply_fd, write_fd = os.pipe()
         try:
             socket.send_fds(self.channel, [message], [write_fd, *descriptors])
@@ -102,6 +123,14 @@ class ForkServer:
         if not text:
             raise OSError(f"could not fork {request.command}; see its standard error")
         return int(text)
+
+
+def script_words(arguments: Sequence[str]) -> list[str]:
+    """Return Python's arguments from the file or ``-c`` on, or none if it gets other options."""
+    words = list(map(os.fsdecode, arguments))
+    if words[:2] == ["-X", "faulthandler"]:
+        del words[:2]
+    return words if words and (words[0] == "-c" or words[0].endswith(".py")) else []
 
 
 def import_time_variables(environment: Mapping[str, str]) -> dict[str, str]:
@@ -140,7 +169,9 @@ class ForkedPopen(subprocess.Popen[AnyStr]):
         options: Any = SimpleNamespace(**dict(zip(_EXECUTE_CHILD_PARAMETERS, given, strict=True)))
         environment = dict(os.environ if options.env is None else options.env)
         server = type(self).server
-        unsupported = options.executable, options.preexec_fn, options.gid, options.gids, options.uid
+        dies_with_parent = getattr(options.preexec_fn, "func", None) is die_with_parent
+        preexec_fn = None if dies_with_parent else options.preexec_fn
+        unsupported = options.executable, preexec_fn, options.gid, options.gids, options.uid
         if (
             server is None
             or any(one is not None for one in unsupported)
@@ -155,14 +186,16 @@ class ForkedPopen(subprocess.Popen[AnyStr]):
             number if number >= 0 else default for default, number in enumerate(child_fds)
         ]
         numbers = [0, 1, 2, *options.pass_fds]
-        request = Request(
-            options.args, environment, numbers, options.process_group, options.start_new_session
-        )
+        group, is_session = options.process_group, options.start_new_session
+        request = Request(options.args, environment, numbers, group, is_session, dies_with_parent)
         cwd_fd = os.open(options.cwd or ".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             self.pid = server.start(request, [*standard, *options.pass_fds, cwd_fd])
         finally:
             os.close(cwd_fd)
+        if server.is_single_use:
+            server.channel.close()
+            type(self).server = None
         self._child_created = True
         self._close_pipe_fds(*given[_FIRST_PIPE : _FIRST_PIPE + 6])
 
@@ -179,7 +212,7 @@ def fork_server(
         kinds: job kinds whose kernels are preloaded.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    command = [sys.executable, "-P", "-c", _SERVER_PROGRAM, str(theirs.fileno())]
+    command = [sys.executable, "-c", _SERVER_PROGRAM, str(theirs.fileno())]
     command += [*map(",".join, (modules, libraries, kinds)), " " * _PADDING_BYTES]
     caps = {f"{name}{_THREAD_CAP}": "1" for name in ("OMP", "OPENBLAS", "MKL", "NUMBA")}
     with ours, theirs:
@@ -197,4 +230,5 @@ def fork_server(
         finally:
             ForkedPopen.server = previous
             ours.close()
-            server.wait(EXIT_TIMEOUT_S)
+            server.kill()  # it may still be importing
+            server.wait()
