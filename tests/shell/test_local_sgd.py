@@ -72,6 +72,7 @@ def test_int8_local_sgd_survives_a_join_a_stall_and_a_restart_of_all_nodes(
     scenario.stop_and_verify(greedw)
 
 
+@pytest.mark.slow
 def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
 ) -> None:

@@ -106,6 +106,7 @@ def test_files_that_a_program_reads_reach_all_members_and_only_changes_are_sent_
     assert len(json.loads(predicted.out)["predictions"]) == 20
 
 
+@pytest.mark.slow
 def test_late_member_and_resume_get_the_data_after_the_submitter_has_died(
     cluster: LocalCluster, program: Path, greedw: Run
 ) -> None:

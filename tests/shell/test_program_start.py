@@ -73,6 +73,7 @@ def from_files(directory: Path, pattern: str) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_all_commands_give_a_program_the_same_arguments_variables_and_seed(
     on: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -5,6 +5,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import pytest
+
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from tests.programs.tiny import TINY
@@ -32,6 +34,7 @@ def has_state(job: Training, daemon: DaemonProcess, state: str) -> bool:
     return status is not None and status["state"] == state
 
 
+@pytest.mark.slow
 def test_queued_program_and_data_run_in_order_after_their_submitter_is_killed(
     prepare: Callable[..., LocalCluster],
     greedw: Run,
