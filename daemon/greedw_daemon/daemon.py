@@ -194,6 +194,8 @@ class Daemon:
             else:
                 self._notifier.stopping()
             self._is_stopping = True
+            if self._runtime is not None:
+                await self._runtime.ranks.close()
             if self._secondaries:
                 await wait_extending_timeout(
                     self._secondaries.stop(), self._notifier, LEAVE_TIMEOUT_MAX_S
@@ -304,7 +306,6 @@ class Daemon:
             return
         self._authenticator.set_contexts(TlsContexts.of(self._directory.path))
         nodes = 1 + len(self._secondaries) if self._role is None else self._role.nodes
-        previous = self._runtime
         runtime = self._runtime = NodeRuntime(
             self._directory,
             record,
@@ -323,9 +324,8 @@ class Daemon:
             allows_programs=self._program_permission.allows_members,
             installs_packages=lambda: self._program_permission.installs_packages,
             data_limits=lambda: self._settings.data_limits,
+            previous=self._runtime,
         )
-        if previous is not None:
-            runtime.programs.credentials.take_over(previous.programs.credentials)
         self._tasks.start(self._watch(runtime), "watch the node")
         self._feed.record(
             Severity.INFO,
@@ -560,6 +560,7 @@ class Daemon:
                 self._leaving_runtime = None
                 raise
             try:
+                await runtime.ranks.close()
                 await runtime.close()
             finally:
                 # Runs even if the daemon is being stopped, because the node has already left.

@@ -4,7 +4,9 @@ The components post events to the state machine and perform the effects that it 
 """
 
 import asyncio
+import errno
 import math
+import os
 import random
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
@@ -32,7 +34,7 @@ from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
 from greedw_daemon.jobs.snapshots import find_checkpoint
-from greedw_daemon.jobs.submissions import JobSubmitter
+from greedw_daemon.jobs.submissions import JobSubmitter, resolve_excluded_nodes
 from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.network.content import Content, ContentPart
 from greedw_daemon.network.exchange import PeerExchange
@@ -43,6 +45,7 @@ from greedw_daemon.node_driver import NodeDriver
 from greedw_daemon.pending_requests import Requests
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.programs.secondary_files import SecondaryProgramFiles
+from greedw_daemon.ranks.hosting.service import RankService
 from greedw_daemon.runs.registry import RunRegistry
 from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.store.file_store import FileStore
@@ -57,7 +60,17 @@ from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.config import Address, Member
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.explain.snapshot import ClusterSnapshot
-from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId, StateDigest, short
+from greedw_p2p.ids import (
+    ContentDigest,
+    EntryIndex,
+    JobId,
+    LineageId,
+    MemberId,
+    NodeId,
+    StateDigest,
+    short,
+)
+from greedw_p2p.limits import STRIPES_MAX
 from greedw_p2p.log.audit_report import AuditReport
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import EntryKind
@@ -66,6 +79,7 @@ from greedw_p2p.node import effects as fx
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.stats.measurements import RoundMeasurement
+from greedw_p2p.ranks.effects import ClusterFacts
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import (
     ContentMessage,
@@ -73,6 +87,7 @@ from greedw_p2p.wire.messages import (
     GetBytes,
     JobExpected,
     ProbeTiming,
+    RankMessage,
     RunMessage,
     SoloLosses,
     StatesReleased,
@@ -114,6 +129,7 @@ class NodeRuntime:
         allows_programs: Callable[[], bool],
         installs_packages: Callable[[], bool],
         data_limits: Callable[[], DataLimits],
+        previous: "NodeRuntime | None",
     ) -> None:
         """Start a new incarnation, whose number is on disk when this returns.
 
@@ -122,7 +138,7 @@ class NodeRuntime:
         ``device_losses`` the rounds in which their workers lost the device. ``allows_programs``
         returns whether programs submitted by other members may run on this node,
         ``installs_packages`` whether their packages may be installed, and ``data_limits``
-        returns the configured limits for their data.
+        returns the configured limits for their data. ``previous`` is the preceding incarnation.
         """
         self._directory, self._feed = directory, feed
         self._alarm = IdentityAlarm(feed)
@@ -171,7 +187,7 @@ class NodeRuntime:
             on_finished=self._attempt_finished,
             on_aborted=self._attempt_aborted,
         )
-        exclusions, lost = authenticator.exclusions, self.data_plane.peer_lost
+        exclusions, lost = authenticator.exclusions, self._drop_bulk_connections
         self._evictor = Evictor(exclusions, self.mesh, self._send_content, lost, self._alarm)
         self._sampler = TrafficSampler(self.data_plane.flows, self.post)
         self.recorder = self.data_plane.recorder
@@ -219,6 +235,19 @@ class NodeRuntime:
         self._last_tick_us = monotonic_us()
         self._ticks = self._progress = 0
         self._active_peers: tuple[NodeId, ...] = ()
+        self._take_over(previous)
+
+    def _take_over(self, previous: "NodeRuntime | None") -> None:
+        """Continue with the ranks and the credentials of the preceding incarnation."""
+        self.ranks: RankService = RankService(self) if previous is None else previous.ranks
+        self.programs.credentials.programs_in_use = self._programs_in_use
+        if previous is not None:
+            self.programs.credentials.take_over(previous.programs.credentials)
+            self.ranks.move_to(self)
+
+    def _programs_in_use(self) -> list[ContentDigest] | None:
+        of_jobs = self.submissions.programs_in_use()
+        return None if of_jobs is None else of_jobs + self.ranks.programs()
 
     @property
     def _primary(self) -> Member:
@@ -261,6 +290,7 @@ class NodeRuntime:
         elapsed_us, self._last_tick_us = now_us - self._last_tick_us, now_us
         run_isolated("maintaining connections", lambda: self.data_plane.tick(now_us))
         run_isolated("supervising workers", lambda: self._jobs.tick(elapsed_us))
+        run_isolated("running ranks", self.ranks.tick)
         run_isolated("sharing runs", self.runs.tick)
         run_isolated("reserving disk space", self._reserve_disk_space)
         self._ticks += 1
@@ -268,7 +298,7 @@ class NodeRuntime:
             run_isolated("reading round-trip times", self._post_round_trips)
         self._active_peers = ()
         run_isolated("counting received traffic", self._update_progress)
-        host = self.throttle.percent, self._live_progress()
+        host = self.throttle.percent, self._live_progress(), self.ranks.runs, self.ranks.has_ranks
         self.post(events.Ticked(lag_us, self._progress, self._active_peers, *host))
 
     def _reserve_disk_space(self) -> None:
@@ -291,9 +321,8 @@ class NodeRuntime:
 
     def _update_progress(self) -> None:
         """Update the progress counter and the peers that sent data since the last tick."""
-        self._active_peers = tuple(
-            sorted({*self.mesh.take_active_peers(), *self.data_plane.take_active_peers()})
-        )
+        bulk = (peer for plane in self._planes() for peer in plane.take_active_peers())
+        self._active_peers = tuple(sorted({*self.mesh.take_active_peers(), *bulk}))
         counters = self.data_plane.progress, self._jobs.progress, self.exchange.client.progress
         self._progress = sum(counters)
 
@@ -520,9 +549,16 @@ class NodeRuntime:
 
     def _give_up_on(self, effect: fx.GiveUpOn) -> None:
         self.exchange.client.peer_lost(effect.peer, effect.reason)
-        self.data_plane.peer_lost(effect.peer.node, effect.reason)
+        self._drop_bulk_connections(effect.peer.node, effect.reason)
         if effect.hang_up:
             self.mesh.disconnect(effect.peer, effect.reason)
+
+    def _drop_bulk_connections(self, node: NodeId, reason: str) -> None:
+        for plane in self._planes():
+            plane.peer_lost(node, reason)
+
+    def _planes(self) -> list[DataPlane]:
+        return [plane for plane in (self.data_plane, self.ranks.plane) if plane is not None]
 
     def _committed(self, effect: fx.Committed) -> None:
         """Update the job history and metrics; a failure in either does not stop the node."""
@@ -582,6 +618,9 @@ class NodeRuntime:
         """Log a failed connection attempt and notify the node."""
         log.debug("dial failed", peer=self._name_of(node), reason=reason)
         self.post(events.DialFailed(node, reason))
+        is_refused = os.strerror(errno.ECONNREFUSED).lower() in reason.lower()
+        if is_refused and self._node.accepts_connections(node):
+            self.ranks.port_closed(node)
 
     def version_differs(self, node: NodeId, version: int, name: str = "") -> None:
         """Notify the node of a version mismatch, which also shows that the peer is running."""
@@ -609,9 +648,15 @@ class NodeRuntime:
             self.script_results.release(message.job, message.step)
         elif isinstance(message, RunMessage):
             self.runs.handle_message(sender, message)
+        elif isinstance(message, RankMessage):
+            if message.target == self.me.node:
+                self.ranks.on_message(message)
+            elif message.source == sender.node and (to := self.mesh.member_of(message.target)):
+                self._send_content(to.id, message)
         elif isinstance(message, JobExpected):
             is_local = sender.node == self._primary.node
-            if message.kind != PROGRAM or is_local or self._allows_programs():
+            is_allowed = message.kind != PROGRAM or is_local or self._allows_programs()
+            if is_allowed and not self.ranks.has_ranks:
                 self._jobs.on_announcement(message, sender.node)
         elif isinstance(message, SoloLosses):
             self._record_losses(message)
@@ -621,8 +666,28 @@ class NodeRuntime:
             self.exchange.handle_message(sender, message, body)
 
     def bulk_accepted(self, member: MemberId, tree: int, transport: asyncio.Transport) -> None:
-        """Hand a bulk connection to the data plane."""
-        self.data_plane.adopt(member, tree, transport)
+        """Hand a bulk connection to the data plane of the jobs, or to that of the ranks."""
+        if (plane := self.data_plane if tree < STRIPES_MAX else self.ranks.plane) is None:
+            transport.abort()
+        else:
+            plane.adopt(member, tree % STRIPES_MAX, transport)
+
+    # -- rank interface ----------------------------------------------------------------------------
+
+    def rank_facts(self) -> ClusterFacts:
+        """Return the node's knowledge of its cluster."""
+        return self._node.rank_facts()
+
+    def send_rank_message(self, message: RankMessage) -> None:
+        """Send a message to its target, through another peer if necessary."""
+        relays = () if self.mesh.member_of(message.target) else self._node.relays_to(message.target)
+        if member := self.mesh.member_of(next(iter(relays), message.target)):
+            self._send_content(member.id, message)
+
+    def nodes_named(self, names: Sequence[str]) -> tuple[NodeId, ...]:
+        """Return the nodes of ``--without``; raises DaemonError."""
+        config = None if self._node.ledger is None else self._node.ledger.config
+        return resolve_excluded_nodes(names, (), self.status().members, config)
 
     # -- job interface -----------------------------------------------------------------------------
 

@@ -16,6 +16,9 @@ WEIGHTED_PAGERANK: Final = "weighted-pagerank"
 PROGRAM: Final = "program"
 """The kind of a job that trains a user program. Users give the program's file, not this name."""
 
+RESERVATION: Final = "ranks"
+"""The kind of a run with ranks, which only holds a place in the queue."""
+
 
 @dataclass(frozen=True, slots=True)
 class TrainingDefaults:

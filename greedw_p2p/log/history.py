@@ -5,9 +5,11 @@ from typing import Annotated, Final
 
 import msgspec
 
+from greedw_p2p.config import Name
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import Text
 from greedw_p2p.ids import Counter, JobIdField, NodeIdField
+from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.audit import AuditTrail
 from greedw_p2p.record import Record
 
@@ -94,6 +96,33 @@ class RunState(StrEnum):
     FINISHED = "finished"
 
 
+_PER_RANK: Final = msgspec.Meta(max_length=MEMBERS_MAX)
+
+
+class RankPace(Record, frozen=True):
+    """The slowest rank, and the others' mean idle share.
+
+    Leaving out ``faster_without`` would change the throughput to ``speed_percent``.
+    """
+
+    slowest_rank: Counter
+    idle_percent: Counter
+    communication_percent: Counter
+    faster_without: Annotated[tuple[Name, ...], _PER_RANK]
+    speed_percent: Counter
+
+
+class RankStatus(Record, frozen=True):
+    """The ranks of a run. ``machines`` has the node of each, once they have started."""
+
+    state: RunState = RunState.STARTING
+    waits_for: Text = ""
+    machines: Annotated[tuple[Name, ...], _PER_RANK] = ()
+    lost: Annotated[tuple[Counter, ...], _PER_RANK] = ()
+    restarts: Counter = 0
+    pace: RankPace | None = None
+
+
 class RunSummary(Record, frozen=True):
     """A script's side of its run. Only ``origin`` changes it, and raises ``version`` each time.
 
@@ -114,6 +143,7 @@ class RunSummary(Record, frozen=True):
     is_closed: bool = False
     version: Counter = 0
     times: RunTimes | None = None
+    ranks: RankStatus | None = None
 
 
 RunSummaries = Annotated[tuple[RunSummary, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)]

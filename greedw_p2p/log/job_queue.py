@@ -8,6 +8,7 @@ from typing import Annotated
 
 import msgspec
 
+from greedw_p2p.description.kinds import RESERVATION
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import Counter, NodeIdField, StateDigestField
@@ -34,6 +35,11 @@ class QueuedJob(Record, frozen=True):
     is_replicated: bool = False
     is_immediate: bool = False
     noise_scale: Counter = 0
+
+    @property
+    def is_reservation(self) -> bool:
+        """Whether this is the place of a run with ranks, which the leader never starts."""
+        return self.spec.kind == RESERVATION
 
     @property
     def may_start(self) -> bool:
@@ -64,11 +70,13 @@ def without_job(queue: JobQueue, job: JobState | None) -> JobQueue:
 
 def stored_jobs(queue: JobQueue) -> JobQueue:
     """Return the jobs that are kept on disk, and therefore survive a restart of the cluster."""
-    return tuple(job for job in queue if not job.is_immediate)
+    return tuple(job for job in queue if not (job.is_immediate or job.is_reservation))
 
 
 def queue_after(queue: JobQueue, job: JobState | None) -> JobQueue:
     """Return the queue of an entry with this job state."""
     if job is None or not queue:
         return queue
-    return stored_jobs(queue) if job.phase is JobPhase.RUNNING else without_job(queue, job)
+    if job.phase is JobPhase.RUNNING:
+        return tuple(queued for queued in queue if not queued.is_immediate)
+    return without_job(queue, job)

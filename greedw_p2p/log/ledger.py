@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Iterator
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.kinds import RESERVATION
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import (
     NO_CONTENT,
@@ -182,8 +183,9 @@ class Ledger:
             self._job_history.append(JobRecord(before, self.trail, self._unwitnessed))
         # The user of an immediate job gets its error, and the job leaves no record.
         immediate = (job.spec.id for job in self.entry.queue if job.is_immediate)
-        if entry.dropped is not None and entry.dropped.spec.id not in immediate:
-            self._job_history.append(JobRecord(entry.dropped, None))
+        dropped = entry.dropped
+        if dropped and dropped.spec.id not in immediate and dropped.spec.kind != RESERVATION:
+            self._job_history.append(JobRecord(dropped, None))
 
 
 def _logged_state_digest(before: StateDigest | None, entry: Entry) -> StateDigest | None:

@@ -11,7 +11,7 @@ import msgspec
 
 from greedw_p2p.config import Config, Member
 from greedw_p2p.explain.snapshot import ClusterSnapshot
-from greedw_p2p.ids import JobId, LineageId, MemberId
+from greedw_p2p.ids import JobId, LineageId, MemberId, NodeId
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JobRecord
@@ -34,6 +34,7 @@ from greedw_p2p.node.peers.departure import Departure, phase_of
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.link_monitor import LinkMonitor
 from greedw_p2p.node.peers.probing import PeerProber
+from greedw_p2p.node.peers.reachability import dials_only, peers_reaching
 from greedw_p2p.node.peers.tie_breaker import TieBreaker
 from greedw_p2p.node.peers.versions import VersionTracker
 from greedw_p2p.node.recovery.lost_state import LostStateMonitor
@@ -42,6 +43,7 @@ from greedw_p2p.node.reporting.changes import ChangeReporter
 from greedw_p2p.node.reporting.health import HealthMonitor
 from greedw_p2p.node.reporting.report import report_jobs, report_status, submission_blocker
 from greedw_p2p.node.reporting.topology import take_snapshot
+from greedw_p2p.node.scheduling.reservations import cluster_facts, keep_reservations
 from greedw_p2p.node.scheduling.submission import JobSubmission
 from greedw_p2p.node.state_sync.catch_up import StateCatchUp
 from greedw_p2p.node.state_sync.checkpointing import CheckpointScheduler
@@ -50,6 +52,7 @@ from greedw_p2p.node.state_sync.replicas import ReplicaChecker
 from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.node.status import JobStatus, NodeStatus
 from greedw_p2p.plan.costs.snapshots import transfer_allowance_us
+from greedw_p2p.ranks.effects import ClusterFacts
 from greedw_p2p.wire import messages as m
 
 WorkerEvent = (
@@ -106,7 +109,7 @@ class Node:
             follows_upgrade=boot.follows_upgrade,
             now_us=now_us,
         )
-        self._link_monitor = LinkMonitor(self._context)
+        self._link_monitor, self._has_ranks = LinkMonitor(self._context), False
         self._submission = JobSubmission(
             self._context, self._is_saving, self._link_monitor.has_provisional_links
         )
@@ -226,6 +229,23 @@ class Node:
         is_replicating = submission.queue_requests.is_replicating(job)
         return is_replicating or bool(submission.describe_progress(job))
 
+    def rank_facts(self) -> ClusterFacts:
+        """Return the knowledge that runs with ranks need."""
+        facts = cluster_facts(self._context)
+        return msgspec.structs.replace(
+            facts,
+            has_new_links=self._link_monitor.has_provisional_links(),
+            progress=self._submission.describe_progress(facts.turn) if facts.turn else "",
+        )
+
+    def relays_to(self, node: NodeId) -> tuple[NodeId, ...]:
+        """Return the peers that report reaching a member."""
+        return peers_reaching(self._context, node)
+
+    def accepts_connections(self, node: NodeId) -> bool:
+        """Return whether a node's port is open to its peers while its daemon runs."""
+        return not dials_only(self._context, node)
+
     def save_status(self, job: JobId) -> SaveStatus:
         """Return the progress of a job's last checkpoint on this node."""
         return self._final_state.save_status(job)
@@ -275,7 +295,9 @@ class Node:
             case events.Ticked(lag_us, progress, active_peers, allowed_percent, live):
                 self._context.live = live
                 self._context.progress, self._context.allowed_percent = progress, allowed_percent
+                self._has_ranks = event.has_ranks
                 self._prober.tick(lag_us, active_peers)
+                keep_reservations(self._context, event.rank_runs)
                 self._tick()
             case events.PeerConnected(member):
                 self._connected(member)
@@ -402,6 +424,8 @@ class Node:
         self.versions.tick()
         if self._is_network_idle and not self._context.is_in_active_set:
             self._link_monitor.probe(quiet=True)
+        elif self._has_ranks:
+            self._link_monitor.probe(quiet=False)
         self._submission.tick(is_leader=self._leading.is_leader)
         self._voting.tick()
         self._replicas.tick()
@@ -416,9 +440,9 @@ class Node:
 
     @property
     def _is_network_idle(self) -> bool:
-        """Whether the network is idle, because the open entry has no attempt at a round."""
+        """Whether the network is idle, because neither a round nor ranks use it."""
         attempt = None if self._voting.open is None else self._voting.open.attempt
-        return attempt is None or attempt.kind is not EntryKind.ROUND
+        return not self._has_ranks and (attempt is None or attempt.kind is not EntryKind.ROUND)
 
     def _connected(self, member: Member) -> None:
         context = self._context

@@ -45,6 +45,10 @@ class Ticked(msgspec.Struct, frozen=True):
     live: LiveProgress | None = None
     """This node's progress in single-node mode, including uncommitted rounds."""
 
+    rank_runs: tuple[JobId, ...] = ()
+    has_ranks: bool = False
+    """This node's own runs with ranks, and whether the ranks of any run use its links."""
+
 
 class PeerConnected(msgspec.Struct, frozen=True):
     """A control connection to ``member`` has completed its handshake."""

@@ -59,7 +59,7 @@ def make_plan(
     network, agreed_stripes = _agreed_topology(view, nodes)
     avoided = _rank_pairs(nodes, avoid)
     if star and root is not None:
-        stripes = _single_stripe(_shallowest_tree(network, nodes.index(root), avoided))
+        stripes = star_stripes(network, nodes.index(root), avoided)
     elif agreed_stripes and not _uses_any(agreed_stripes, avoided):
         stripes = agreed_stripes
     else:
@@ -100,7 +100,7 @@ def _agreed_topology(view: View, nodes: tuple[NodeId, ...]) -> tuple[Network, tu
 
 
 @dataclass(frozen=True, slots=True)
-class _TransferParameters:
+class TransferParameters:
     """The parameters of a plan that depend only on its stripes, link costs and size."""
 
     nodes: tuple[NodeId, ...]
@@ -119,29 +119,30 @@ def _transfer_parameters(
     gradient_bytes: int,
     *,
     use_cache: bool,
-) -> _TransferParameters:
+) -> TransferParameters:
     """Return a plan's transfer parameters, cached in the view if ``use_cache`` is set."""
     key = f"transfer parameters of {gradient_bytes}"
     cached = view.derived.get(key)
     inputs = network.nodes, stripes
     if (
         use_cache
-        and isinstance(cached, _TransferParameters)
+        and isinstance(cached, TransferParameters)
         and (cached.nodes, cached.stripes) == inputs
     ):
         return cached
-    parameters = _compute_transfer_parameters(stripes, network, gradient_bytes)
+    parameters = transfer_parameters_of(stripes, network, gradient_bytes)
     if use_cache:
         view.derived[key] = parameters
     return parameters
 
 
-def _compute_transfer_parameters(
+def transfer_parameters_of(
     stripes: tuple[Stripe, ...], network: Network, gradient_bytes: int
-) -> _TransferParameters:
+) -> TransferParameters:
+    """Return the chunk, window and buffer sizes of an all-reduce, and its predicted time."""
     chunk_bytes = chunk_bytes_of(network, gradient_bytes)
     load = loads_of(stripes, network).bottleneck_ns_per_mib(network)
-    return _TransferParameters(
+    return TransferParameters(
         network.nodes,
         stripes,
         chunk_bytes,
@@ -150,6 +151,11 @@ def _compute_transfer_parameters(
         predicted_ns(stripes, network, gradient_bytes, chunk_bytes),
         bound_ns_per_mib(network) * gradient_bytes // MIB,
     )
+
+
+def star_stripes(network: Network, root: int, avoided: _Ranks = frozenset()) -> tuple[Stripe, ...]:
+    """Return one stripe in which all nodes send directly to the root, as far as they can."""
+    return _single_stripe(_shallowest_tree(network, root, avoided))
 
 
 def _single_stripe(parents: tuple[int, ...]) -> tuple[Stripe, ...]:

@@ -6,5 +6,7 @@ the user's process and cannot be replaced, so its node coordinates without conse
 - ``records``: the messages between the nodes.
 - ``coordinator``: the decisions of rank 0's node: the start, recovery, restarts and the end.
 - ``participant``: the sums of one node.
-- ``placement``, ``trees``, ``pace``: the ranks' nodes, a sum's trees, and the slowest rank.
+- ``node``: both roles of one daemon, and the entry point.
+- ``agreement``, ``silence``: the detection of different collectives, and of dead nodes.
+- ``trees``, ``pace``: the trees of a sum, and the slowest rank.
 """

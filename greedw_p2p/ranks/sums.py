@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from greedw_p2p.limits import MIB
+from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.record import Record
 
 SUM_BYTES_MAX: Final = 32 * MIB
@@ -13,6 +13,9 @@ SUM_BYTES_MAX: Final = 32 * MIB
 
 ALIGNMENT_BYTES: Final = 64
 LABEL_CHARS_MAX: Final = 300
+
+FILE_MESSAGE_BYTES_MAX: Final = 72 * KIB
+"""A file request or reply fits 64 KiB and a path. It shares a connection with the heartbeats."""
 
 
 class SumKind(IntEnum):

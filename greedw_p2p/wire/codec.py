@@ -120,6 +120,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.GetHistory: 100,
     messages.HistoryUpdate: 101,
     messages.StopScript: 102,
+    messages.RankMessage: 103,
 }
 """The wire number of each message type.
 

@@ -52,6 +52,7 @@ from greedw_p2p.log.job_queue import JobQueue, QueuedJob
 from greedw_p2p.membership.gossip_update import GossipUpdate as GossipUpdate
 from greedw_p2p.membership.heartbeat import Heartbeat as Heartbeat
 from greedw_p2p.plan.mode_records import ChosenMode, StepTime
+from greedw_p2p.ranks.records import LaunchId, RankContent
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport, View
@@ -89,6 +90,8 @@ class Hello(Record, frozen=True):
     is random and fixed for the lifetime of the process: two concurrent processes with one node id
     indicate a cloned node.
 
+    The stripes of ranks are numbered from ``STRIPES_MAX``, and use a data plane of their own.
+
     A bulk ``Hello`` on a control connection asks the peer to dial that bulk connection.
     """
 
@@ -96,7 +99,7 @@ class Hello(Record, frozen=True):
     channel: Channel
     cluster: ClusterIdField
     member: Member
-    stripe: Annotated[int, msgspec.Meta(ge=0, lt=STRIPES_MAX)]
+    stripe: Annotated[int, msgspec.Meta(ge=0, lt=2 * STRIPES_MAX)]
     process: ProcessId
 
 
@@ -734,6 +737,15 @@ class HistoryUpdate(Record, frozen=True):
     order: JobIds = ()
 
 
+class RankMessage(Record, frozen=True):
+    """A message of a run with ranks. A peer forwards it if its ends are not connected."""
+
+    source: NodeIdField
+    target: NodeIdField
+    launch: LaunchId
+    content: RankContent
+
+
 class StopScript(Record, frozen=True):
     """Request to the machine of a run that it end the run's script."""
 
@@ -990,6 +1002,7 @@ ContentMessage = (
     | SoloLosses
     | StatesReleased
     | RunMessage
+    | RankMessage
     | UpgradeMessage
 )
 """Messages that the daemon handles without the node's state machine."""

@@ -2,6 +2,7 @@
 
 import time
 
+from greedw_cli.jobs.rank_text import rank_lines
 from greedw_cli.jobs.time_text import comparison_text
 from greedw_cli.status_details import NodeDetails, newest_job
 from greedw_daemon.runs.status import RunStatus
@@ -14,16 +15,23 @@ def run_of_newest_job(node: NodeDetails) -> RunStatus | None:
     return next((run for run in node.runs if job is not None and run.job == job.id), None)
 
 
+def running_ranks(node: NodeDetails) -> RunStatus | None:
+    """Return the run whose ranks are running."""
+    runs = (run for run in reversed(node.runs) if run.ranks and run.state is RunState.RUNNING)
+    return next(runs, None)
+
+
 def notable_runs(node: NodeDetails) -> list[RunStatus]:
-    """Return the runs that have not ended, and that of the newest job."""
-    newest = run_of_newest_job(node)
-    return [run for run in node.runs if not run.has_ended or run is newest]
+    """Return the runs that have not ended, that of the newest job, and a newest with ranks."""
+    newest = [run_of_newest_job(node), *(run for run in node.runs[-1:] if run.ranks)]
+    return [run for run in node.runs if not run.has_ended or run in newest]
 
 
 def run_lines(run: RunStatus) -> list[str]:
     """Return a run's command line with its state and start, and its note."""
     started = time.strftime("%Y-%m-%d %H:%M", time.localtime(run.started))
-    lines = f"{run.command}: {run.state}, started {started} on {run.machine}", run_note(run)
+    notes = rank_lines(run.ranks) if run.ranks and not run.waits_for else [run_note(run)]
+    lines = f"{run.command}: {run.state}, started {started} on {run.machine}", *notes
     return [line.replace("\n", "\\n") for line in lines if line]
 
 
@@ -37,4 +45,4 @@ def run_note(run: RunStatus) -> str:
         return "waits for its script to reach the training"
     if run.has_ended and not run.is_closed:
         return f"to continue it: greedw resume {run.id}"
-    return comparison_text(run.timing)
+    return "; ".join(rank_lines(run.ranks)) if run.ranks else comparison_text(run.timing)

@@ -9,6 +9,7 @@ from greedw_cli.console import print_line, print_stderr
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect
 from greedw_cli.jobs.job_choice import choose_job, current_runs, known_jobs
 from greedw_cli.jobs.jobs import STOP_TIMEOUT_S
+from greedw_cli.jobs.run_text import running_ranks
 from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
@@ -52,6 +53,9 @@ def stop(
 
 def _default_run(known: NodeDetails) -> RunStatus | None:
     """Return the run of the running job, or without one the only run that has not ended."""
+    has_job = any(job.state.is_in_progress for job in known.jobs)
+    if not has_job and (running := running_ranks(known)):
+        return running
     if any(not job.state.has_ended for job in known.jobs):
         return known.run_named(choose_job(known.jobs, None).id)
     runs = [run for run in known.runs if not run.has_ended]

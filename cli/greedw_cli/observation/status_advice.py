@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from greedw_cli import formatting
-from greedw_cli.jobs.run_text import run_of_newest_job
+from greedw_cli.jobs.run_text import run_of_newest_job, running_ranks
 from greedw_cli.status_details import NodeDetails, newest_job, unavailable_members
 from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.limits import EVICT_AFTER_US
@@ -25,7 +25,7 @@ def advice(node: NodeDetails, health: str) -> str:
     """Return the advice for a node that is a member."""
     if health in {"frozen", "waiting", "degraded"}:
         return _unhealthy_advice(node, health)
-    run = run_of_newest_job(node)
+    run = running_ranks(node) or run_of_newest_job(node)
     return _job_advice(node) if run is None else _run_advice(run)
 
 

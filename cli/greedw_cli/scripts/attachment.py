@@ -105,7 +105,7 @@ class Attachment:
     def _detach(self) -> int:
         """Leave the script running if it has a job, and otherwise end it."""
         record = self._directory.read()
-        if record.job or self._process is None:
+        if record.job or record.rank_status or self._process is None:
             print_stderr(
                 "\nThe script and its job continue. To see its output: greedw run --attach "
                 f"{record.id}. To end both: greedw stop {record.id}"

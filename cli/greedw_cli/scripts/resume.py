@@ -126,6 +126,12 @@ def resume(
     client = connect(context, state_dir, PREPARE_TIMEOUT_S)
     known = current_runs(client)
     run = known.run_named(job or (known.jobs[-1].id if known.jobs else ""))
+    if run is not None and run.ranks is not None:
+        raise DaemonError(
+            f"greedw has no checkpoint of {run.id}, because its ranks run the script's own loop",
+            hint="start it again with greedw run --ranks, and the script's own option to resume",
+            exit_code=Exit.WRONG_USAGE,
+        )
     if run is None or run.is_closed or any((checkpoint, epochs, steps, lr, local_steps)):
         if run is not None and not run.is_closed:
             print_stderr("note: the script does not follow this job; greedw export has its weights")

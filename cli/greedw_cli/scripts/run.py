@@ -18,6 +18,7 @@ from greedw_cli.jobs.option_flags import FLAGS, Value, with_job_options
 from greedw_cli.jobs.program_start import Extra, Variables
 from greedw_cli.observation.status import health_of
 from greedw_cli.scripts.attachment import Attachment
+from greedw_cli.scripts.rank_options import MaxRestarts, MinRanks, Ranks, rank_launch
 from greedw_cli.scripts.script_process import POLL_S, start_script
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.setup.local_daemon import is_running
@@ -53,6 +54,9 @@ def run(
     is_module: Annotated[
         bool, typer.Option("-m", help="The command names a module, as with python -m.")
     ] = False,
+    ranks: Ranks = None,
+    min_ranks: MinRanks = 0,
+    max_restarts: MaxRestarts = 0,
     attach: Annotated[
         str | None,
         typer.Option(
@@ -101,26 +105,29 @@ def run(
 ) -> None:
     """Run a training script as python would, with the cluster computing its steps.
 
-    The script may use transformers.Trainer, Lightning's Trainer.fit, or greedw.train. It keeps
-    running after Ctrl-C or a closed terminal; greedw stop ends it. In a Slurm job, the job's tasks
-    form a temporary cluster.
+    The script may use transformers.Trainer, Lightning's Trainer.fit, or greedw.train. With --ranks,
+    it may be any script that runs under torchrun. It keeps running after Ctrl-C or a closed
+    terminal; greedw stop ends it. In a Slurm job, the job's tasks form a temporary cluster.
     """
     directory = chosen_state_dir(context, state_dir)
     given = ((FLAGS[name.replace("_", "-")], value) for name, value in options.items())
     checked = {f.field: f.checked(v, f"--{f.name}") for f, v in given if v is not None and v != []}
     if local_steps is not None:
         checked |= {"fastest": True, "local_steps": local_steps}
+    own = {"resume": resume, "keep_every": keep_every, "ignore_checks": ignore_checks}
+    rank_flags = ranks, min_ranks, max_restarts
     if attach is not None:
-        if any((command, is_module, resume, keep_every, ignore_checks, extra, variables, checked)):
+        if any((command, is_module, extra, variables, checked, *own.values(), *rank_flags)):
             raise typer.BadParameter("takes no script and no other option", param_hint="--attach")
         raise typer.Exit(_attach(connect(context, state_dir), directory, attach))
-    resolved = _resolve(["-m"] * is_module + (command or []), directory)
+    launch = rank_launch(["-m"] * is_module + (command or []), *rank_flags, checked | own)
+    resolved = _resolve(launch.words, directory)
     record = RunRecord(
         os.getcwdb(),
         tuple(map(os.fsencode, resolved.words)),
         secrets.randbits(31),
         tuple(os.fsencode(path.absolute()) for path in extra or ()),
-        tuple(map(os.fsencode, variables or ())),
+        tuple(map(os.fsencode, (*launch.variables, *(variables or ())))),
         keep_every,
         options=json.dumps(checked).encode(),
         name=new_job_id(resolved.name.removesuffix(".py")),
@@ -128,6 +135,7 @@ def run(
         started_s=int(time.time()),
         python_arguments=tuple(map(os.fsencode, resolved.python_arguments)),
         search_paths={n: os.environb[n] for n in (b"PATH", b"PYTHONPATH") if n in os.environb},
+        ranks=launch.options,
     )
     if JOB_VARIABLE in os.environ and state_dir is None and not isinstance(context.obj, Path):
         task = Task.from_environment()

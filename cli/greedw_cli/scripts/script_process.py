@@ -53,7 +53,9 @@ def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[byt
             process = subprocess.Popen(  # noqa: S603 - interpreter from the local settings
                 outliving_logout(command),
                 cwd=record.directory,
-                env=with_one_gpu(_environment(record), directory.state_dir),
+                env=with_one_gpu(
+                    _environment(record), directory.state_dir, is_rank=record.ranks is not None
+                ),
                 stdout=stdout,
                 stderr=stdout if os.path.sameopenfile(1, 2) else stderr,
                 pass_fds=(lock,),
@@ -92,9 +94,16 @@ def _environment(record: RunRecord) -> dict[str, str]:
     return environment
 
 
-def with_one_gpu(environment: Mapping[str, str], state_dir: Path) -> dict[str, str]:
-    """Limit an environment to the first GPU that it lists, or else to the daemon's; with a note."""
+def with_one_gpu(
+    environment: Mapping[str, str], state_dir: Path, *, is_rank: bool = False
+) -> dict[str, str]:
+    """Limit an environment to the first GPU that it lists, or else to the daemon's; with a note.
+
+    Rank 0 always gets the daemon's GPU, because the other GPUs have their own ranks.
+    """
     gpus = visible_gpus(environment)
+    if gpus and is_rank:
+        return {**environment, GPUS_VARIABLE: _daemon_gpu(state_dir) or ""}
     if len(gpus) <= 1:
         return dict(environment)
     gpu = (GPUS_VARIABLE not in environment and _daemon_gpu(state_dir)) or gpus[0]

@@ -222,6 +222,10 @@ def _supervise(directory: RunDirectory) -> int:
     record = directory.read()
     if record.shared:
         die_with_parent(os.getppid())
+    if record.ranks is not None:
+        from greedw_cli.scripts.rank_supervisor import supervise_ranks  # noqa: PLC0415 - slow
+
+        return supervise_ranks(directory)
     try:
         supervisor = _Supervisor(directory)
     except OSError as error:

@@ -23,6 +23,7 @@ The directory has mode 0700 and its files have mode 0600::
     events.jsonl    the event feed's history (``events.event_file``)
     web.secret      the secret in the URL of ``greedw web``; web.pem is its certificate
     control.sock    the control socket of the running daemon
+    ranks.sock      its socket for ``greedw run --ranks``, from the first such run on
     checkpoints     job checkpoints (package ``checkpoints``)
     data, queue,    entries of the file store (``store.entries``); pins has its durable pins
     scripts

@@ -342,6 +342,12 @@ class ExpectJob(Call[EmptyReply], frozen=True):
     without: tuple[str, ...] = ()
 
 
+class OpenRankSocket(Call[EmptyReply], frozen=True):
+    """Make the daemon listen for a run with ranks."""
+
+    NAME = "open_rank_socket"
+
+
 class RefreshRuns(Call[EmptyReply], frozen=True):
     """Make the daemon read the local runs now."""
 

@@ -70,7 +70,7 @@ class ControlServer:
             StateDirError: the socket cannot be created.
         """
         try:
-            listening = _bind(self._path)
+            listening = bind_private(self._path)
             self._file = _file_id(self._path)
         except OSError as error:
             raise StateDirError(
@@ -232,7 +232,7 @@ def _file_id(path: Path) -> tuple[int, int] | None:
     return found.st_dev, found.st_ino
 
 
-def _bind(path: Path) -> socket.socket:
+def bind_private(path: Path) -> socket.socket:
     """Bind the socket with mode 0600 from the start, regardless of the length of its path."""
     directory = os.open(path.parent, os.O_DIRECTORY | os.O_CLOEXEC)
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -15,7 +15,6 @@ from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import BeginAttempt
 from greedw_p2p.node.events import AttemptFinished
-from greedw_p2p.plan.plan import Plan
 from greedw_p2p.reduction.faults import NOT_FINITE
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Contribution, UnitRun
@@ -129,7 +128,7 @@ def build_attempt_spec(attempt: BeginAttempt, me: MemberId, gradient: BucketLayo
         plan_digest=plan.digest(),
         me=me,
         layout=layout,
-        stripes=build_stripe_specs(plan, me.node, layout),
+        stripes=stripe_specs(plan.nodes, plan.stripes, me.node, layout),
         chunk_bytes=plan.chunk_bytes,
         window_chunks=plan.window_chunks,
         send_buffer_bytes=plan.send_buffer_of(me.node),
@@ -140,15 +139,11 @@ def build_attempt_spec(attempt: BeginAttempt, me: MemberId, gradient: BucketLayo
     )
 
 
-def build_stripe_specs(plan: Plan, me: NodeId, layout: BucketLayout) -> tuple[StripeSpec, ...]:
-    """Return the specs of stripe 0 and of every stripe that carries a part of ``layout``."""
-    return _cached_stripe_specs(plan.nodes, plan.stripes, me, layout)
-
-
-@lru_cache(4)  # for rounds and evaluations; the trees rarely change
-def _cached_stripe_specs(
+@lru_cache(64)  # ranks sum buckets of many sizes
+def stripe_specs(
     nodes: tuple[NodeId, ...], stripes: tuple[Stripe, ...], me: NodeId, layout: BucketLayout
 ) -> tuple[StripeSpec, ...]:
+    """Return the specs of stripe 0 and of every stripe that carries a part of ``layout``."""
     parts = layout.split_into_stripes([stripe.weight for stripe in stripes])
     return tuple(
         StripeSpec(

@@ -265,10 +265,6 @@ class JobTable:
         self._announced.discard(request.job.spec.id)
         self.queue.store(request, self._jobs.get(request.job.spec.id))
 
-    def keep_credentials_of(self, programs: Callable[[], Collection[ContentDigest] | None]) -> None:
-        """Set ``ProgramCredentials.programs_in_use``."""
-        self._context.programs.credentials.programs_in_use = programs
-
     def set_running(self, job: JobId) -> None:
         """Record the job that runs in the log; jobs that are being queued have workers too."""
         self._running_job_id = job

@@ -154,6 +154,10 @@ class ProgramDistributor:
         """Return the credentials of the program with this main file; raises DataSetError."""
         return await self.credentials.obtain(self._files.digest_at(main), FETCH_TIMEOUT_S)
 
+    def directory_of(self, main: str) -> Path:
+        """Return the working directory of the program with this main file."""
+        return self._files.working_directory(self._files.digest_at(main))
+
     def working_directory(self, spec: JobSpec) -> Path:
         """Return the directory of a job's program; raises DataSetError if it is not permitted."""
         return self._files.working_directory(self._files.check(spec))

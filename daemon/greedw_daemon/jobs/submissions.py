@@ -96,7 +96,6 @@ class JobSubmitter:
         self._runs, self._results = runs, results
         self._status = status
         self._turn = asyncio.Lock()
-        jobs.keep_credentials_of(self._programs_in_use)
 
     def expect(
         self,
@@ -281,7 +280,7 @@ class JobSubmitter:
                 ),
             )
 
-    def _programs_in_use(self) -> list[ContentDigest] | None:
+    def programs_in_use(self) -> list[ContentDigest] | None:
         """Return the programs of the log's unfinished jobs; None during a submission."""
         if (ledger := self._node.ledger) is None or self._turn.locked():
             return None

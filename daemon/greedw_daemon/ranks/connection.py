@@ -8,6 +8,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.protocol import LENGTH_BYTES, LocalMessage, RankSettings
+from greedw_daemon.system.proc_files import descriptor_path
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ranks.sums import ALIGNMENT_BYTES, LABEL_CHARS_MAX, SUM_BYTES_MAX, Sum, SumKind
 
@@ -22,7 +23,11 @@ class Connection:
         self.socket.settimeout(None)  # a script may have set a default
         self.descriptors: Final[list[int]] = []
         try:
-            self.socket.connect(os.path.join(os.fsdecode(state_dir), protocol.SOCKET_NAME))
+            directory = os.open(state_dir, os.O_DIRECTORY)  # a socket's path must be short
+            try:
+                self.socket.connect(str(descriptor_path(directory) / protocol.SOCKET_NAME))
+            finally:
+                os.close(directory)
         except OSError as error:
             self.close()
             raise _daemon_gone() from error

@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from greedw_p2p.limits import KIB
+from greedw_p2p.ranks import sums
 from greedw_p2p.ranks.sums import Sum
 
 SOCKET_NAME: Final = "ranks.sock"
@@ -13,9 +13,8 @@ LENGTH_BYTES: Final = 4
 RESULT_REGIONS: Final = 2
 """Results alternate, because the frames of one may still be queued while the next is summed."""
 
-FILE_MESSAGE_BYTES_MAX: Final = 72 * KIB
+FILE_MESSAGE_BYTES_MAX: Final = sums.FILE_MESSAGE_BYTES_MAX
 FILE_REQUESTS_MAX: Final = 32
-"""A file request or reply fits 64 KiB and a path. It shares a connection with the heartbeats."""
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -44,6 +43,7 @@ class RankSettings(_Message, frozen=True):
     is_fastest: bool = False
     device: str = "auto"
     sum_s_per_mib: float = 0.0
+    threads: int = 1
 
     @property
     def world_size(self) -> int:
@@ -142,7 +142,11 @@ class FileCall(_Message, frozen=True):
 class Finished(_Message, frozen=True):
     """Says that all ranks have ended without an error."""
 
-    summary: str
+
+class Status(_Message, frozen=True):
+    """The run's ``RankStatus``. It is packed, so that ranks need not import its module."""
+
+    packed: bytes
 
 
 LocalMessage = (
@@ -159,6 +163,7 @@ LocalMessage = (
     | Exited
     | FileCall
     | Finished
+    | Status
 )
 
 _DECODER: "msgspec.msgpack.Decoder[LocalMessage]" = msgspec.msgpack.Decoder(LocalMessage)

@@ -23,6 +23,7 @@ class RunCalls:
         """Return the calls with their handlers."""
         return [
             calls.ExpectJob.handled_by(self._expect_job),
+            calls.OpenRankSocket.handled_by(self._open_rank_socket),
             calls.RefreshRuns.handled_by(self._refresh_runs),
             calls.FetchStepResult.handled_by(self._script_fetch),
             calls.ReleaseStates.handled_by(self._script_release),
@@ -32,6 +33,10 @@ class RunCalls:
     async def _expect_job(self, call: calls.ExpectJob) -> EmptyReply:
         submissions = self._require_runtime().submissions
         submissions.expect(call.run, call.modules, call.variables, call.without)
+        return EmptyReply()
+
+    async def _open_rank_socket(self, _call: calls.OpenRankSocket) -> EmptyReply:
+        await self._require_runtime().ranks.server.open()
         return EmptyReply()
 
     async def _refresh_runs(self, _call: calls.RefreshRuns) -> EmptyReply:

@@ -26,7 +26,8 @@ from greedw_daemon.store.entries import ALL_STEPS, Kind, list_entries, program_e
 from greedw_p2p.errors import DaemonError, Exit, MalformedMessageError, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import TEXT_CHARS_MAX
-from greedw_p2p.log.history import RunState
+from greedw_p2p.log.history import RankStatus, RunState
+from greedw_p2p.ranks.records import RankOptions
 from greedw_p2p.record import Record, pack, unpack
 
 DIRECTORY: Final = "runs"
@@ -113,6 +114,9 @@ class RunRecord(Record, frozen=True):
     """The names of the script's secret variables. A restart takes their values from its shell."""
 
     ignores_checks: bool = False
+    ranks: RankOptions | None = None
+    rank_status: RankStatus | None = None
+    """The options of a run with ranks, and its status from the daemon's acceptance on."""
 
     @property
     def job_options(self) -> dict[str, Any]:

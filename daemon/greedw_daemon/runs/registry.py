@@ -191,6 +191,7 @@ class RunRegistry:
                         # The time keeps versions rising if a crash has lost the newest ones.
                         time.time_ns() // 1_000_000,
                         times=read_times(directory.path),
+                        ranks=record.rank_status,
                     )
                 unread.discard(directory.path.name)
         return runs, not unread

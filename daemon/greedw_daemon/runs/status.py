@@ -1,14 +1,34 @@
 """The life cycle of a run, derived from the state of its script and that of its newest job."""
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import Self
 
 import msgspec
 
 from greedw_p2p.errors import NO_ROOM_HINT
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.history import RunState, RunSummary
+from greedw_p2p.log.history import RankStatus, RunState, RunSummary
 from greedw_p2p.node.scheduling.installations import DEVICE_WAIT
 from greedw_p2p.node.status import JobStage, JobStatus, TimeComparison
+
+
+class RankDetails(msgspec.Struct, frozen=True):
+    """The ranks of a run, with the fields of ``RankStatus`` and ``RankPace``."""
+
+    machines: tuple[str, ...]
+    lost: tuple[int, ...]
+    restarts: int
+    slowest_rank: int | None = None
+    idle_percent: int = 0
+    communication_percent: int = 0
+    faster_without: tuple[str, ...] = ()
+    speed_percent: int = 100
+
+    @classmethod
+    def of(cls, status: RankStatus) -> Self:
+        """Convert a run's record."""
+        pace = {} if status.pace is None else msgspec.structs.asdict(status.pace)
+        return cls(status.machines, status.lost, status.restarts, **pace)
 
 
 class RunStatus(msgspec.Struct, frozen=True):
@@ -32,6 +52,8 @@ class RunStatus(msgspec.Struct, frozen=True):
     timing: TimeComparison | None = None
     """None until the script has ended without an error."""
 
+    ranks: RankDetails | None = None
+
     @property
     def has_ended(self) -> bool:
         """Whether the run is finished, stopped or failed."""
@@ -50,6 +72,9 @@ def run_statuses(
     commands = {run.id: run.command for run in runs}
     statuses: list[RunStatus] = []
     for run in sorted(runs, key=lambda run: (run.started_s, run.id)):
+        if run.ranks is not None:
+            statuses.append(_rank_run_status(run, run.ranks, me, peers))
+            continue
         job = newest.get(run.id)
         # A restarted node may know only a job that an earlier stop has ended.
         if job is not None and run.job not in known and not (_is_active(job) or run.is_closed):
@@ -76,6 +101,19 @@ def run_statuses(
         timing = None if run.times is None else TimeComparison.of_run(run.times)
         statuses.append(RunStatus(*identity, job_id, waits_for, run.is_closed, needs_job, timing))
     return statuses
+
+
+def _rank_run_status(
+    run: RunSummary, ranks: RankStatus, me: NodeId, peers: Collection[NodeId]
+) -> RunStatus:
+    """Describe a run with ranks, which has no job and cannot be continued."""
+    state, waits_for = RunState.FAILED if run.state is RunState.INTERRUPTED else run.state, ""
+    if state is RunState.RUNNING:
+        state, waits_for = ranks.state, run.waits_for or ranks.waits_for
+        if run.origin != me and run.origin not in peers:
+            waits_for = f"{run.machine}, which is not connected"
+    identity = run.id, state, run.command, run.machine, run.origin == me, run.started_s
+    return RunStatus(*identity, None, waits_for, run.is_closed, ranks=RankDetails.of(ranks))
 
 
 def _is_active(job: JobStatus) -> bool:

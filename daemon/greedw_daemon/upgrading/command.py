@@ -109,6 +109,12 @@ class ClusterUpgrade:
             DaemonError: a member is not ready, so no member restarts.
         """
         config = self._ledger().config
+        if run := next((j.spec.id for j in self._ledger().waiting_jobs if j.is_reservation), None):
+            raise DaemonError(
+                f"a restart of the daemons would end the ranks of {run}",
+                hint=f"wait for that run, or end it: greedw stop {run}",
+                exit_code=Exit.REFUSED,
+            )
         if not leave_out:
             self._check_all_responded(status)
         check_readiness(status, config, leave_out=leave_out)

@@ -272,8 +272,8 @@ def _waiting_jobs(context: Context, submission: JobSubmission) -> dict[JobId, Jo
     waiting = context.queue if context.ledger is None else context.ledger.waiting_jobs
     for position, job in enumerate(waiting, start=1):
         state, reason = JobStage.QUEUED, f"position {position} in the queue"
-        if job.is_immediate:
-            continue  # it is listed as a starting job
+        if job.is_immediate or job.is_reservation:
+            continue  # it is listed as a starting job, or as a run
         if not job.is_replicated:
             progress = submission.describe_progress(job.spec.id)
             state, reason = (

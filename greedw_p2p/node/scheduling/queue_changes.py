@@ -11,7 +11,8 @@ Rules:
    if it cannot start. Members without disk space or a suitable device do not count while the others
    are a quorum.
 4. A job that is not replicated, or is next to start, is also dropped if no reachable node has had
-   its files for ``FILES_WAIT_TICKS``. It would block the jobs behind it.
+   its files for ``FILES_WAIT_TICKS``. It would block the jobs behind it. So is a reservation whose
+   node has been down for that long.
 """
 
 from typing import Final
@@ -27,6 +28,7 @@ from greedw_p2p.node.context import Context
 from greedw_p2p.node.scheduling.job_data import DATA_WAIT_US
 from greedw_p2p.node.scheduling.queue_storage import QueueStorage, peers_storing
 from greedw_p2p.node.scheduling.refusals import Refusals
+from greedw_p2p.node.scheduling.reservations import is_up
 from greedw_p2p.record import Record
 from greedw_p2p.wire.messages import JobPrepared, Propose
 
@@ -115,6 +117,7 @@ class QueueChanges:
             name: self._ticks_without_files.get(name, 0) + 1
             for name, job in waiting.items()
             if not (job.is_immediate or self.holders(name) or self._storage.is_storing(name))
+            and not (job.is_reservation and is_up(context, job.origin))
         }
         for name, ticks in self._ticks_without_files.items():
             job = waiting[name]

@@ -90,7 +90,8 @@ class QueueRequests:
         if ledger is not None and ledger.running_job is not None:
             return f"job {ledger.running_job.spec.id} is running; stop it first"
         if queue := self._context.queue:
-            return f"job {queue[0].spec.id} is about to start; wait for it or stop it"
+            state = "running" if queue[0].is_reservation else "about to start"
+            return f"job {queue[0].spec.id} is {state}; wait for it or stop it"
         return ""
 
     def submit(self, event: SubmitJob) -> None:

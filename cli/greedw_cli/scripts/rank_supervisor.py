@@ -1,0 +1,196 @@
+"""The supervisor of a run with ranks: it submits the run, starts rank 0, and serves the files."""
+
+import contextlib
+import os
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from functools import partial
+from typing import Final
+
+import psutil
+from greedw_daemon.ranks.files.environment import rank_environment
+from greedw_daemon.ranks.files.server import FileServer
+
+from greedw_cli import formatting
+from greedw_cli.console import print_stderr, report_error
+from greedw_cli.isolation import daemon_environment
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S
+from greedw_cli.jobs.program_start import upload_program
+from greedw_cli.jobs.rank_text import placement_text, rank_lines
+from greedw_cli.scripts.output_recorder import OutputRecorder
+from greedw_cli.scripts.rank_program import pack_command
+from greedw_cli.scripts.user_command import UserCommand
+from greedw_cli.waiting import WaitingClient
+from greedw_daemon.control import calls
+from greedw_daemon.ranks import protocol
+from greedw_daemon.ranks.connection import Connection
+from greedw_daemon.runs.directory import PREEMPTED_EXIT, RunDirectory
+from greedw_daemon.runs.status import RankDetails
+from greedw_daemon.system.parent_death import die_with_parent
+from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
+from greedw_p2p.log.history import RankStatus
+from greedw_p2p.record import unpack
+from greedw_p2p.shipping.file_layout import FileLayout
+
+_POLL_S: Final = 0.05
+_TERMINATE_S: Final = 3.0
+"""Less than ``greedw stop`` waits, so that the supervisor can still record the output."""
+
+_WAIT_NOTE_S: Final = 10.0
+
+
+class _RankZero:
+    """One start of the user's command, in the user's directory."""
+
+    def __init__(
+        self, directory: RunDirectory, settings: protocol.RankSettings, layout: FileLayout
+    ) -> None:
+        self.restarts: Final = settings.restarts
+        self.is_reported = self._is_ending = False
+        self._scratch = directory.path / f"rank-0-{settings.restarts}"
+        self._scratch.mkdir()
+        self.files: Final = FileServer(layout, self._scratch)
+        self._recorders = [
+            OutputRecorder(directory.path, target, lambda: self._is_ending)
+            for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))
+        ]
+        environment = {"OMP_NUM_THREADS": str(settings.threads), **os.environ}
+        self.process: Final = subprocess.Popen(  # noqa: S603 - the user's own command
+            UserCommand.of(directory.read()).argv(sys.executable),
+            env=rank_environment(settings, environment, self._scratch),
+            stdout=self._recorders[0].pipe,
+            stderr=self._recorders[-1].pipe,
+            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
+        )
+        for recorder in self._recorders:
+            recorder.start()
+
+    def end(self) -> None:
+        """End the command if it is running, and complete its output."""
+        if self.process.poll() is None:
+            self._is_ending, processes = True, psutil.Process().children(recursive=True)
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                for process in processes:
+                    with contextlib.suppress(psutil.Error):
+                        process.send_signal(number)
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    self.process.wait(_TERMINATE_S)
+        for recorder in self._recorders:
+            recorder.finish()
+        for recorder in self._recorders:
+            recorder.detach()
+        for note in self.files.finish():
+            print_stderr(f"note: {note}")
+        shutil.rmtree(self._scratch, ignore_errors=True)
+
+
+class _RankSupervisor:
+    def __init__(self, directory: RunDirectory) -> None:
+        self._directory, self._record = directory, directory.read()
+        self._rank: _RankZero | None = None
+        self._status = RankStatus()
+        self._notices: set[str] = set()
+        self._next_wait_note_s = 0.0
+        self.rank_status = 0
+        """The exit status of rank 0, unless this process has ended it."""
+
+    def run(self) -> None:
+        """Follow the run to its end; raises GreedwError and OSError."""
+        daemon, layout = self._submit()
+        try:
+            while not isinstance(message := self._receive(daemon), protocol.Finished):
+                self._handle(message, daemon, layout)
+        finally:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            self._end_rank()
+            daemon.close()
+        seconds = formatting.duration(time.time() - self._record.started_s)
+        placement, *pace = rank_lines(RankDetails.of(self._status))
+        print_stderr(f"Finished in {seconds} with {placement}.")
+        for line in pace:
+            print_stderr(f"{line[0].upper()}{line[1:]}.")
+
+    def _submit(self) -> tuple[Connection, FileLayout]:
+        record, state_dir = self._record, self._directory.state_dir
+        assert record.ranks is not None, "the run has ranks"
+        client = WaitingClient(state_dir, PREPARE_TIMEOUT_S)
+        client.send(calls.OpenRankSocket())
+        program = pack_command(record)
+        digest = bytes.fromhex(upload_program(client, program)["program"])
+        if note := program.shell_note(daemon_environment(state_dir)):
+            print_stderr(f"note: {note}")
+        options, without = record.ranks, tuple(record.job_options.get("without", ()))
+        counts = options.ranks, options.ranks_min, options.restarts_max
+        daemon = Connection(os.fsencode(state_dir))
+        daemon.send(protocol.Submit(record.id, digest, *counts, options.is_fastest, without))
+        return daemon, program.layout
+
+    def _receive(self, daemon: Connection) -> protocol.LocalMessage:
+        """Wait for the daemon's next message, and meanwhile report the exit of rank 0."""
+        while True:
+            rank = self._rank
+            if rank and not rank.is_reported and (status := rank.process.poll()) is not None:
+                rank.is_reported, self.rank_status = True, status
+                daemon.send(protocol.Exited(rank.restarts, status))
+            if select.select([daemon.socket], [], [], _POLL_S)[0]:
+                return daemon.receive()
+
+    def _handle(
+        self, message: protocol.LocalMessage, daemon: Connection, layout: FileLayout
+    ) -> None:
+        match message:
+            case protocol.RankSettings():
+                print_stderr(_start_text(message))
+                self._rank, self.rank_status = _RankZero(self._directory, message, layout), 0
+            case protocol.StopRank():
+                self._end_rank()
+            case protocol.FileCall(number, rank, payload) if self._rank is not None:
+                daemon.send(protocol.FileCall(number, rank, self._rank.files.handle(rank, payload)))
+            case protocol.Notice(text) if text not in self._notices:
+                self._notices.add(text)
+                print_stderr(text)
+            case protocol.Status(packed):
+                self._record_status(unpack(packed, RankStatus))
+            case protocol.Failure(text, hint):
+                raise DaemonError(text, hint=hint)
+            case _:
+                pass
+
+    def _record_status(self, status: RankStatus) -> None:
+        before, self._status = self._status, status
+        with contextlib.suppress(StateDirError):  # only the status is then outdated
+            self._directory.update(rank_status=status)
+        is_new = status.waits_for and status.waits_for != before.waits_for
+        if is_new and time.monotonic() > self._next_wait_note_s:
+            self._next_wait_note_s = time.monotonic() + _WAIT_NOTE_S
+            print_stderr(f"Waiting for {status.waits_for} ...")
+
+    def _end_rank(self) -> None:
+        rank, self._rank = self._rank, None
+        if rank is not None:
+            rank.end()
+
+
+def _start_text(settings: protocol.RankSettings) -> str:
+    text = f"Run {settings.run}: {placement_text(settings.machines)}."
+    if (size := settings.world_size) == 1:
+        return text
+    return f"{text} The global batch is {size} times the batch of one rank, as under torchrun."
+
+
+def supervise_ranks(directory: RunDirectory) -> int:
+    """Run a command as ranks, record its end, and return its exit code."""
+    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(PREEMPTED_EXIT))
+    supervisor, code = _RankSupervisor(directory), 0
+    try:
+        supervisor.run()
+    except (GreedwError, OSError) as error:
+        report_error(str(error), getattr(error, "hint", ""))
+        status = supervisor.rank_status
+        code = 128 - status if status < 0 else status or int(Exit.FAILED)
+    directory.update(exit_code=code, has_failed=code != 0)
+    return code

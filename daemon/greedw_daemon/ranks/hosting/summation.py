@@ -1,0 +1,191 @@
+"""Runs the sums of one launch on a data plane of their own.
+
+The ranks' inputs and the results are shared memory, which the data plane uses without a copy.
+"""
+
+import asyncio
+import mmap
+import os
+from collections.abc import Callable
+from typing import Final
+
+import numpy as np
+
+from greedw_daemon.data_plane.attempt_spec import AttemptMemory, AttemptSpec, Vector
+from greedw_daemon.data_plane.plane import DataPlane
+from greedw_daemon.data_plane.sampler import TrafficSampler
+from greedw_daemon.jobs.attempts import stripe_specs
+from greedw_daemon.ranks.hosting.context import RankContext
+from greedw_daemon.ranks.protocol import RESULT_REGIONS
+from greedw_daemon.system import system_calls
+from greedw_daemon.system.clock import monotonic_us
+from greedw_p2p.ids import Ballot, EntryIndex, Incarnation, LineageId, MemberId, NodeId, short
+from greedw_p2p.kernels import quantization, summation
+from greedw_p2p.limits import STRIPES_MAX
+from greedw_p2p.node.events import AttemptAborted, AttemptFinished, TrafficSeen
+from greedw_p2p.ranks.effects import BeginSum
+from greedw_p2p.ranks.records import LaunchId, Orders, Repair
+from greedw_p2p.ranks.sums import SUM_BYTES_MAX, SumKind
+from greedw_p2p.ranks.trees import trees_for
+from greedw_p2p.record import digest
+from greedw_p2p.reduction.layout import ALIGNMENT, ELEMENT_BYTES, BucketLayout, ElementKind
+from greedw_p2p.reduction.parts import Contribution, MetricSums
+from greedw_p2p.view import RoundReport
+
+_ELEMENT_KINDS: Final = {
+    SumKind.FLOAT32: ElementKind.FLOAT32,
+    SumKind.BITS: ElementKind.INT64,
+    SumKind.INT8: ElementKind.INT8_BLOCKS,
+}
+
+
+def load_kernels(*, with_int8: bool) -> None:
+    """Load the kernels of the sums, which blocks while they compile."""
+    summation.warm_floats()
+    summation.warm_integers()
+    if with_int8:
+        quantization.warm()
+        quantization.warm_sums()
+
+
+class Summation:
+    """One sum at a time. ``on_end`` gets None, or the reason for the sum's failure."""
+
+    def __init__(
+        self,
+        launch: LaunchId,
+        context: Callable[[], RankContext],
+        on_end: Callable[[str | None], None],
+    ) -> None:
+        self._context, self._on_end = context, on_end
+        self._me, self._launch_digest = context().me.node, digest(launch)
+        self._names: dict[NodeId, str] = {}
+        self.plane: Final = DataPlane(
+            me=_member(self._me),
+            dial=self._dial,
+            name_of=self._name_of,
+            on_finished=self._finished,
+            on_aborted=self._aborted,
+        )
+        self._sampler = TrafficSampler(self.plane.flows, self._post_traffic)
+        self.descriptor: Final = system_calls.memfd_create("greedw-ranks", system_calls.MFD_CLOEXEC)
+        self._regions = np.empty((0, 0), np.float32)
+        self._running: BeginSum | None = None
+        self._last: tuple[BeginSum, Vector] | None = None
+
+    def open(self, orders: Orders) -> None:
+        """Create the shared memory. Only its used parts take space."""
+        self._names = dict(zip(orders.placement, orders.machines, strict=True))
+        count = RESULT_REGIONS + len(orders.ranks_on(self._me))
+        os.ftruncate(self.descriptor, count * SUM_BYTES_MAX)
+        self._regions = np.frombuffer(mmap.mmap(self.descriptor, 0), np.float32).reshape(count, -1)
+
+    def begin(self, request: BeginSum) -> None:
+        """Begin a sum or a repair."""
+        kind, memory = self._memory_of(request)
+        spec = self._spec_of(request, BucketLayout((len(memory.own),), _ELEMENT_KINDS[kind]))
+        self._running, self._last = request, (request, memory.result)
+        self._sampler.start()
+        self.plane.begin(spec, memory)
+        self.plane.own_bucket_ready(*spec.key, 0)
+        contribution = Contribution(spec.me, spec.participants.index(spec.me), 1)
+        report = RoundReport(self._me, 0, 0, 0, 0, 0, 0)
+        self.plane.own_finished(*spec.key, (contribution,), MetricSums(1, 0.0, 0), report, ())
+
+    def publish(self, number: int) -> int:
+        """Put the newest result into the shared memory, and return its region."""
+        assert self._last is not None, "a sum has finished"
+        (request, result), region = self._last, number % RESULT_REGIONS
+        if isinstance(request.subject, Repair):
+            self._regions[region, : len(result)] = result
+        elif request.subject.kind is SumKind.INT8:
+            quantization.dequantize(result, self._region(region, request.subject.nbytes))
+        return region
+
+    def abort(self) -> None:
+        """End the running sum without a callback."""
+        self._running = None
+        self._sampler.finish()
+        self.plane.abort_running()
+
+    def tick(self) -> None:
+        """Maintain the connections, and notice a sum that a suspension has ended."""
+        self.plane.tick(monotonic_us())
+        if not self.plane.is_busy():
+            self._end("this machine was suspended")
+
+    async def close(self) -> None:
+        """Close the connections and the memory."""
+        self._running = None
+        self._sampler.close()
+        os.close(self.descriptor)
+        await self.plane.close()
+        self._regions, self._last = np.empty((0, 0), np.float32), None
+
+    def _region(self, region: int, nbytes: int) -> Vector:
+        return self._regions[region, : nbytes // ELEMENT_BYTES]
+
+    def _memory_of(self, request: BeginSum) -> tuple[SumKind, AttemptMemory]:
+        subject = request.subject
+        if isinstance(subject, Repair):
+            last = self._region(subject.done.count % RESULT_REGIONS, subject.done.nbytes)
+            own = last if subject.holder == self._me else np.zeros_like(last)
+            return SumKind.BITS, AttemptMemory(own, np.empty_like(last))
+        own = self._region(RESULT_REGIONS, subject.nbytes)
+        dtype = np.int64 if subject.kind is SumKind.BITS else np.float32
+        for region in range(RESULT_REGIONS + 1, len(self._regions)):
+            with np.errstate(all="ignore"):  # a gradient scaler expects overflows
+                other = self._region(region, subject.nbytes)
+                own = np.add(own.view(dtype), other.view(dtype)).view(np.float32)
+        if subject.kind is not SumKind.INT8:
+            result = self._region(request.number % RESULT_REGIONS, subject.nbytes)
+            return subject.kind, AttemptMemory(own, result)
+        blocks = np.empty(ALIGNMENT * quantization.block_count(len(own)), np.float32)
+        quantization.quantize(own, blocks)
+        return subject.kind, AttemptMemory(blocks, np.empty_like(blocks))
+
+    def _spec_of(self, request: BeginSum, layout: BucketLayout) -> AttemptSpec:
+        trees = trees_for(request.orders, layout.elements * ELEMENT_BYTES)
+        return AttemptSpec(
+            lineage=LineageId(self._launch_digest.hex()),
+            index=EntryIndex(request.orders.generation),
+            ballot=Ballot(request.number, trees.nodes[0]),
+            view_digest=self._launch_digest,
+            plan_digest=digest(request.subject),  # different collectives are never added
+            me=_member(self._me),
+            layout=layout,
+            stripes=stripe_specs(trees.nodes, trees.stripes, self._me, layout),
+            chunk_bytes=trees.chunk_bytes,
+            window_chunks=trees.window_chunks,
+            send_buffer_bytes=trees.send_buffers[trees.nodes.index(self._me)],
+            divisor=1,
+            total_units=len(trees.nodes),
+            participants=tuple(map(_member, trees.nodes)),
+            is_sparse=True,
+        )
+
+    async def _dial(self, node: NodeId, stripe: int) -> asyncio.Transport:
+        return await self._context().mesh.dial_bulk(node, STRIPES_MAX + stripe)
+
+    def _post_traffic(self, event: TrafficSeen) -> None:
+        self._context().post(event)
+
+    def _name_of(self, node: NodeId) -> str:
+        return self._names.get(node, short(node))
+
+    def _finished(self, _event: AttemptFinished) -> None:
+        self._end(None)
+
+    def _aborted(self, event: AttemptAborted) -> None:
+        self._end(f"connection to {self._name_of(event.peer)}: {event.reason}")
+
+    def _end(self, reason: str | None) -> None:
+        if self._running is not None:
+            self._running = None
+            self._sampler.finish()
+            self._on_end(reason)
+
+
+def _member(node: NodeId) -> MemberId:
+    """Return a node's id for the data plane. A launch continues across incarnations."""
+    return MemberId(node, Incarnation(1))

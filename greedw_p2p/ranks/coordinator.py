@@ -1,0 +1,294 @@
+"""The decisions about one run, on the node of its rank 0.
+
+Rules:
+
+1. A launch begins at the run's turn in the job queue. If rank 0 has a GPU, only nodes with a GPU
+   take part. The ranks are dealt to the nodes in turn, and start when all nodes are ready.
+2. A failed sum starts a generation with the same trees, so the result keeps its bits. Only repeated
+   failures, a lost node, or clearly better trees change them.
+3. A silent node is awaited. The run continues without a dead one if ``ranks_min`` allows it, or
+   else restarts if ``restarts_max`` allows it, or else fails.
+4. A node whose ranks have finished is needed until all others have the last result.
+"""
+
+from collections.abc import Collection
+from itertools import cycle, islice
+from typing import Final
+
+from msgspec.structs import replace
+
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
+from greedw_p2p.log.history import RankPace, RankStatus, RunState
+from greedw_p2p.ranks import effects as fx
+from greedw_p2p.ranks.agreement import disagreement
+from greedw_p2p.ranks.pace import pace_of
+from greedw_p2p.ranks.records import Dismissal, LaunchId, Links, Orders, RankFailure, Repair, Report
+from greedw_p2p.ranks.silence import (
+    NOTICEABLE_S,
+    REPLACEABLE_S,
+    SILENCE_MAX_S,
+    TICKS_PER_S,
+    Silence,
+)
+from greedw_p2p.ranks.trees import are_clearly_faster
+
+FAILURES_MAX: Final = 5
+"""Consecutive failures of one sum after which other trees are tried."""
+
+_NEW_LINKS_TICKS: Final = 10 * TICKS_PER_S
+_REVIEW_TICKS: Final = 10 * TICKS_PER_S
+"""Interval at which the trees and the pace are examined."""
+
+_NO_SUMS: Final = RankFailure(
+    "the ranks have ended without any collective, so each has worked on its own copy",
+    "--ranks needs a script that runs under torchrun. For other scripts, omit it",
+    is_final=True,
+)
+
+
+class Coordinator:
+    """Sends the orders of a run, and appends its effects to ``out``."""
+
+    def __init__(
+        self,
+        me: NodeId,
+        run: JobId,
+        orders: Orders,
+        without: Collection[NodeId],
+        out: list[fx.RankEffect],
+    ) -> None:
+        self.launch = LaunchId(run, 0)
+        self.has_ended = False
+        self.silences: dict[NodeId, Silence] = {}
+        """The nodes of the launch."""
+
+        self._me, self._without, self._out = me, without, out
+        self._first_orders = self._orders = orders
+        self._facts = fx.ClusterFacts({})
+        self._names: dict[NodeId, str] = {}
+        self._reports: dict[NodeId, Report] = {}
+        self._dead: set[NodeId] = set()
+        self._ticks = self._failures = self._failed_sum = 0
+        self._broken = ""
+        self._pace: RankPace | None = None
+        self._status: RankStatus | None = None
+
+    def tick(self, facts: fx.ClusterFacts) -> None:
+        """Advance the timers, and repeat the orders."""
+        self._facts, self._ticks = facts, self._ticks + 1
+        self._names |= facts.members
+        if not self.silences and facts.turn == self.launch.run and self._me in facts.members:
+            nodes = (n for n in facts.members if n not in self._without and n not in self._dead)
+            self.silences, self._ticks = {node: Silence() for node in (self._me, *nodes)}, 0
+        self._check_silences()
+        if self.has_ended:
+            return
+        if not self._orders.placement:
+            self._start_if_ready()
+        elif not self._retry() and self._ticks % _REVIEW_TICKS == 0:
+            self._review()
+        if self._ticks % TICKS_PER_S == 0:
+            self._send_orders()
+        self._publish_status()
+
+    def on_report(self, node: NodeId, report: Report) -> None:
+        """Act on the report of one of the launch's nodes."""
+        self.silences[node] = Silence()
+        if report.failure is not None:
+            self._lose(node, report.failure)
+        elif not self._orders.placement:
+            self._reports[node] = report
+            self._start_if_ready()
+        elif report.version >= self._reports[node].version:
+            ranks = self._orders.ranks_on(node)
+            own = tuple(state for state in report.ranks if state.rank in ranks)
+            self._reports[node] = replace(report, ranks=own)
+            self._advance()
+
+    def end(self, failure: RankFailure | None) -> None:
+        """End the run."""
+        self._pace = pace_of(self._orders, self._reports)
+        self._dismiss(tuple(self.silences))
+        self.has_ended = True
+        self._publish_status()
+        self._out.append(fx.RunEnded(self.launch.run, failure))
+
+    # -- the start --------------------------------------------------------------------------------
+
+    def _start_if_ready(self) -> None:
+        reports, ranks = self._reports, self._orders.options.ranks
+        if not self.silences or len(reports) < len(self.silences):
+            return
+        for node in [n for n in self.silences if reports[self._me].has_gpu > reports[n].has_gpu]:
+            self._inform(f"note: {self._names[node]} is left out, because it has no GPU")
+            self._dismiss([node])
+        nodes = sorted(self.silences, key=lambda n: (n != self._me, not reports[n].has_gpu))
+        placement = tuple(islice(cycle(nodes), ranks or len(nodes)))
+        self._dismiss(nodes[len(placement) :])
+        is_early = self._facts.has_new_links and self._ticks < _NEW_LINKS_TICKS
+        has_turn = self._facts.turn == self.launch.run
+        if is_early or not has_turn or not all(report.is_ready for report in reports.values()):
+            return
+        if len(placement) < (needed := self._orders.options.ranks_min):
+            text = f"--min-ranks is {needed}, but there are devices for only {len(placement)}"
+            self.end(RankFailure(text, "greedw status lists the members"))
+            return
+        machines = tuple(self._names[node][:NAME_CHARS_MAX] for node in placement)
+        self._change(placement=placement, machines=machines, links=self._facts.links)
+        self._publish_status()
+
+    # -- sums -------------------------------------------------------------------------------------
+
+    def _advance(self) -> None:
+        orders, reports = self._orders, self._reports
+        states = sorted((s for r in reports.values() for s in r.ranks), key=lambda s: s.rank)
+        if failure := disagreement(states, orders.machines):
+            self.end(failure)
+        elif sum(s.has_finished for s in states) == len(orders.placement) - len(orders.lost):
+            self.end(_NO_SUMS if len(orders.placement) > 1 and not states[0].requests else None)
+        elif orders.is_paused and all(r.generation == orders.generation for r in reports.values()):
+            self._change(is_paused=False, repair=self._repair())
+
+    def _repair(self) -> Repair | None:
+        counts = {node: report.done.count for node, report in self._reports.items()}
+        holder = max(counts, key=counts.__getitem__)
+        is_needed = min(counts.values()) < counts[holder]
+        return Repair(holder, self._reports[holder].done) if is_needed else None
+
+    def _retry(self) -> bool:
+        """Start a generation if a sum has failed. Return whether the run is recovering."""
+        orders = self._orders
+        if (done := max(r.done.count for r in self._reports.values())) > self._failed_sum:
+            self._failures, self._failed_sum = 0, done
+        for node, report in self._reports.items():
+            if report.broken and report.generation == orders.generation:
+                self._broken = f"{self._names[node]}: {report.broken}"
+                self._failures += 1
+                links = orders.links
+                if self._failures % FAILURES_MAX == 0:
+                    links = replace(self._facts.links, is_star=not links.is_star)
+                self._new_generation(links=links)
+                break
+        return self._orders.is_paused or self._failures > 0
+
+    def _review(self) -> None:
+        self._pace = pace_of(self._orders, self._reports)
+        links, orders = self._facts.links, self._orders
+        is_complete = all(node in self._facts.members for node in orders.nodes)
+        is_new = links.cells != orders.links.cells and len(orders.nodes) > 2
+        if is_complete and is_new and are_clearly_faster(links, orders):
+            self._new_generation(links=links)
+
+    def _new_generation(self, **fields: object) -> None:
+        self._change(generation=self._orders.generation + 1, is_paused=True, repair=None, **fields)
+
+    # -- lost nodes -------------------------------------------------------------------------------
+
+    def _check_silences(self) -> None:
+        for node, silence in self.silences.items():
+            silence.ticks = 0 if self._is_dispensable(node) else silence.ticks + 1
+            is_started = bool(self._orders.placement)
+            has_choice = not is_started or self._can_restart or self._can_spare(node)
+            if cause := silence.verdict(REPLACEABLE_S if has_choice else SILENCE_MAX_S):
+                self._dead.add(node)
+                if is_started:
+                    self._lose(node, RankFailure(f"{self._ranks_text(node)} lost: {cause}"))
+                else:
+                    self._inform(f"note: {self._names[node]} is left out, because {cause}")
+                    self._dismiss([node])
+                return
+
+    def _is_dispensable(self, node: NodeId) -> bool:
+        states = self._reports[node].ranks if node in self._reports else ()
+        done = min((report.done.count for report in self._reports.values()), default=0)
+        return bool(states) and all(s.has_finished and s.requests <= done for s in states)
+
+    @property
+    def _can_restart(self) -> bool:
+        return self.launch.restarts < self._orders.options.restarts_max
+
+    def _can_spare(self, node: NodeId) -> bool:
+        orders = self._orders
+        remaining = len(orders.placement) - len(orders.lost) - len(orders.ranks_on(node))
+        return node != self._me and 0 < orders.options.ranks_min <= remaining
+
+    def _lose(self, node: NodeId, failure: RankFailure) -> None:
+        orders = self._orders
+        if failure.is_final:
+            self.end(failure)
+        elif self._is_dispensable(node):
+            return
+        elif self._can_spare(node):
+            self._inform(
+                f"warning: {failure.text}\nThe run continues, and {self._ranks_text(node)} left "
+                "out. Its samples are skipped, and gathered values count rank 0 in its place."
+            )
+            self._dismiss([node])
+            self._new_generation(lost=tuple(sorted(orders.lost + orders.ranks_on(node))))
+        elif self._can_restart:
+            self._dismiss(tuple(self.silences))
+            self.launch = LaunchId(self.launch.run, self.launch.restarts + 1)
+            self._orders, self._pace = self._first_orders, None
+            self._failures = self._failed_sum = 0
+            self._inform(
+                f"warning: {failure.text}\nAll ranks start again (restart "
+                f"{self.launch.restarts} of {orders.options.restarts_max})."
+            )
+        else:
+            self.end(failure)
+
+    def _ranks_text(self, node: NodeId) -> str:
+        ranks = self._orders.ranks_on(node)
+        noun, verb = ("rank", "is") if len(ranks) == 1 else ("ranks", "are")
+        return f"{noun} {', '.join(map(str, ranks))} on {self._names[node]} {verb}"
+
+    # -- output -----------------------------------------------------------------------------------
+
+    def _change(self, **fields: object) -> None:
+        self._orders = replace(self._orders, version=self._orders.version + 1, **fields)
+        self._send_orders()
+
+    def _send_orders(self) -> None:
+        """Send the orders. Nodes that have them or are silent get a short version 0 to answer."""
+        orders, short = self._orders, replace(self._orders, version=0, links=Links())
+        for node, silence in self.silences.items():
+            needs_all = not orders.placement or (
+                self._reports[node].version < orders.version and not silence.exceeds(NOTICEABLE_S)
+            )
+            self._out.append(fx.Send(node, self.launch, orders if needs_all else short))
+
+    def _dismiss(self, nodes: Collection[NodeId]) -> None:
+        for node in nodes:
+            del self.silences[node]
+            self._reports.pop(node, None)
+            self._out.append(fx.Send(node, self.launch, Dismissal()))
+
+    def _inform(self, news: str | RankStatus) -> None:
+        self._out.append(fx.Inform(self.launch.run, news))
+
+    def _publish_status(self) -> None:
+        orders, state = self._orders, RunState.RUNNING
+        if not orders.placement:
+            is_behind = self._facts.turn not in {None, self.launch.run}
+            state = RunState.QUEUED if is_behind else RunState.STARTING
+        waits_for = "" if self.has_ended else self._wait_text(state)[:TEXT_CHARS_MAX]
+        restarts = self.launch.restarts
+        status = RankStatus(state, waits_for, orders.machines, orders.lost, restarts, self._pace)
+        if status != self._status:
+            self._status = status
+            self._inform(status)
+
+    def _wait_text(self, state: RunState) -> str:
+        if silent := [self._names[n] for n, s in self.silences.items() if s.exceeds(NOTICEABLE_S)]:
+            return f"a response from {', '.join(silent)}"
+        if state is RunState.QUEUED:
+            return f"{self._facts.turn}, which is ahead of it in the queue"
+        if state is RunState.RUNNING:
+            is_stuck = self._failures >= FAILURES_MAX
+            return f"a working connection ({self._broken})" if is_stuck else ""
+        if not self.silences:
+            return "a quorum, to enter the queue" if self._ticks > _NEW_LINKS_TICKS else ""
+        if busy := [self._names[n] for n, report in self._reports.items() if not report.version]:
+            return f"the end of another run on {', '.join(busy)}"
+        return self._facts.progress and f"the members ({self._facts.progress})"

@@ -1,0 +1,90 @@
+"""The inputs and the effects of the rank state machines."""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.log.history import RankStatus
+from greedw_p2p.ranks.records import LaunchId, Links, Orders, RankContent, RankFailure, Repair
+from greedw_p2p.ranks.sums import Sum
+
+
+class ClusterFacts(msgspec.Struct, frozen=True):
+    """The node's knowledge of its cluster at a tick.
+
+    Attributes:
+        members: the names of the members that are up, in the order of the config.
+        turn: the running job, or else the head of the queue.
+        has_new_links: whether the first measurements of a link are in progress.
+        progress: the data transfers and installations for ``turn``, if any.
+    """
+
+    members: Mapping[NodeId, str]
+    turn: JobId | None = None
+    links: Links = Links()
+    has_new_links: bool = False
+    progress: str = ""
+
+
+class Send(msgspec.Struct, frozen=True):
+    """Send a message to a node, which may be this one."""
+
+    to: NodeId
+    launch: LaunchId
+    content: RankContent
+
+
+class Prepare(msgspec.Struct, frozen=True):
+    """Fetch the program, its data and its packages."""
+
+    launch: LaunchId
+    origin: NodeId
+    orders: Orders
+
+
+class StartRanks(msgspec.Struct, frozen=True):
+    """Start this node's ranks."""
+
+    orders: Orders
+
+
+class BeginSum(msgspec.Struct, frozen=True):
+    """Take part in the sum with a number from 1, or in a repair, which has the number 0."""
+
+    orders: Orders
+    number: int
+    subject: Sum | Repair
+
+
+class AbortSum(msgspec.Struct, frozen=True):
+    """End the running sum."""
+
+
+class Deliver(msgspec.Struct, frozen=True):
+    """Give the result of the sum or repair that has just finished to this node's ranks."""
+
+    number: int
+    lost: tuple[int, ...]
+
+
+class Release(msgspec.Struct, frozen=True):
+    """End this node's ranks, and free the launch's resources."""
+
+
+class Inform(msgspec.Struct, frozen=True):
+    """Give a line or a new status to a run's user."""
+
+    run: JobId
+    news: str | RankStatus
+
+
+class RunEnded(msgspec.Struct, frozen=True):
+    """A local run has ended."""
+
+    run: JobId
+    failure: RankFailure | None
+
+
+HostEffect = StartRanks | BeginSum | AbortSum | Deliver
+RankEffect = Send | Prepare | HostEffect | Release | Inform | RunEnded
