@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from greedw_p2p.testing import ranks
 from greedw_p2p.testing.faults import KINDS
 from greedw_p2p.testing.mutants import mutant_named
 from greedw_p2p.testing.profiles import profile_named, profile_of
@@ -88,11 +89,17 @@ class CampaignTotals:
 
 def run_seed(campaign: CampaignSpec, seed: int) -> RunOutcome:
     """Run one seed."""
+    if campaign.profile == ranks.PROFILE:
+        return ranks.run_ranks(seed, campaign.nodes)
     return run(campaign.run_plan(seed))
 
 
 def explain_failure(campaign: CampaignSpec, outcome: RunOutcome, *, minimize: bool) -> Failure:
     """Return a failed run's report, with a minimal set of faults if ``minimize`` is set."""
+    if campaign.profile == ranks.PROFILE:  # its faults are not planned, so none can be removed
+        replay = f"greedw simulate --profile ranks --seeds {outcome.seed}:{outcome.seed + 1}"
+        replay += f" --nodes {campaign.nodes}" if campaign.nodes else ""
+        return Failure(outcome.seed, ranks.PROFILE, outcome.stalled, outcome.fault, replay, "", ())
     plan = campaign.run_plan(outcome.seed)
     shrunk = ""
     if minimize:

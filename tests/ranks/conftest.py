@@ -9,7 +9,7 @@ from tests.support.forked_process import ForkedPopen
 
 
 @pytest.fixture(scope="module")
-def trio(fork):  # noqa: ARG001
+def trio(fork):
     """Yield the daemons a, b and c, which a module's tests share."""
     cluster = LocalCluster(["a", "b", "c"], popen=ForkedPopen, environment=ENVIRONMENT)
     with closing(cluster):

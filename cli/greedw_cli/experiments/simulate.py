@@ -14,6 +14,7 @@ from greedw_cli.experiments.simulation_pool import SimulationPool
 from greedw_cli.experiments.simulation_progress import SimulationProgress
 from greedw_daemon.system.cgroup_limits import processors
 from greedw_p2p.errors import Exit
+from greedw_p2p.testing import ranks
 from greedw_p2p.testing.campaign import (
     CampaignSpec,
     CampaignTotals,
@@ -73,7 +74,7 @@ ProfileName = Annotated[
             "available: "
         )
         + "; or ".join(f"{profile.name}: {profile.description}" for profile in NAMED_ONLY)
-        + ".",
+        + f"; or {ranks.PROFILE}: the recovery of greedw run --ranks.",
     ),
 ]
 FaultIndexes = Annotated[
@@ -189,6 +190,7 @@ class _Campaign:
         The report comes first because the user may interrupt the minimization.
         """
         should_minimize = len(self._failures) < MINIMIZED_MAX and spec.only is None
+        should_minimize &= spec.profile != ranks.PROFILE
         failure = explain_failure(spec, outcome, minimize=False)
         self._failures.append(failure)
         self._print(_failure_lines(failure), progress)
@@ -314,8 +316,13 @@ def _campaign_spec(
     seeds: str, nodes: int | None, faults: str | None, profile: str | None, only: str | None
 ) -> CampaignSpec:
     first, stop = _seed_range(seeds)
-    if profile is not None and profile_named(profile) is None:
-        names = ", ".join((_PROFILE_NAMES, *(profile.name for profile in NAMED_ONLY)))
+    if profile == ranks.PROFILE:
+        if faults is not None or only is not None:
+            raise typer.BadParameter("ranks takes no --faults or --only", param_hint="--profile")
+    elif profile is not None and profile_named(profile) is None:
+        names = ", ".join(
+            (_PROFILE_NAMES, *(profile.name for profile in NAMED_ONLY), ranks.PROFILE)
+        )
         raise typer.BadParameter(f"{profile!r} is not one of {names}", param_hint="--profile")
     return CampaignSpec(
         first, stop, profile or "", nodes, _parse_fault_kinds(faults), _parse_indexes(only)

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from greedw_cli import formatting
+from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.runs.status import RankDetails
 
 
@@ -35,3 +36,13 @@ def rank_lines(ranks: RankDetails) -> list[str]:
             "times as many samples per second, with a smaller global batch"
         )
     return lines
+
+
+def runs_with_local_ranks(status: DaemonStatus) -> list[str]:
+    """Return the runs that lose a rank if this daemon stops."""
+    own = {status.name, *status.secondaries}
+    return [
+        run.id
+        for run in status.runs
+        if run.ranks and not run.has_ended and (run.is_local or own & set(run.ranks.machines))
+    ]

@@ -26,7 +26,7 @@ from greedw_p2p.adapters.invocation import EntryPointKind, Invocation, is_instal
 from greedw_p2p.adapters.library_imports import ImportWatcher
 from greedw_p2p.adapters.local_training import LocalTrainingDetector
 from greedw_p2p.adapters.session import ResumePoint, ScriptSession
-from greedw_p2p.errors import GreedwError
+from greedw_p2p.errors import Exit, GreedwError
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.shipping.file_access import FileRecorder, start_recording
@@ -50,6 +50,8 @@ _RANK_LAUNCHERS: Final = frozenset(
     {"torchrun", "torch.distributed.run", "torch.distributed.launch", "deepspeed"}
 )
 _SIZE_VARIABLES: Final = ("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE")
+_SET_UP_REMEDIES: Final = ("--programs", "--packages", "greedw clean", "--with ")
+"""Parts of the errors that ranks would have too."""
 
 
 def install() -> None:
@@ -161,10 +163,8 @@ class _CommandProcess:
             subject = f"the launcher of {name}" if has_ranks else name
             self._refuse(
                 ProgramError(
-                    f"{subject} starts a process for each device, which is not supported",
-                    hint="greedw distributes the training of one process: greedw run SCRIPT. If "
-                    "the command starts the launcher itself, select one GPU with "
-                    "CUDA_VISIBLE_DEVICES. Each GPU takes part as a member",
+                    f"{subject} starts a process for each device, which needs --ranks",
+                    hint="to distribute the training of one process instead: greedw run SCRIPT",
                 )
             )
 
@@ -292,7 +292,21 @@ class _CommandProcess:
 
         if self._execution.mark("failed") or self._training is not None:  # once for all ranks
             with self._run_stderr():
-                report_error(str(error), getattr(error, "hint", ""))
+                report_error(str(error), self._hint_for(error))
+
+    def _hint_for(self, error: GreedwError) -> str:
+        """Return an error's hint. If the script is refused, add the command that runs it as ranks."""
+        from greedw_daemon.runs.directory import RunDirectory  # noqa: PLC0415
+
+        hint: str = getattr(error, "hint", "")
+        code = (
+            Exit.INCOMPATIBLE if isinstance(error, ProgramError) else getattr(error, "exit_code", 0)
+        )
+        needs_set_up = any(remedy in f"{error}{hint}" for remedy in _SET_UP_REMEDIES)
+        if code != Exit.INCOMPATIBLE or needs_set_up or "greedw" in sys.modules:
+            return hint
+        command = RunDirectory(self._execution.path.parent).read().command_line
+        return f"{hint}\nIf it runs under torchrun: greedw run --ranks all {command}".lstrip()
 
     def _warn(self, text: str) -> None:
         from greedw_cli.console import print_stderr  # noqa: PLC0415

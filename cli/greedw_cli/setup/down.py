@@ -10,6 +10,7 @@ from greedw_cli import formatting
 from greedw_cli.cluster.questions import AssumeYes, confirm
 from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, chosen_state_dir
+from greedw_cli.jobs.rank_text import runs_with_local_ranks
 from greedw_cli.setup.local_daemon import is_running, leave_cluster, stop_daemon
 from greedw_cli.setup.local_start import unfinished_jobs
 from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, take_down_hosts
@@ -95,6 +96,9 @@ def _leave(directory: Path, *, assume_yes: bool) -> None:
             "Leave anyway?",
             assume_yes=assume_yes,
         )
+    elif runs := runs_with_local_ranks(status):
+        text = f"leaving ends this machine's ranks of {', '.join(runs)}"
+        confirm(text, "Leave anyway?", assume_yes=assume_yes)
     leave_cluster(directory)
 
 

@@ -12,6 +12,7 @@ from typing import Final
 from greedw_cli.cluster.questions import confirm
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
+from greedw_cli.jobs.rank_text import runs_with_local_ranks
 from greedw_cli.setup.local_address import choose_host, choose_listen, public_addresses
 from greedw_cli.setup.local_daemon import (
     install_service,
@@ -173,8 +174,9 @@ def supervise(daemon: subprocess.Popen[bytes]) -> int:
 
 
 def unfinished_jobs(status: DaemonStatus) -> list[str]:
-    """Return the ids of a status's jobs that have not ended."""
-    return [job.id for job in status.jobs if not job.state.has_ended]
+    """Return the ids of a status's jobs and runs with ranks that have not ended."""
+    jobs = (job.id for job in status.jobs if not job.state.has_ended)
+    return [*jobs, *runs_with_local_ranks(status)]
 
 
 def _needs_address(directory: Path) -> bool:

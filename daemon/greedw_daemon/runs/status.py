@@ -107,8 +107,10 @@ def _rank_run_status(
     run: RunSummary, ranks: RankStatus, me: NodeId, peers: Collection[NodeId]
 ) -> RunStatus:
     """Describe a run with ranks, which has no job and cannot be continued."""
-    state, waits_for = RunState.FAILED if run.state is RunState.INTERRUPTED else run.state, ""
-    if state is RunState.RUNNING:
+    state, waits_for = run.state, ""
+    if state is RunState.INTERRUPTED:
+        state = RunState.FAILED
+    elif state is RunState.RUNNING:
         state, waits_for = ranks.state, run.waits_for or ranks.waits_for
         if run.origin != me and run.origin not in peers:
             waits_for = f"{run.machine}, which is not connected"

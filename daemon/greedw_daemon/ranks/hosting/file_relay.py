@@ -53,7 +53,7 @@ class FileRequests:
             if self._is_closed:
                 return None
             number, wait_s, replies = next(_NUMBERS), _RESEND_S / 2, self._replies
-            reply = self._waiting[number] = asyncio.get_running_loop().create_future()
+            reply = self._waiting[number] = asyncio.Future[bytes | None]()
             while not reply.done():
                 if replies == self._replies:  # otherwise the link is only slow
                     self._send(FileMessage(number, rank, payload, min(self._waiting)))

@@ -1,0 +1,49 @@
+"""Sums vectors through the daemon without PyTorch: plain_sums.py SUMS [FAULT].
+
+Rank 1 has the fault at the third sum. 0 sums means: until the file "enough" exists.
+"""
+
+import hashlib
+import os
+import sys
+import time
+from pathlib import Path
+
+import numpy as np
+from greedw_daemon.ranks.files.records import HookSettings
+
+from greedw_daemon.ranks.connection import SumConnection
+from greedw_p2p.ranks.sums import SumKind
+from greedw_p2p.record import unpack
+
+scratch = Path(os.get_exec_path()[0]).parent
+settings = unpack((scratch / "settings").read_bytes(), HookSettings).rank
+connection, rank = SumConnection(settings), settings.rank
+count, fault = int(sys.argv[1]), "".join(sys.argv[2:]) if rank == 1 else ""
+digest, step, is_enough = hashlib.sha256(), 0, False
+
+
+def vector(of, size):
+    return np.random.default_rng([of, step]).random(size, np.float32)
+
+
+while not is_enough:
+    step += 1
+    size = (16, 5_000, 300_000)[step % 3]
+    if step == 3 and (fault == "crash" or (fault == "crash-once" and not settings.restarts)):
+        sys.exit("out of \x1b[31mluck")
+    if step == 3 and fault == "exit":
+        sys.exit()
+    if step == 3 and fault == "other":
+        size = 1_000_000
+    time.sleep(0.3 if fault == "slow" else 0.01)
+    own = np.frombuffer(connection.input, np.float32)[:size]
+    own[:] = vector(rank, size)
+    own[0] = rank == 0 and (step == count or (not count and os.path.exists("enough")))
+    data, lost = connection.sum(SumKind.FLOAT32, own.nbytes, f"a sum of {size} values", 300)
+    result = np.frombuffer(data, np.float32)
+    expected = sum(vector(one, size) for one in range(settings.world_size) if one not in lost)
+    assert np.allclose(result[1:], expected[1:]), f"sum {step} is wrong"
+    digest.update(result)
+    is_enough = result[0] > 0
+    sys.stdout.write(f"step {step} lost {lost} {digest.hexdigest()}\n")

@@ -1,0 +1,243 @@
+"""The life cycle and the faults of runs with ranks, on real daemons and without PyTorch."""
+
+import re
+import shutil
+import signal
+import socket
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+from greedw_daemon.harness.cluster import LocalCluster
+from tests.scripts.conftest import ENVIRONMENT, WAIT_S
+from tests.shell.conftest import closing
+from tests.support.forked_process import ForkedPopen
+from tests.support.relay_network import RelayNetwork
+
+SCRIPT = "plain_sums.py"
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path, monkeypatch):
+    (project := tmp_path / "project").mkdir()
+    shutil.copy(Path(__file__).parent / "samples" / SCRIPT, project)
+    monkeypatch.chdir(project)
+
+
+@pytest.fixture
+def run(greedw):
+    def run_on(cluster, *words):
+        return greedw("run", "--state-dir", cluster.first.state_dir, *words, limit_s=WAIT_S)
+
+    return run_on
+
+
+class EndlessRun:
+    """A run that sums until ``finish``."""
+
+    def __init__(self, start_greedw, cluster, *options, name="a"):
+        self._cluster, self._path = cluster, Path(f"../{name}.log")
+        with self._path.open("w") as file:
+            words = "--state-dir", cluster.daemons[name].state_dir, "--ranks", "all", *options
+            self.process = start_greedw("run", *words, SCRIPT, 0, stdout=file, stderr=file)
+
+    @property
+    def output(self):
+        return self._path.read_text()
+
+    def wait_for(self, text, count=1):
+        deadline_s = time.monotonic() + WAIT_S
+        while self.output.count(text) < count:
+            assert self.process.poll() is None, self.output[-3000:]
+            assert time.monotonic() < deadline_s, self.output[-3000:]
+            time.sleep(0.05)
+
+    def proceed(self):
+        self.wait_for("step ", self.output.count("step ") + 10)
+
+    def finish(self):
+        Path("enough").touch()
+        assert self.process.wait(WAIT_S) == 0, self.output[-3000:]
+        return re.findall("step .*", self.output)
+
+
+def rank_processes(cluster):
+    found = []
+    for process in psutil.process_iter(["cmdline", "cwd"]):
+        places = Path.cwd(), *(daemon.state_dir for daemon in cluster.daemons.values())
+        is_ours = any(Path(process.info["cwd"] or "/").is_relative_to(one) for one in places)
+        if is_ours and (process.info["cmdline"] or [])[1:2] == [SCRIPT]:
+            found.append(process)
+    return found
+
+
+def wait_until(condition):
+    deadline_s = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.1)
+
+
+def test_more_ranks_than_nodes_get_every_sum(run, trio):
+    done = run(trio, "torchrun", "--nproc_per_node", 4, SCRIPT, 6)
+
+    assert done.code == 0, done
+    assert "step 6 lost ()" in done.out
+    assert "4 ranks on a (2), b and c. The global batch is 4 times" in done.err
+
+
+def test_the_summary_and_the_status_name_the_slowest_rank(run, greedw, trio):
+    done = run(trio, "--ranks", "all", "--without", "c", SCRIPT, 12, "slow")
+
+    assert done.code == 0, done
+    assert "2 ranks on a and b" in done.err
+    wait_until(lambda: trio.daemons["c"].status()["runs"][-1]["state"] == "finished")
+    for text in (done.err, greedw("status", "--state-dir", trio.daemons["c"].state_dir).out):
+        assert "ank 1 on b is the slowest: the others are idle" in text
+        assert "--without b would train about" in text
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("crash", r"rank 1 on b ended with exit status 1. Its last output:(.|\n)*out of .*luck"),
+        ("exit", "calls a sum of 16 values, but rank 1 on b has exited"),
+        ("other", "(?=.*a sum of 16 values).*rank 1 on b calls a sum of 1000000 values"),
+    ],
+)
+def test_a_faulty_rank_ends_the_run_with_its_cause(run, trio, fault, message):
+    done = run(trio, "--ranks", 2, SCRIPT, 6, fault)
+
+    assert done.code == 1, done
+    assert re.search(message, done.err), done
+    assert "\x1b" not in done.err
+    assert "step 3" not in done.out
+    wait_until(lambda: not rank_processes(trio))
+
+
+def test_a_run_restarts_only_as_often_as_allowed(run, trio):
+    once = run(trio, "--ranks", 2, "--max-restarts", 2, SCRIPT, 4, "crash-once")
+    always = run(trio, "--ranks", 2, "--max-restarts", 1, SCRIPT, 4, "crash")
+
+    assert (once.code, once.out.count("step 1 "), once.out.count("step 4 ")) == (0, 2, 1), once
+    assert (always.code, always.out.count("step 1 ")) == (1, 2), always
+
+
+def test_ranks_without_any_collective_are_an_error(run, trio):
+    Path("alone.py").write_text("")
+
+    done = run(trio, "--ranks", 2, "alone.py")
+
+    assert done.code == 1, done
+    assert "each has worked on its own copy" in done.err
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (("--ranks", "0"), "must be all, or a number"),
+        (("--ranks", "2", "--min-ranks", "3"), "must be at most 2"),
+        (("--max-restarts", "1"), "applies only with --ranks"),
+        (("--ranks", "2", "--together"), "does not apply to ranks"),
+        (("--ranks", "2", "--without", "a"), "rank 0 runs here"),
+        (("--ranks", "2", "--without", "x"), "no member is named 'x'"),
+    ],
+)
+def test_wrong_options_are_refused(run, trio, options, message):
+    done = run(trio, *options, SCRIPT, 1)
+
+    assert done.code != 0
+    assert message in done.err, done
+
+
+def test_jobs_and_ranks_share_the_queue_and_stop_ends_all_ranks(greedw, start_greedw, trio):
+    at_c = "--state-dir", trio.daemons["c"].state_dir
+    first = EndlessRun(start_greedw, trio)
+    first.proceed()
+    first.process.send_signal(signal.SIGINT)
+    assert first.process.wait(WAIT_S) == 130
+    ranks = rank_processes(trio)
+    assert [rank.net_connections("inet") for rank in ranks] == [[]] * 3
+    assert greedw("train", "mnist-2nn", "--epochs", 1, "--detach", *at_c, limit_s=WAIT_S).code == 0
+    second = EndlessRun(start_greedw, trio, name="b")
+    second.wait_for("which is ahead of it in the queue")
+    assert trio.first.newest_job()["state"] == "queued"
+
+    stopped = greedw("stop", *at_c, limit_s=WAIT_S)
+    second.proceed()
+
+    assert re.fullmatch(r"The run plain-sums-\w+ is stopped.\n", stopped.out), stopped
+    assert trio.first.newest_job()["state"] == "finished"
+    assert not any(rank.is_running() for rank in ranks)
+    assert "3 ranks on b, a and c" in second.output
+    second.finish()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork")
+def test_broken_connections_and_frozen_daemons_change_no_sum(start_greedw):
+    network = RelayNetwork("abc")
+    cluster = LocalCluster("abc", environment=ENVIRONMENT, network=network, popen=ForkedPopen)
+    with closing(cluster):
+        cluster.start()
+        cluster.form()
+        endless = EndlessRun(start_greedw, cluster)
+        for one, others in (("a", "bc"), ("b", "ac"), ("c", "b")):
+            endless.proceed()
+            network.cut(one, others)
+            network.cut(others, one)
+            time.sleep(0.3)
+            network.heal()
+        for name in "ab":
+            endless.proceed()
+            cluster.daemons[name].freeze()
+            time.sleep(4)
+            if name == "b":
+                endless.wait_for("Waiting for a response from b")
+            cluster.daemons[name].thaw()
+        endless.proceed()
+
+        lines = endless.finish()
+
+    assert [line.split()[1:4] for line in lines] == [
+        [str(step), "lost", "()"] for step in range(1, len(lines) + 1)
+    ]
+
+
+@pytest.mark.slow
+def test_a_run_continues_without_dead_daemons_down_to_its_minimum(start_greedw, form):
+    cluster = form(*"abc", **dict.fromkeys("abc", ENVIRONMENT))
+    endless = EndlessRun(start_greedw, cluster, "--min-ranks", 2)
+    endless.proceed()
+
+    cluster.daemons["b"].kill()
+    endless.wait_for("lost (1,)", 5)
+    cluster.daemons["c"].signal(signal.SIGTERM)
+
+    assert endless.process.wait(WAIT_S) == 1
+    assert "warning: rank 1 on b is lost: its daemon has died" in endless.output
+    assert "error: the daemon on c was stopped" in endless.output
+    wait_until(lambda: not rank_processes(cluster))
+
+
+@pytest.mark.slow
+def test_ranks_run_on_machines_that_cannot_connect_to_each_other(start_greedw, form):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        hidden = ENVIRONMENT | {"GREEDW_ADVERTISE": f"127.0.0.1:{closed.getsockname()[1]}"}
+        cluster = form(*"abc", a=ENVIRONMENT, b=hidden, c=hidden)
+        endless = EndlessRun(start_greedw, cluster, name="b")
+        endless.proceed()
+        endless.finish()
+
+    assert "3 ranks on b, a and c" in endless.output
+
+
+def test_a_member_without_permission_fails_the_run_with_the_remedies(run, form):
+    done = run(form("a", "b"), "--ranks", "all", SCRIPT, 1)
+
+    assert done.code == 1
+    assert "b cannot run it: b does not run programs submitted on other machines" in done.err
+    assert "To run without it: --without b" in done.err

@@ -1,0 +1,103 @@
+"""The pure part of runs with ranks: simulated faults, planted bugs, placement and pace."""
+
+import pytest
+from msgspec.structs import replace
+
+from greedw_p2p.log.history import RankPace, RankStatus, RunState
+from greedw_p2p.ranks import coordinator
+from greedw_p2p.ranks import effects as fx
+from greedw_p2p.ranks.coordinator import Coordinator
+from greedw_p2p.ranks.node import RankNode
+from greedw_p2p.ranks.pace import pace_of
+from greedw_p2p.ranks.participant import Participant
+from greedw_p2p.ranks.records import LaunchId, Orders, RankOptions, Report
+from greedw_p2p.ranks.silence import Silence
+from greedw_p2p.testing.campaign import CampaignSpec, run_seed
+from greedw_p2p.testing.ranks import run_ranks
+
+NAMES = {name * 32: name for name in "abc"}
+A, B, C = NAMES
+
+
+def test_simulated_runs_keep_their_invariants_and_repair_results():
+    outcomes = [run_seed(CampaignSpec(0, 0, "ranks"), seed) for seed in range(150)]
+
+    assert [(one.seed, one.fault) for one in outcomes if one.fault] == []
+    assert sum(one.recoveries for one in outcomes) > 100
+    assert run_ranks(7) == outcomes[7]
+
+
+def repair_without_lost_ranks(self, original=Coordinator._repair):
+    repair = original(self)
+    return repair and replace(repair, done=replace(repair.done, lost=self._orders.lost))
+
+
+def ignore_pause(self, orders, original=Participant.on_orders):
+    original(self, replace(orders, is_paused=False))
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "bug"),
+    [
+        (Coordinator, "_repair", lambda _: None),
+        (Coordinator, "_repair", repair_without_lost_ranks),
+        (Coordinator, "_can_spare", lambda self, node: node != self._me),
+        (Participant, "on_orders", ignore_pause),
+        (Silence, "verdict", lambda self, _: "silent" * self.exceeds(10)),
+        (coordinator, "disagreement", lambda *_: None),
+    ],
+)
+def test_the_simulator_detects_a_planted_bug(monkeypatch, owner, name, bug):
+    monkeypatch.setattr(owner, name, bug)
+
+    assert any(run_ranks(seed).fault for seed in range(300))
+
+
+def start(ranks=0, gpus="", without=(), turn="run"):
+    """Let ready nodes answer the first orders; return the news for the user."""
+    node = RankNode(A, "a", has_gpu="a" in gpus)
+    node.submit("run", Orders(1, b"", 0, RankOptions(ranks)), without)
+    node.tick(fx.ClusterFacts(NAMES, turn))
+    for to in [effect.to for effect in node.effects if isinstance(effect, fx.Send)]:
+        node.on_message(to, LaunchId("run", 0), Report(1, NAMES[to] in gpus, is_ready=True))
+    return [effect.news for effect in node.effects if isinstance(effect, fx.Inform)]
+
+
+@pytest.mark.parametrize(
+    ("options", "machines"),
+    [
+        ({}, "abc"),
+        ({"ranks": 2}, "ab"),
+        ({"ranks": 5}, "abcab"),
+        ({"without": [B]}, "ac"),
+        ({"ranks": 2, "gpus": "c"}, "ac"),
+        ({"gpus": "ac"}, "ac"),
+    ],
+)
+def test_ranks_are_dealt_to_the_nodes_with_gpus_first(options, machines):
+    assert start(**options)[-1].machines == tuple(machines)
+
+
+def test_a_node_without_a_gpu_is_left_out_with_a_note():
+    assert "note: b is left out, because it has no GPU" in start(gpus="ac")
+
+
+def test_a_run_waits_for_its_turn():
+    waits_for = "earlier, which is ahead of it in the queue"
+
+    assert start(turn="earlier") == [RankStatus(RunState.QUEUED, waits_for)]
+
+
+@pytest.mark.parametrize(
+    ("summing", "expected"),
+    [
+        ((80, 10, 80), RankPace(1, 70, 10, ("b",), 222)),
+        ((30, 30, 10), RankPace(2, 20, 10, (), 100)),
+        ((90, 5, 10), RankPace(1, 45, 5, ("b", "c"), 222)),
+    ],
+)
+def test_the_pace_advises_leaving_out_machines_only_for_a_higher_throughput(summing, expected):
+    orders = Orders(2, b"", 0, RankOptions(), (A, B, C), tuple("abc"))
+    reports = (Report(elapsed_us=100, summing_us=one) for one in summing)
+
+    assert pace_of(orders, dict(zip(NAMES, reports, strict=True))) == expected
