@@ -1,6 +1,7 @@
 """The layout of a gradient whose matrices are replaced by low-rank factors."""
 
 import math
+from collections.abc import Sequence
 
 from greedw_p2p.limits import RANKS
 from greedw_p2p.programs.flat_layout import ArrayLocation, FlatLayout
@@ -8,9 +9,13 @@ from greedw_p2p.reduction.layout import ELEMENT_BYTES
 
 
 def matrix_shape(location: ArrayLocation, rank: int) -> tuple[int, int] | None:
-    """Return an array's shape as a matrix; None unless its factors have at most half its size."""
-    shape = location.shape
-    if location.settings is None or len(shape) < 2 or not math.prod(shape):
+    """Return the ``compressible_shape`` of a trained array."""
+    return None if location.settings is None else compressible_shape(location.shape, rank)
+
+
+def compressible_shape(shape: Sequence[int], rank: int) -> tuple[int, int] | None:
+    """Return a shape as a matrix; None unless its factors have at most half its size."""
+    if len(shape) < 2 or not math.prod(shape):
         return None
     rows, columns = shape[0], math.prod(shape[1:])
     return (rows, columns) if 2 * rank * (rows + columns) <= rows * columns else None

@@ -295,7 +295,7 @@ class _CommandProcess:
                 report_error(str(error), self._hint_for(error))
 
     def _hint_for(self, error: GreedwError) -> str:
-        """Return an error's hint. If the script is refused, add the command that runs it as ranks."""
+        """Return an error's hint. For a refusal, add the command that runs the script as ranks."""
         from greedw_daemon.runs.directory import RunDirectory  # noqa: PLC0415
 
         hint: str = getattr(error, "hint", "")

@@ -30,7 +30,6 @@ class RankSettings(_Message, frozen=True):
         restarts: the number of earlier starts of this run.
         may_lose_ranks: whether the run continues without a dead rank.
         device: the daemon's setting, such as ``auto`` or ``cpu``. At most one GPU is visible.
-        sum_s_per_mib: the predicted time of a large sum.
     """
 
     state_dir: bytes
@@ -42,7 +41,6 @@ class RankSettings(_Message, frozen=True):
     may_lose_ranks: bool = False
     is_fastest: bool = False
     device: str = "auto"
-    sum_s_per_mib: float = 0.0
     threads: int = 1
 
     @property

@@ -39,10 +39,12 @@ def install(
 
         sums = channel.SumChannel(settings, before_collective, after_collective)
         backend.replace_backends(sums, guards.TrainingGuard(sums))
+        if settings.is_fastest and settings.world_size > 1:
+            from greedw_daemon.ranks.fastest import ddp_hook  # noqa: PLC0415
+
+            ddp_hook.install(sums)
 
     _replace_launcher(settings)
-    if (neighbors := settings.machines.count(settings.machines[settings.rank])) > 1:
-        os.environ.setdefault("OMP_NUM_THREADS", str(max((os.cpu_count() or 1) // neighbors, 1)))
     after_import("torch", adapt_torch)
     after_import("torch.distributed.launcher.api", _replace_agent)
     adapt_frameworks(settings.world_size, partial(_notify, settings))

@@ -24,12 +24,10 @@ from greedw_daemon.worker.resources import resolve_threads, threads_per_node
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, GreedwError
 from greedw_p2p.ids import NodeId
-from greedw_p2p.limits import MIB, TEXT_CHARS_MAX
+from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.ranks import effects as fx
 from greedw_p2p.ranks.participant import Participant
 from greedw_p2p.ranks.records import FileMessage, Orders, RankContent, RankFailure, RankNotice
-from greedw_p2p.ranks.sums import SUM_BYTES_MAX
-from greedw_p2p.ranks.trees import trees_for
 from greedw_p2p.wire.messages import JobExpected
 
 SCRATCH_PREFIX: Final = ".rank-"
@@ -177,7 +175,6 @@ class HostedLaunch:
         self.summation.open(orders)
         context, options, ranks = self._context(), orders.options, orders.ranks_on(self._me)
         threads = resolve_threads(threads_per_node(context.worker_threads, len(ranks)))
-        sum_ns = trees_for(orders, SUM_BYTES_MAX).predicted_ns
         for rank in ranks:
             settings = protocol.RankSettings(
                 os.fsencode(context.state_dir.absolute()),
@@ -189,7 +186,6 @@ class HostedLaunch:
                 may_lose_ranks=0 < options.ranks_min < len(orders.placement),
                 is_fastest=options.is_fastest,
                 device=isolate_gpu(context.worker_resources.device, os.environ)[0],
-                sum_s_per_mib=sum_ns / 1e9 * MIB / SUM_BYTES_MAX,
                 threads=threads,
             )
             if rank:

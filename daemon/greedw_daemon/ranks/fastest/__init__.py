@@ -1,0 +1,1 @@
+"""``--fastest`` for an unchanged DistributedDataParallel script, as a communication hook."""

@@ -1,0 +1,187 @@
+"""Times the first steps of each DDP model, and then exchanges its gradients in the fastest way.
+
+The clock is the number of backward passes with an exchange, which DDP keeps equal on all ranks.
+"""
+
+# ruff: noqa: ANN401
+
+import time
+import weakref
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial, wraps
+from importlib import import_module
+from typing import Any, Final
+
+from greedw_daemon.ranks.distributed.channel import SumChannel, torch
+from greedw_daemon.ranks.distributed.collectives import Collective
+from greedw_daemon.ranks.fastest.compression import BucketCompressor, compressed_values
+from greedw_daemon.ranks.fastest.local_sgd import LocalSgd
+from greedw_p2p.limits import RANKS
+from greedw_p2p.plan.split_steps import SPLIT_MEMBERS_MAX
+from greedw_p2p.pytorch.model.adapter_training import adapter_obstacle
+from greedw_p2p.ranks.exchange_choice import REVIEW_STEPS, Exchange, StepCosts, choose_exchange
+
+_LATENCY_PROBES: Final = 3
+
+
+class _ModelExchange:
+    """The communication hook of one model."""
+
+    def __init__(self, model: Any, channel: SumChannel, local_sgd: LocalSgd) -> None:
+        self.script_hook: Callable[[Any], Any] | None = None
+        self._module, self._group = weakref.ref(model.module), model.process_group
+        self._channel, self._local_sgd = channel, local_sgd
+        self._trained = [one for one in model.module.parameters() if one.requires_grad]
+        self._exchange, self._steps, self._is_in_step = Exchange(), 0, False
+        self._costs: StepCosts | None = None
+        self._is_adapter_training: bool | None = None
+        self._compressors = defaultdict[int, BucketCompressor](BucketCompressor)
+        self._transfers_s: list[list[float]] = []
+        self._computes_s: list[float] = []
+        self._sum_ended_s = self._step_ended_s = time.perf_counter()
+
+    def note_optimizer(self, optimizer: Any) -> None:
+        """Decide at the model's first step whether local SGD would keep its loss."""
+        if self._is_adapter_training is None and (module := self._module()) is not None:
+            updated = (id(one) for group in optimizer.param_groups for one in group["params"])
+            if not set(map(id, self._trained)).isdisjoint(updated):
+                has_statistics = any(hasattr(one, "running_mean") for one in module.modules())
+                obstacle = adapter_obstacle(module, self._trained, optimizer)
+                self._is_adapter_training = not (has_statistics or obstacle)
+
+    def exchange(self, bucket: Any) -> Any:
+        """Return a future of a bucket's mean."""
+        if self.script_hook is not None:
+            return self.script_hook(bucket)
+        if not self._is_in_step:
+            self._begin_step()
+        self._is_in_step, buffer, method = not bucket.is_last(), bucket.buffer(), self._exchange
+        if method.local_steps:
+            work = self._channel.submit(lambda: None, [buffer])
+        elif method.is_int8 and not buffer.is_sparse and buffer.itemsize <= 4:
+            self._local_sgd.meet()
+            label = f"a mean of {buffer.numel():,} {method}"
+            collective = Collective(self._channel, label, self._group.timeout_s)
+            average = self._compressors[bucket.index()].average
+            task = partial(average, bucket.gradients(), method.rank, collective)
+            work = self._channel.submit(task, [buffer])
+        else:
+            work = self._exchange_exactly(buffer)
+        return work.get_future().then(lambda done: done.value()[0])
+
+    def _exchange_exactly(self, buffer: Any) -> Any:
+        is_last = not self._is_in_step
+        if self._costs is None and buffer.device.type != "cpu":
+            buffer.new_zeros(1, layout=torch.strided).item()  # wait for the device
+        ready_s = time.perf_counter()
+
+        def record(_: object) -> None:
+            began_s, self._sum_ended_s = max(ready_s, self._sum_ended_s), time.perf_counter()
+            self._transfers_s[-1].append(self._sum_ended_s - began_s)
+            if is_last:
+                self._computes_s.append(ready_s - self._step_ended_s)
+                self._step_ended_s = self._sum_ended_s
+
+        work = self._group.allreduce([buffer.div_(self._group.size())])
+        if self._costs is None:
+            work.outcome.add_done_callback(record)
+        return work
+
+    def _begin_step(self) -> None:
+        if self._exchange.local_steps:
+            self._local_sgd.meet()
+        if self._steps in REVIEW_STEPS:
+            self._review()
+        if self._costs is None:
+            self._transfers_s.append([])
+        self._steps += 1
+
+    def _review(self) -> None:
+        before, is_first = self._exchange, self._costs is None
+        costs = self._costs or self._measure()
+        is_few = self._channel.settings.world_size <= SPLIT_MEMBERS_MAX
+        if not before.rank:  # with accumulation or a gradient scaler, the first step may come late
+            costs = costs._replace(allows_local_sgd=is_few and bool(self._is_adapter_training))
+        self._costs, self._exchange = costs, choose_exchange(costs, self._steps, before)
+        if is_first or self._exchange != before:
+            self._channel.notify(f"--fastest, after step {self._steps:,}: {self._exchange}.")
+        if self._exchange.local_steps:
+            self._local_sgd.period = self._exchange.local_steps
+            if not before.local_steps:
+                self._local_sgd.add(self._module())
+
+    def _measure(self) -> StepCosts:
+        """Agree on the slowest computation, and on the transfer time without latency or waiting."""
+        collective = Collective(self._channel, "the step times", self._group.timeout_s)
+        times = torch.zeros(2, dtype=torch.int64, device="cpu")
+
+        def timed_barrier_s() -> float:
+            began_s = time.perf_counter()
+            collective.barrier()
+            return time.perf_counter() - began_s
+
+        def agree() -> None:
+            latency_s = min(timed_barrier_s() for _ in range(_LATENCY_PROBES))
+            transfer_s = min(sum(step) - latency_s * len(step) for step in self._transfers_s)
+            times[0], times[1] = int(1e6 * min(self._computes_s)), -int(1e6 * max(transfer_s, 0))
+            collective.all_reduce(times, "max")
+
+        self._local_sgd.meet()
+        self._channel.submit(agree, [times]).wait()
+        values = {r: sum(compressed_values(one, r) for one in self._trained) for r in (0, *RANKS)}
+        return StepCosts(int(times[0]), -int(times[1]), values, allows_local_sgd=False)
+
+
+class _Fastest:
+    """The hooks of a process."""
+
+    def __init__(self, channel: SumChannel) -> None:
+        self._channel, self._local_sgd = channel, LocalSgd(channel)
+        self._exchanges = weakref.WeakKeyDictionary[Any, _ModelExchange]()
+        self._has_stepped = False
+
+    def install(self) -> None:
+        ddp = torch.nn.parallel.DistributedDataParallel
+        construct, register = ddp.__init__, ddp.register_comm_hook
+
+        @wraps(construct)
+        def construct_with_hook(model: Any, *args: object, **kwargs: object) -> None:
+            construct(model, *args, **kwargs)
+            if model.process_group.size() > 1 and not model._comm_hooks:
+                exchange = _ModelExchange(model, self._channel, self._local_sgd)
+                # DDP's own method would make the hook a part of every copy of the model.
+                hook = _ModelExchange.exchange
+                torch.distributed._register_comm_hook(model.reducer, exchange, hook)
+                self._exchanges[model] = exchange
+
+        @wraps(register)
+        def register_instead(model: Any, state: object, hook: Callable[..., object]) -> None:
+            self._channel.notify("note: --fastest keeps the script's own communication hook")
+            if model in self._exchanges:
+                self._exchanges[model].script_hook = partial(hook, state)
+            else:
+                register(model, state, hook)
+
+        ddp.__init__, ddp.register_comm_hook = construct_with_hook, register_instead
+        import_module("torch.optim.optimizer").register_optimizer_step_post_hook(self._after_step)
+
+    def _after_step(self, optimizer: Any, *_: object) -> None:
+        if torch.compiler.is_compiling():
+            return
+        if self._channel.is_sharded:
+            self._channel.refuse(
+                "--fastest does not support a sharded model or optimizer, as in FSDP and ZeRO",
+                "run the script without --fastest, or with DistributedDataParallel alone",
+            )
+        if not self._has_stepped and not self._exchanges:
+            self._channel.notify("note: --fastest changes only DistributedDataParallel models")
+        self._has_stepped = True
+        for exchange in self._exchanges.values():
+            exchange.note_optimizer(optimizer)
+        self._local_sgd.after_step()
+
+
+def install(channel: SumChannel) -> None:
+    """Apply ``--fastest`` to the models that the script wraps from now on."""
+    _Fastest(channel).install()
