@@ -69,6 +69,10 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         self._timeout = timeout
 
     @property
+    def timeout_s(self) -> float:
+        return self._timeout.total_seconds()
+
+    @property
     def _device_types(self) -> list[Any]:
         gpus = [torch.device("cuda")] if torch.cuda.is_available() else []
         return gpus if gpus and self._backend == "nccl" else [torch.device("cpu"), *gpus]

@@ -3,7 +3,7 @@
 The clock is the number of backward passes with an exchange, which DDP keeps equal on all ranks.
 """
 
-# ruff: noqa: ANN401
+# ruff: noqa: ANN401, SLF001
 
 import time
 import weakref

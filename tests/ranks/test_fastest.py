@@ -1,0 +1,65 @@
+"""--fastest with ranks."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from greedw_daemon.harness.cluster import LocalCluster
+from greedw_p2p.ranks.exchange_choice import REVIEW_STEPS, Exchange, StepCosts, choose_exchange
+from tests.scripts.conftest import ENVIRONMENT, WAIT_S
+from tests.shell.conftest import closing
+from tests.support.forked_process import ForkedPopen
+from tests.support.relay_network import RelayNetwork
+
+VALUES = {0: 1024, 4: 16, 8: 32, 16: 64, 32: 128, 64: 256, 128: 512}
+
+
+def choices(transfer_us, *, allows_local_sgd=False):
+    found, costs = [Exchange()], StepCosts(1000, transfer_us, VALUES, allows_local_sgd)
+    for steps in REVIEW_STEPS:
+        found.append(choose_exchange(costs, steps, found[-1]))
+    return found[1:]
+
+
+def test_a_fast_network_stays_exact_and_a_moderate_one_gets_only_int8():
+    assert set(choices(100)) == {Exchange()}
+    assert set(choices(800)) == {Exchange(is_int8=True)}
+
+
+def test_the_compression_grows_with_the_steps_up_to_its_limit():
+    assert [one.rank for one in choices(10**6)] == [0, 0, 0, 128, 64, 32, 16, 8]
+
+
+def test_local_steps_grow_with_the_steps_up_to_their_limit():
+    periods = [one.local_steps for one in choices(10**6, allows_local_sgd=True)]
+
+    assert periods == sorted(periods)
+    assert periods[:3] == [0, 3, 6]
+    assert 16 <= periods[-1] <= 20
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork")
+def test_slow_links_keep_the_loss_and_rank_0_gets_averaged_weights(greedw, tmp_path, monkeypatch):
+    pytest.importorskip("torch")
+    shutil.copy(Path(__file__).parent / "samples" / "lossy_exchange.py", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    network = RelayNetwork("ab")
+    cluster = LocalCluster("ab", environment=ENVIRONMENT, network=network, popen=ForkedPopen)
+    with closing(cluster):
+        cluster.start()
+        cluster.form()
+        network.limit("b", 5)
+        options = "--state-dir", cluster.first.state_dir, "--ranks", "all", "--fastest"
+        done = greedw("run", *options, "lossy_exchange.py", limit_s=2 * WAIT_S)
+
+    assert list(map(json.loads, done.out.splitlines())) == [
+        ["dense", pytest.approx(1, abs=0.02), [True] * 5],
+        ["adapter", pytest.approx(1, abs=0.02), [False, True, True, True, True]],
+    ], done
+    assert "low-rank gradients" in done.err
+    assert "local SGD" in done.err
+    assert done.code == 1
+    assert "--fastest does not support a sharded model or optimizer" in done.err
