@@ -1,8 +1,9 @@
 """Time whole training commands, and compare their final held-out losses.
 
     python benchmarks/wall_clock.py
-    python benchmarks/wall_clock.py --contenders ddp,powersgd,diloco --peer-python PYTHON
+    python benchmarks/wall_clock.py --contenders powersgd,diloco --peer-python PYTHON
     python benchmarks/wall_clock.py --rows lora --contenders python,fastest --length 0.1
+    python benchmarks/wall_clock.py --rows fast4,one_slow8,slow4
     python benchmarks/wall_clock.py --report --details
 
 Needs root, iproute2, two cores, transformers and accelerate, and for ``diloco`` a ``--peer-python``
@@ -24,7 +25,7 @@ from typing import Final
 
 from contest.cells import Results, cell_text
 from contest.measurement import Measurement
-from contest.rows import CONTENDERS, MODELS, PEERS, ROWS
+from contest.rows import CONTENDERS, MODELS, ROWS, RUN_OPTIONS
 from network.bed import prepare_process
 from network.commands import BedError, check_requirements
 from network.parallel import run_tasks
@@ -52,7 +53,7 @@ def prepare(measurements: Sequence[Measurement]) -> None:
     for each in measurements:
         if each.contender == "diloco":
             steps["import torchft with --peer-python"] = each.peer_python, "import torchft"
-        if each.contender in {"greedw", "fastest"}:
+        if each.contender in RUN_OPTIONS:
             steps["compile the kernels"] = sys.executable, COMPILE_KERNELS
         if each.row.workload.name in {"finetune", "lora"}:
             steps["load MiniLM's layers"] = sys.executable, "import scale_models as m; m.finetune()"
@@ -75,7 +76,7 @@ def selection(options: argparse.Namespace) -> list[Measurement]:
     """Return the cells to measure, in an order that mixes CPU-heavy and light contenders."""
     chosen: dict[Path, Measurement] = {}
     for row in options.rows:
-        for contender in (name for name in CONTENDERS if name in options.contenders):
+        for contender in (name for name in row.contenders if name in options.contenders):
             stored = options.results.load(row, contender) if options.resume else None
             if stored is None or stored.outcome == "failed":
                 each = Measurement(row, contender, options.results, options.peer_python)
@@ -122,8 +123,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    for flag, known in (("--rows", ROWS), ("--contenders", CONTENDERS)):
-        default = [name for name in known if name not in PEERS]
+    rows = [name for name, row in ROWS.items() if "python" in row.contenders]
+    contenders = [name for name in CONTENDERS if name not in {"powersgd", "diloco"}]
+    for flag, known, default in (("--rows", ROWS, rows), ("--contenders", CONTENDERS, contenders)):
         text = f"of {','.join(known)}; default: {','.join(default)}"
         parser.add_argument(flag, type=names(known), default=default, help=text)
     parser.add_argument("--length", type=float, default=1.0, help="a factor on the number of steps")
@@ -142,6 +144,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         parser.error(f"--peer-python: {options.peer_python} is not an executable")
     options.peer_python = str(Path(python).absolute())  # the peers run in another directory
     options.rows = [ROWS[name].varied(options.length, options.seed) for name in options.rows]
+    for row in options.rows:
+        if not set(row.contenders) & set(options.contenders):
+            parser.error(f"the row {row.name} has only the contenders {','.join(row.contenders)}")
     options.results = Results(options.output.resolve())
     return options
 

@@ -1,6 +1,7 @@
 """The result of one command, its files, and the tables of all results."""
 
 import re
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -113,12 +114,16 @@ class Results:
         partial.replace(partial.with_name(CELL_FILE))
 
     def summary(self, rows: Sequence[Row]) -> str:
-        """Return the table of times and losses relative to ``python``."""
-        lines = []
+        """Return the times and losses relative to the baseline, in a table per kind of row."""
+        lines = defaultdict[tuple[str, ...], list[list[str]]](list)
         for row in rows:
-            python, *others = (self.load(row, contender) for contender in CONTENDERS)
-            lines.append([row.title, cell_text(python), *(cell_text(c, python) for c in others)])
-        return table(["workload", *CONTENDERS.values()], lines)
+            baseline, *others = (self.load(row, contender) for contender in row.contenders)
+            texts = cell_text(baseline), *(cell_text(cell, baseline) for cell in others)
+            lines[row.contenders].append([row.title, *texts])
+        return "\n".join(
+            table(["workload", *(CONTENDERS[name] for name in names)], lines[names])
+            for names in lines
+        )
 
     def details(self, rows: Sequence[Row]) -> str:
         """Return a table with a line for each command that has taken a step."""
@@ -134,22 +139,22 @@ class Results:
                 "-" if cell.contention.waited is None else f"{100 * cell.contention.waited:.0f} %",
             ]
             for row in rows
-            for contender in CONTENDERS
+            for contender in row.contenders
             if (cell := self.load(row, contender)) and cell.training
         )
         return table(_DETAILS, lines)
 
 
-def cell_text(cell: Cell | None, python: Cell | None = None) -> str:
-    """Return a cell's time and loss, relative to ``python`` if that has finished."""
+def cell_text(cell: Cell | None, baseline: Cell | None = None) -> str:
+    """Return a cell's time and loss, relative to ``baseline`` if that has finished."""
     if cell is None:
         return "not measured"
-    if python is None or python.loss is None:
+    if baseline is None or baseline.loss is None:
         time, loss = f"{cell.total_s:,.0f} s", cell.loss and f"loss {cell.loss:.3f}"
     else:
-        time = f"{cell.total_s / python.total_s:.2f}"
+        time = f"{cell.total_s / baseline.total_s:.2f}"
         # Adding 0 turns a negative zero into a positive one.
-        loss = cell.loss and f"{round(100 * (cell.loss / python.loss - 1), 1) + 0:+.1f} %"
+        loss = cell.loss and f"{round(100 * (cell.loss / baseline.loss - 1), 1) + 0:+.1f} %"
     mark = " †" if cell.contention.is_distorting else ""
     return {
         "finished": f"{time}, {loss or 'diverged'}{mark}",

@@ -14,12 +14,12 @@ from typing import Final
 
 from contest.cells import Cell, Results
 from contest.contention import LoadMeter, Pass, parse_passes
-from contest.rows import MODELS, PEERS, Row
+from contest.rows import MODELS, PEERS, RUN_OPTIONS, Row
 from greedw_p2p.errors import DaemonError
 from network.bed import Bed
 from network.cluster import BedCluster, CommandError
 from network.commands import BedError
-from network.peers import clean_environment, rank_commands
+from network.peers import clean_environment, torchrun_commands
 
 VARIABLES: Final = (
     "OMP_NUM_THREADS=1",
@@ -33,7 +33,7 @@ START_S: Final = 20.0
 """The next command starts after this time, or after this command's first step."""
 
 ALLOWANCE_S: Final = 300.0
-"""A command times out this long after the time that the steps take under ``python``."""
+"""A command times out this long after the longest expected time of its steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,12 +68,12 @@ class Measurement:
         return cell
 
     def _run(self, bed: Bed, cell: Cell, on_started: Callable[[], None]) -> None:
+        script = self.row.script(self.contender)
         if self.contender == "python":
-            command = [*bed.command_prefix(0), sys.executable, *self.row.script()]
+            command = [*bed.command_prefix(0), sys.executable, *script]
             self._time(bed, [command], cell, on_started)
         elif self.contender in PEERS:
-            words = self.row.peer_arguments(self.contender)
-            commands = rank_commands(bed, self.peer_python, "whole_training", words)
+            commands = torchrun_commands(bed, self.peer_python, script)
             self._time(bed, commands, cell, on_started)
         else:
             with BedCluster(bed, encrypts=True) as cluster:
@@ -81,8 +81,7 @@ class Measurement:
                     daemon.prefix += self._prefix(machine)
                     daemon.log_path = self.directory / daemon.log_path.name
                 cluster.form(LINKS_S)
-                options = ["--fastest"] * (self.contender == "fastest")
-                command = cluster.command_line(0, "run", *options, *self.row.script())
+                command = cluster.command_line(0, "run", *RUN_OPTIONS[self.contender], *script)
                 self._time(bed, [command], cell, on_started)
                 cell.status = cluster.answer(0, "jobs")
                 for path in cluster.daemons[0].state_dir.glob("metrics/*.jsonl"):
@@ -104,7 +103,8 @@ class Measurement:
     ) -> None:
         project, output = bed.scratch / "project", self.directory / "output.txt"
         project.mkdir()
-        for name in (self.row.script()[0], "emulated_gpu.py"):
+        scripts = {self.row.script(contender)[0] for contender in ("python", self.contender)}
+        for name in (*scripts, "emulated_gpu.py"):
             shutil.copy(MODELS / name, project)
         with contextlib.ExitStack() as stack:
             sink = stack.enter_context(output.open("ab"))
@@ -140,7 +140,11 @@ class Measurement:
 
     def _has_ended(self, cell: Cell, codes: Sequence[int | None], python_step_s: float) -> bool:
         """Return whether the measurement is over, and then set the cell's outcome."""
-        steps = self.row.workload.steps
+        steps, longest_step_s = self.row.workload.steps, python_step_s
+        may_project = self.row.may_project and self.contender in PEERS
+        if not self.row.may_project:
+            # A ring sends each float32 gradient up to twice over the slowest link.
+            longest_step_s += 2 * 32 * self.row.workload.parameters / (self.row.mbit * 1e6)
         if any(codes):
             raise CommandError("\n".join([f"the exit codes are {codes}:", *cell.notes[-20:]]))
         if None not in codes:
@@ -150,9 +154,9 @@ class Measurement:
             if self.row.is_emulated and batches < steps:
                 raise CommandError(f"the emulated GPUs computed only {batches} of {steps} batches")
             cell.outcome = "finished"
-        elif self.contender in PEERS and (total_s := cell.projected_s(steps, python_step_s)):
+        elif may_project and (total_s := cell.projected_s(steps, python_step_s)):
             cell.outcome, cell.total_s = "projected", total_s
-        elif cell.total_s > steps * python_step_s + ALLOWANCE_S:
+        elif cell.total_s > steps * longest_step_s + ALLOWANCE_S:
             cell.outcome = "timed out"
         else:
             return False

@@ -2,11 +2,12 @@
 
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Self
+from typing import ClassVar, Final, Self
 
-from network.topology import QUEUE_MS, Node, Topology
+from network.topology import QUEUE_MS, Node, Topology, load
 
 MODELS: Final = Path(__file__).parent.parent / "models"
+DISTRIBUTED_SCRIPT: Final = "distributed_training.py"
 UNEMULATED: Final = "minilm"
 GPU_SPEEDS: Final = (1.0, 1.0, 0.5, 0.5)
 FIXED_FRACTION: Final = 0.05
@@ -19,8 +20,17 @@ CONTENDERS: Final = {
     "ddp": "DDP",
     "powersgd": "DDP with PowerSGD",
     "diloco": "torchft DiLoCo",
+    "ranks": "`greedw run --ranks all`",
+    "ranks-fastest": "`greedw run --ranks all --fastest`",
 }
 PEERS: Final = ("ddp", "powersgd", "diloco")
+RUN_OPTIONS: Final = {
+    "greedw": (),
+    "fastest": ("--fastest",),
+    "ranks": ("--ranks", "all"),
+    "ranks-fastest": ("--ranks", "all", "--fastest"),
+}
+"""The options of the contenders that use ``greedw run``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +48,8 @@ class Workload:
 
     real_step_s: float
     real_parameters: int
+    checkpoints: int = 2
+    """The number of evaluations, each with a checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,12 +59,17 @@ class Row:
     name: str
     workload: Workload
     real_mbit: int
-    powersgd_rank: int
-    diloco_steps: int
+    powersgd_rank: int = 0
+    diloco_steps: int = 0
     delay_s: float = 0.0
     """The one-way delay between two pairs of machines."""
 
     seed: int = 1
+    may_project: bool = True
+    """Whether a slow peer is stopped early, which leaves its loss unknown."""
+
+    contenders: ClassVar[tuple[str, ...]] = ("python", "greedw", "fastest", *PEERS)
+    """The columns of the row's table. The first is the baseline."""
 
     @property
     def title(self) -> str:
@@ -84,17 +101,23 @@ class Row:
         nodes = (Node(self.mbit, self.mbit, site=sites[n % 2]) for n in range(len(self.speeds)))
         return Topology(self.name, "", tuple(nodes), {}, QUEUE_MS, "reno")
 
-    def script(self) -> list[str]:
-        """Return the script in ``MODELS`` and its arguments."""
+    def script(self, contender: str) -> list[str]:
+        """Return a contender's script in ``MODELS`` and its arguments."""
+        work = self.workload
+        options = (
+            f"--steps={work.steps}",
+            f"--seed={self.seed}",
+            f"--checkpoints={work.checkpoints}",
+        )
+        if contender in PEERS or contender.startswith("ranks"):
+            return [
+                DISTRIBUTED_SCRIPT, contender if contender in PEERS else "ddp", work.name, *options,
+                f"--powersgd-rank={self.powersgd_rank}", f"--local-steps={self.diloco_steps}",
+                "--speeds", *map(str, self.speeds),
+            ]  # fmt: skip
         if self.is_emulated:
-            return ["scale_models.py", self.workload.name, *self._options()]
-        return ["minilm_trainer.py", *self._options()]
-
-    def peer_arguments(self, peer: str) -> list[str]:
-        """Return the arguments of ``peers/whole_training.py``."""
-        own = f"--rank={self.powersgd_rank}", f"--local-steps={self.diloco_steps}"
-        speeds = map(str, self.speeds)
-        return [peer, self.workload.name, *self._options(), *own, "--speeds", *speeds]
+            return ["scale_models.py", work.name, *options]
+        return ["minilm_trainer.py", *options]
 
     def gpu(self, machine: int, log: Path) -> str:
         """Return a machine's setting for ``models/emulated_gpu.py``."""
@@ -104,18 +127,47 @@ class Row:
     def varied(self, length: float, seed: int) -> Self:
         """Return the row with a multiple of its steps, and another seed."""
         # The number of checkpoints must divide the steps.
-        unit = 2 if self.is_emulated else 3
+        unit = self.workload.checkpoints
         steps = max(round(self.workload.steps * length / unit), 1) * unit
         return replace(self, workload=replace(self.workload, steps=steps), seed=seed)
 
-    def _options(self) -> list[str]:
-        return [f"--steps={self.workload.steps}", f"--seed={self.seed}"]
+
+@dataclass(frozen=True, slots=True)
+class RanksRow(Row):
+    """A DDP script under torchrun and ``greedw run --ranks``, on equal GPUs and unscaled links."""
+
+    network: str = ""
+    """The name of a topology. The default is four nodes at ``real_mbit``."""
+
+    may_project: bool = False
+    contenders = ("ddp", "ranks", "ranks-fastest")
+
+    @property
+    def title(self) -> str:
+        """The row's name in tables."""
+        return f"{self.workload.title}, {self.network or f'4 at {self.real_mbit:,} Mbit/s'}"
+
+    @property
+    def speeds(self) -> tuple[float, ...]:
+        """Each machine's speed, relative to the first."""
+        return (1.0,) * (len(load(self.network).nodes) if self.network else 4)
+
+    @property
+    def mbit(self) -> float:
+        """The bandwidth of the slowest node."""
+        return self.real_mbit
+
+    def topology(self) -> Topology:
+        """Return the network."""
+        return load(self.network) if self.network else Row.topology(self)
 
 
-_MINILM: Final = Workload(UNEMULATED, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066)
+_MINILM: Final = Workload(
+    UNEMULATED, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066, checkpoints=3
+)
 _FINETUNE: Final = Workload("finetune", "full fine-tune", 400, 0.75, 2_705_290, 0.16, 67_000_000)
 _LORA: Final = Workload("lora", "LoRA", 100, 3.0, 667_402, 3.0, 10_000_000)
-_LM: Final = Workload("lm", "language model", 300, 1.0, 944_000, 4.0, 124_000_000)
+_LM: Final = Workload("lm", "language model", 300, 1.0, 944_000, 4.0, 124_000_000, checkpoints=10)
 _CNN: Final = Workload("cnn", "CNN", 400, 0.75, 688_874, 0.2, 25_600_000)
 
 ROWS: Final = {
@@ -125,7 +177,10 @@ ROWS: Final = {
         Row("finetune", _FINETUNE, 1000, powersgd_rank=4, diloco_steps=100),
         Row("lora", _LORA, 1000, powersgd_rank=8, diloco_steps=10),
         Row("lora-slow", _LORA, 20, powersgd_rank=1, diloco_steps=50, delay_s=0.02),
-        Row("lm", _LM, 1000, powersgd_rank=16, diloco_steps=25),
+        Row("lm", _LM, 1000, powersgd_rank=16, diloco_steps=30, may_project=False),
         Row("cnn", _CNN, 1000, powersgd_rank=4, diloco_steps=50),
+        RanksRow("fast4", _LM, 1000),
+        RanksRow("one_slow8", _LM, 50, network="one_slow8"),
+        RanksRow("slow4", _LM, 30),
     )
 }

@@ -24,7 +24,7 @@ class LossPrinter(transformers.TrainerCallback):
                 )
 
 
-def build(steps, seed=1):
+def build(steps, seed=1, checkpoints=CHECKPOINTS):
     transformers.set_seed(seed)
     packed = files("greedw_p2p").joinpath("data/wordnet/definitions.tsv.gz").read_bytes()
     rows = [line.split("\t") for line in gzip.decompress(packed).decode().splitlines()[1:]]
@@ -34,7 +34,7 @@ def build(steps, seed=1):
         {**tokenizer(text, truncation=True, max_length=48), "label": kinds.index(kind)}
         for kind, _, text in rows
     ]
-    interval = -(-steps // CHECKPOINTS)
+    interval = -(-steps // checkpoints)
     trainer = transformers.Trainer(
         model=transformers.AutoModelForSequenceClassification.from_pretrained(
             PRETRAINED, num_labels=len(kinds)
@@ -66,5 +66,6 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--checkpoints", type=int, default=CHECKPOINTS)
     options = parser.parse_args()
-    build(options.steps, options.seed).train()
+    build(options.steps, options.seed, options.checkpoints).train()

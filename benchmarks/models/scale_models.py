@@ -190,7 +190,7 @@ def loss(model, batch):
     return cross_entropy(model(inputs).flatten(0, -2), targets.flatten())
 
 
-def build(name, steps, seed=1):
+def build(name, steps, seed=1, checkpoints=CHECKPOINTS):
     """Return the parts of a training. Its loader has one batch for each step."""
     torch.manual_seed(seed)
     model, optimizer, inputs, targets = WORKLOADS[name]()
@@ -210,7 +210,7 @@ def build(name, steps, seed=1):
         ),
         loss=loss,
         clip_norm=CLIP_NORM,
-        keep_every=-(-steps // CHECKPOINTS),
+        keep_every=-(-steps // checkpoints),
         held_out=(batches := list(zip(*held_out, strict=True))),
         interim_held_out=batches[:INTERIM_BATCHES],
     )
@@ -229,8 +229,9 @@ def main():
     parser.add_argument("workload", choices=WORKLOADS)
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--checkpoints", type=int, default=CHECKPOINTS)
     options = parser.parse_args()
-    training = build(options.workload, options.steps, options.seed)
+    training = build(options.workload, options.steps, options.seed, options.checkpoints)
     model, optimizer = training.model, training.optimizer
     for step in greedw.train(
         model,

@@ -14,7 +14,8 @@ from typing import IO, Any, Final
 
 from network.bed import DEVICE, Bed
 
-PROGRAMS: Final = Path(__file__).parent.parent / "peers"
+ROOT: Final = Path(__file__).resolve().parents[2]
+PROGRAMS: Final = ROOT / "benchmarks" / "peers"
 STORE_PORT: Final = 29_500
 END_S: Final = 5.0
 POLL_S: Final = 0.05
@@ -109,6 +110,20 @@ def rank_commands(bed: Bed, python: str, program: str, words: Sequence[str]) -> 
         command = [python, str(PROGRAMS / f"{program}.py"), *words]
         commands.append([*bed.command_prefix(rank), "env", *settings, *command])
     return commands
+
+
+def torchrun_commands(bed: Bed, python: str, script: Sequence[str]) -> list[list[str]]:
+    """Return the torchrun command of each node, with one rank per node."""
+    # The scripts read greedw's bundled data, and ``python`` need not have greedw installed.
+    variables = f"PYTHONPATH={ROOT}:{ROOT / 'cli'}", f"GLOO_SOCKET_IFNAME={DEVICE}"
+    torchrun = [
+        "env", *variables, python, "-m", "torch.distributed.run", f"--nnodes={bed.node_count}",
+        f"--master-addr={bed.host(0)}", f"--master-port={STORE_PORT}",
+    ]  # fmt: skip
+    return [
+        [*bed.command_prefix(node), *torchrun, f"--node-rank={node}", *script]
+        for node in range(bed.node_count)
+    ]
 
 
 def _run_open_mpi(

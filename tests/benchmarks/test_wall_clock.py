@@ -67,3 +67,12 @@ def test_resume_selects_missing_and_failed_cells(tmp_path: Path) -> None:
     words = ["--rows=lora,lora-slow", "--contenders=python,ddp", f"--output={tmp_path}", "--resume"]
     chosen = [(each.row.name, each.contender) for each in selection(parse(words))]
     assert chosen == [("lora", "ddp"), ("lora-slow", "ddp")]
+
+
+def test_ranks_are_compared_with_the_same_script_under_torchrun(tmp_path: Path) -> None:
+    results, row = Results(tmp_path), ROWS["one_slow8"]
+    assert row.script("ranks") == row.script("ranks-fastest") == row.script("ddp")
+    assert [node.up_mbit for node in row.topology().nodes] == [200] * 7 + [50]
+    results.save(row, "ddp", finished(400, 2.0))
+    results.save(row, "ranks", finished(240, 2.0))
+    assert results.summary([row]).endswith("| 400 s, loss 2.000 | 0.60, +0.0 % | not measured |\n")

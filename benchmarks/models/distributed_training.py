@@ -1,4 +1,4 @@
-"""One rank of a training of ``wall_clock.py`` with DDP, DDP with PowerSGD, or torchft's DiLoCo.
+"""A training of ``wall_clock.py`` as a torchrun script: DDP, PowerSGD, or torchft's DiLoCo.
 
 The initial weights, batches, optimizer, schedule, evaluations and checkpoints are the script's.
 Each rank computes a part of every batch in proportion to its speed, and a part of each evaluation.
@@ -13,7 +13,6 @@ import time
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import chain, islice, repeat
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Final
 
@@ -22,10 +21,6 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
-
-# The scripts read greedw's bundled data, and this environment need not have greedw installed.
-ROOT: Final = Path(__file__).resolve().parents[2]
-sys.path += [str(ROOT / "benchmarks" / "models"), str(ROOT), str(ROOT / "cli")]
 
 POWER_SGD_START: Final = 2
 """The number of uncompressed steps; error feedback allows no fewer."""
@@ -44,34 +39,39 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("method", choices=("ddp", "powersgd", "diloco"))
     parser.add_argument("workload")
-    for flag in ("--steps", "--seed", "--rank", "--local-steps"):
+    for flag in ("--steps", "--seed", "--checkpoints", "--powersgd-rank", "--local-steps"):
         parser.add_argument(flag, type=int, required=True)
     parser.add_argument("--speeds", type=float, nargs="+", required=True)
     options = parser.parse_args()
-    # With these variables, Trainer would draw other batches than under python.
-    rank, size = int(os.environ.pop("RANK")), int(os.environ.pop("WORLD_SIZE"))
-    training = _build(options.workload, options.steps, options.seed)
-    dist.init_process_group("gloo", rank=rank, world_size=size)
+    training = _build(options.workload, options.steps, options.seed, options.checkpoints)
+    dist.init_process_group("gloo")
+    rank, size = dist.get_rank(), dist.get_world_size()
+    if size != len(options.speeds):
+        sys.exit(f"there are {size} ranks, but {len(options.speeds)} speeds")
     if options.method == "diloco":
         # Evaluations need the averaged weights, also in a shortened run.
         with _diloco(training, math.gcd(options.local_steps, training.keep_every)):
             _train(training, training.model, options, 1.0)
     else:
-        wrapped = _data_parallel(training.model, options.rank * (options.method == "powersgd"))
+        powersgd_rank = options.powersgd_rank * (options.method == "powersgd")
+        wrapped = _data_parallel(training.model, powersgd_rank)
         # The all-reduce averages over the ranks; the weight makes it an average over the samples.
         _train(training, wrapped, options, size * options.speeds[rank] / sum(options.speeds))
     dist.barrier()
     dist.destroy_process_group()
 
 
-def _build(workload: str, steps: int, seed: int) -> SimpleNamespace:
+def _build(workload: str, steps: int, seed: int, checkpoints: int) -> SimpleNamespace:
     if workload != "minilm":
         import scale_models  # noqa: PLC0415
 
-        return scale_models.build(workload, steps, seed)
+        return scale_models.build(workload, steps, seed, checkpoints)
     import minilm_trainer  # noqa: PLC0415 - imports transformers
 
-    trainer = minilm_trainer.build(steps, seed)
+    # With these variables, Trainer would draw other batches than under python.
+    hidden = {name: os.environ.pop(name) for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}
+    trainer = minilm_trainer.build(steps, seed, checkpoints)
+    os.environ.update(hidden)
     trainer.create_optimizer_and_scheduler(steps)
     held_out = list(trainer.get_eval_dataloader())
     return SimpleNamespace(
