@@ -3,8 +3,8 @@
     python benchmarks/allreduce.py homogeneous8 one_slow8 --peer-python peers/bin/python
     python benchmarks/allreduce.py --bytes 6.65MB --peers gloo --output result
 
-Needs root and iproute2. Each topology (a name or a file; by default all in
-benchmarks/network/topologies) is set up once, with one daemon per node. Once the cluster has
+Needs root and iproute2. Each topology (a name or a lab profile; by default all in
+benchmarks/network/topology.py) is set up once, with one daemon per node. Once the cluster has
 measured its links, the programs run in alternating blocks: greedw, gloo, Open MPI, greedw, ... A
 block has a few repetitions of each size. Writes OUTPUT.json, OUTPUT.md and, if matplotlib is
 installed, OUTPUT.svg. docs/benchmarks.md describes the method.
@@ -24,12 +24,11 @@ import msgspec
 from greedw_cli.measuring.bench_train import machine_info
 from greedw_p2p.errors import DaemonError
 from network import machine, peers, results
-from network.bed import Bed, prepare_process
+from network.bed import Bed, check_requirements, prepare_process
 from network.cluster import BedCluster, CommandError
-from network.commands import BedError, check_requirements
 from network.programs import choose, limit_s, print_progress, run_greedw
 from network.results import GREEDW, Case, GreedwMetrics, Memory, Run, Spread
-from network.topology import Topology, TopologyError, bound, bundled_names, load
+from network.topology import BUNDLED, Topology, TopologyError, bound, load
 from report import output_path
 
 PLOT: Final = Path(__file__).parent / "plot.py"
@@ -218,7 +217,7 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("topologies", nargs="*", default=bundled_names(), metavar="TOPOLOGY")
+    parser.add_argument("topologies", nargs="*", default=list(BUNDLED), metavar="TOPOLOGY")
     parser.add_argument("--bytes", nargs="+", default=list(BYTES), metavar="SIZE")
     parser.add_argument("--repetitions", type=int, default=7)
     parser.add_argument(
@@ -264,7 +263,7 @@ def main() -> int:
         for topology in topologies:
             cases += measure(topology, programs, options, failures)
             write(run, options.output)
-    except (BedError, TopologyError, DaemonError) as error:
+    except (TopologyError, DaemonError) as error:
         sys.stderr.write(f"allreduce: {error}\n")
         return 1
     except KeyboardInterrupt:

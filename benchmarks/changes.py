@@ -35,9 +35,8 @@ from network.adaptation import (
     evaluate_change,
     plan_changes,
 )
-from network.bed import Bed, prepare_process
+from network.bed import Bed, check_requirements, prepare_process
 from network.cluster import BedCluster, CommandError
-from network.commands import BedError, check_requirements
 from network.rounds import BackgroundJob, PlanChangeFeed, Round
 from network.topology import TopologyError, bound, load
 from report import failed, output_path, spread, table
@@ -230,7 +229,7 @@ def main() -> int:
     try:
         check_requirements()
         result.extend(run_scenario(scene, options.bytes, options.plan) for scene in options.scenes)
-    except (BedError, TopologyError, CommandError, DaemonError) as error:
+    except (TopologyError, CommandError, DaemonError) as error:
         return failed(error)
     except KeyboardInterrupt:
         return 130

@@ -20,9 +20,8 @@ import msgspec
 from greedw_cli.measuring.bench_train import machine_info
 from greedw_p2p.errors import DaemonError
 from network import peers, results
-from network.bed import Bed, prepare_process
+from network.bed import Bed, check_requirements, prepare_process
 from network.cluster import BedCluster, CommandError
-from network.commands import BedError, check_requirements
 from network.programs import choose, limit_s, print_progress, run_greedw
 from network.results import GREEDW, Spread
 from network.topology import Topology, TopologyError, bound, load
@@ -140,7 +139,7 @@ def main() -> int:
         topology = load(options.topology)
         programs, _ = choose(options.peers.split(","), options.peer_python)
         measured.extend(measure(topology, delay, programs, options) for delay in options.delays_ms)
-    except (BedError, TopologyError, CommandError, DaemonError, peers.PeerError) as error:
+    except (TopologyError, CommandError, DaemonError, peers.PeerError) as error:
         return failed(error)
     except KeyboardInterrupt:
         return 130

@@ -26,8 +26,8 @@ from typing import Final
 from contest.cells import Results, cell_text
 from contest.measurement import Measurement
 from contest.rows import CONTENDERS, MODELS, ROWS, RUN_OPTIONS
-from network.bed import prepare_process
-from network.commands import BedError, check_requirements
+from greedw_p2p.errors import DaemonError
+from network.bed import check_requirements, prepare_process
 from network.parallel import run_tasks
 from network.programs import print_progress
 from report import failed
@@ -46,7 +46,7 @@ def prepare(measurements: Sequence[Measurement]) -> None:
     """Download the model, compile the kernels and check for torchft, as far as they are needed.
 
     Raises:
-        BedError: something is missing.
+        DaemonError: something is missing.
     """
     check_requirements()
     steps: dict[str, tuple[str, str]] = {}
@@ -67,9 +67,9 @@ def prepare(measurements: Sequence[Measurement]) -> None:
                     cwd=scratch, capture_output=True, text=True, timeout=PREPARATION_S, check=True,
                 )  # fmt: skip
             except subprocess.CalledProcessError as error:
-                raise BedError(f"cannot {purpose}:\n{error.stderr[-2000:]}") from error
+                raise DaemonError(f"cannot {purpose}:\n{error.stderr[-2000:]}") from error
             except (OSError, subprocess.TimeoutExpired) as error:
-                raise BedError(f"cannot {purpose}: {error}") from error
+                raise DaemonError(f"cannot {purpose}: {error}") from error
 
 
 def selection(options: argparse.Namespace) -> list[Measurement]:
@@ -156,7 +156,7 @@ def main() -> int:
     options = parse(sys.argv[1:])
     try:
         failures = [] if options.report else measure(options)
-    except (BedError, OSError) as error:
+    except (DaemonError, OSError) as error:
         return failed(error)
     sys.stdout.write(options.results.summary(options.rows))
     if options.details:

@@ -18,7 +18,6 @@ from contest.rows import MODELS, PEERS, RUN_OPTIONS, Row
 from greedw_p2p.errors import DaemonError
 from network.bed import Bed
 from network.cluster import BedCluster, CommandError
-from network.commands import BedError
 from network.peers import clean_environment, torchrun_commands
 
 VARIABLES: Final = (
@@ -62,7 +61,7 @@ class Measurement:
             try:
                 bed = Bed(self.row.topology(), delay_s=self.row.delay_s, slot=slot)
                 self._run(stack.enter_context(bed), cell, lock.close)
-            except (BedError, CommandError, DaemonError) as error:
+            except (CommandError, DaemonError) as error:
                 cell.outcome, cell.error = "failed", str(error)
             self.results.save(self.row, self.contender, cell)
         return cell
@@ -95,7 +94,7 @@ class Measurement:
             return ["env", *VARIABLES, f"BENCHMARK_GPU={gpu}", f"TORCH_HOME={self.directory}"]
         cores = sorted(os.sched_getaffinity(0))
         if len(cores) < len(self.row.speeds):
-            raise BedError(f"the row {self.row.name} needs a core for each of its machines")
+            raise DaemonError(f"the row {self.row.name} needs a core for each of its machines")
         return ["env", *VARIABLES, "taskset", "--cpu-list", str(cores[machine])]
 
     def _time(

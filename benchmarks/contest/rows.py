@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar, Final, Self
 
-from network.topology import QUEUE_MS, Node, Topology, load
+from network.topology import Node, Topology, load
 
 MODELS: Final = Path(__file__).parent.parent / "models"
 DISTRIBUTED_SCRIPT: Final = "distributed_training.py"
@@ -99,7 +99,7 @@ class Row:
         """Return the network."""
         sites = ("east", "west") if self.delay_s else ("", "")
         nodes = (Node(self.mbit, self.mbit, site=sites[n % 2]) for n in range(len(self.speeds)))
-        return Topology(self.name, "", tuple(nodes), {}, QUEUE_MS, "reno")
+        return Topology(self.name, "", tuple(nodes))
 
     def script(self, contender: str) -> list[str]:
         """Return a contender's script in ``MODELS`` and its arguments."""

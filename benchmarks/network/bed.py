@@ -1,8 +1,5 @@
-"""A network testbed: one isolated namespace per node, connected by a bridge.
+"""A network testbed: a ``NamespaceNetwork`` with sites, host names and CPU limits.
 
-- The uplink is limited at the node's end of its veth pair, where a full queue blocks the sender as
-  a real network card does. The downlink is limited at the bridge's end, where a full queue drops
-  packets as a switch does.
 - Traffic between two sites passes through a separate device with the bandwidth of the cut.
 - With limits, a namespace sends packets of at most 15,000 bytes. Otherwise the queues would segment
   each 64 KiB packet into 45 frames, which costs more CPU than all the computation.
@@ -24,61 +21,72 @@ import time
 from collections.abc import Generator
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, Any, Final, Self
+from typing import Any, Final, Self
 
+from greedw_daemon.harness.namespace_network import (
+    DEVICE,
+    QUEUE_MS,
+    NamespaceNetwork,
+    run_command,
+    shape,
+)
 from greedw_daemon.system.cpu_group import V1_ROOT, V2_ROOT, CpuGroup
-from network.commands import BedError, check_requirements, run
+from greedw_p2p.errors import DaemonError
 from network.delay import DelayLine
 from network.topology import Node, Topology
 
 PREFIX: Final = "gbed"
 RUN_DIRECTORY: Final = Path("/run")
-NET: Final = "198.18"
 PACKET_BYTES_MAX: Final = 15_000
-BURST_S: Final = 0.002
-BURST_BYTES_MIN: Final = 16_000
-"""Bursts are small relative to a gradient, but large enough that a late timer loses no bandwidth.
-"""
+NEEDED: Final = {
+    "ip": "iproute2",
+    "tc": "iproute2",
+    "nsenter": "util-linux",
+    "unshare": "util-linux",
+    "mount": "mount",
+}
+"""Required commands and their Debian packages."""
 
-DEVICE: Final = "eth0"
-"""Name of the network interface in every node."""
-
+_USE_RENO: Final = "echo reno > /proc/sys/net/ipv4/tcp_congestion_control"
 _SET_HOSTNAME: Final = (
     'echo "$0" > /proc/sys/kernel/hostname && mount --bind "$1" /etc/hosts && shift && exec "$@"'
 )
 
 
-class Bed:
-    """Namespaces, links and limits. The context manager removes them on any exit."""
+class Bed(NamespaceNetwork):
+    """A topology's network, with nodes numbered from 0. The context manager removes it."""
 
     def __init__(self, topology: Topology, *, delay_s: float = 0.0, slot: int = 0) -> None:
-        """Store the topology. ``delay_s`` adds a one-way delay between two sites."""
-        self.topology = topology
-        """The current topology, including changed limits."""
-        self._slot = slot
-        self._prefix = f"{PREFIX}{slot or ''}"
-        self._sites = sorted({node.site for node in topology.nodes})
-        self._delay_s = delay_s
-        self._delay_line: DelayLine | None = None
-        self._queues: dict[tuple[str, str], str] = {}
-        self._groups = [CpuGroup(self._name(number)) for number in range(len(topology.nodes))]
-        self._lock: IO[str] | None = None
-        self._scratch: Path | None = None
-
-    def __enter__(self) -> Self:
         """Create the network, after removing the leftovers of a killed run.
 
+        ``delay_s`` adds a one-way delay between two sites.
+
         Raises:
-            BedError: privileges or tools are missing, or another network is up in this slot.
+            DaemonError: privileges or tools are missing, or another network is up in this slot.
         """
         check_requirements()
+        self.topology = topology
+        """The current topology, including changed limits."""
+        self.tag = f"{PREFIX}{slot or ''}"
+        self._names = [f"{self.tag}-{number}" for number in range(self.node_count)]
+        self._groups = [CpuGroup(name) for name in self._names]
+        self._delay_line: DelayLine | None = None
+        self._queues: dict[tuple[str, str], str] = {}
+        self._scratch: Path | None = None
         self._take_lock()
         try:
-            _remove_all(self._prefix)
-            self._make()
+            _remove_all(self.tag)
+            super().__init__(self._names, tag=self.tag)
+            self._configure_nodes()
+            if delay_s:
+                self._make_delay_line(delay_s)
+            else:
+                self._make_cuts()
         except BaseException:
             self.close()
             raise
+
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -90,16 +98,15 @@ class Bed:
             if self._delay_line is not None:
                 self._delay_line.close()
                 self._delay_line = None
-            _remove_all(self._prefix)
-            if self._lock is not None:
+            if not self._lock.closed:  # otherwise, the slot may belong to another run
+                _remove_all(self.tag)
                 self._lock.close()
-                self._lock = None
 
     @property
     def scratch(self) -> Path:
         """Temporary directory, removed with the network or at the start of the next run."""
         if self._scratch is None:
-            self._scratch = Path(tempfile.mkdtemp(prefix=f"{self._prefix}-"))
+            self._scratch = Path(tempfile.mkdtemp(prefix=f"{self.tag}-"))
         return self._scratch
 
     @property
@@ -107,15 +114,14 @@ class Bed:
         """Number of nodes."""
         return len(self.topology.nodes)
 
-    def host(self, number: int) -> str:
+    def address(self, number: int) -> str:
         """Return the address of a node."""
-        return f"{NET}.{self._slot + 1}.{number + 1}"
+        return self.host(self._names[number])
 
     def command_prefix(self, number: int) -> list[str]:
         """Return the command prefix that executes a command inside a node."""
-        name = self._name(number)
-        # `ip netns exec` hides the cgroups, so a node could not start a process in another node.
-        enter = ["nsenter", f"--net=/run/netns/{name}", "unshare", "--uts", "--mount"]
+        name = self._names[number]
+        enter = [*self._enter(name), "unshare", "--uts", "--mount"]
         return [
             *self._groups[number].command_prefix(),
             *enter,
@@ -123,7 +129,7 @@ class Bed:
             "-c",
             _SET_HOSTNAME,
             name,
-            str(_hosts_file(self._prefix)),
+            str(_hosts_file(self.tag)),
         ]
 
     def pids(self) -> list[int]:
@@ -154,92 +160,47 @@ class Bed:
         """Change the bandwidth between two sites, in both directions."""
         assert self._delay_line is None, "the limit of a delay line is fixed"
         for direction in ((one, other), (other, one)):
-            self._shape(self._queues[direction], mbit)
+            shape(self._queues[direction], mbit)
         cuts = {**self.topology.cuts, (one, other): mbit, (other, one): mbit}
         self.topology = replace(self.topology, cuts=cuts)
 
-    def pull_cable(self, number: int) -> None:
-        """Silently drop all packets from and to a node."""
-        run("ip", "link", "set", self._cable(number), "down")
-
-    def plug_cable(self, number: int) -> None:
-        """Undo ``pull_cable``."""
-        run("ip", "link", "set", self._cable(number), "up")
-
     # -- setup -----------------------------------------------------------------------------------
 
-    def _name(self, number: int) -> str:
-        return f"{self._prefix}-{number}"
-
-    def _cable(self, number: int) -> str:
-        return f"{self._prefix}-c{number}"
-
     def _take_lock(self) -> None:
-        self._lock = (RUN_DIRECTORY / f"{self._prefix}.lock").open("w", encoding="ascii")
+        self._lock = (RUN_DIRECTORY / f"{self.tag}.lock").open("w", encoding="ascii")
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             self._lock.close()
-            raise BedError("another run has a network up; wait until it has finished") from error
+            raise DaemonError("another run has a network up; wait until it has finished") from error
 
-    def _make(self) -> None:
-        hosts = [f"{self.host(number)} {self._name(number)}\n" for number in range(self.node_count)]
-        text = "127.0.0.1 localhost\n" + "".join(hosts)
-        _hosts_file(self._prefix).write_text(text, encoding="ascii")
-        for bridge in sorted({self._bridge_of(node) for node in self.topology.nodes}):
-            run("ip", "link", "add", bridge, "type", "bridge")
-            run("ip", "link", "set", bridge, "up")
+    def _enter(self, name: str) -> list[str]:
+        # `ip netns exec` hides the cgroups, so a node could not start a process in another node.
+        return ["nsenter", f"--net=/run/netns/{self._namespace(name)}"]
+
+    def _configure_nodes(self) -> None:
+        hosts = "".join(f"{self.host(name)} {name}\n" for name in self._names)
+        _hosts_file(self.tag).write_text(f"127.0.0.1 localhost\n{hosts}", encoding="ascii")
         for number, node in enumerate(self.topology.nodes):
-            self._make_node(number, node)
-        if self._delay_s:
-            self._make_delay_line()
-        else:
-            self._make_cuts()
-
-    def _bridge_of(self, node: Node) -> str:
-        """Return a node's bridge: a shared one, or one per site if there is a delay."""
-        return f"{self._prefix}-b{self._sites.index(node.site) if self._delay_s else 0}"
-
-    def _make_node(self, number: int, node: Node) -> None:
-        name, cable = self._name(number), self._cable(number)
-        run("ip", "netns", "add", name)
-        peer = ["peer", "name", DEVICE, "netns", name]
-        run("ip", "link", "add", cable, "type", "veth", *peer)
-        run("ip", "link", "set", cable, "master", self._bridge_of(node), "up")
-        run("ip", "-n", name, "address", "add", f"{self.host(number)}/24", "dev", DEVICE)
-        for device in ("lo", DEVICE):
-            run("ip", "-n", name, "link", "set", device, "up")
-        if self.topology.is_shaped:
-            most = ["gso_max_size", str(PACKET_BYTES_MAX)]
-            run("ip", "-n", name, "link", "set", DEVICE, *most)
-        control = self.topology.congestion_control
-        write = f"echo {control} > /proc/sys/net/ipv4/tcp_congestion_control"
-        run("nsenter", f"--net=/run/netns/{name}", "sh", "-c", write)
-        self._groups[number].create()
-        self._limit(number, node)
+            enter = self._enter(self._names[number])
+            if self.topology.is_shaped:
+                run_command(
+                    *enter, "ip", "link", "set", DEVICE, "gso_max_size", str(PACKET_BYTES_MAX)
+                )
+            run_command(*enter, "sh", "-c", _USE_RENO)
+            self._groups[number].create()
+            self._limit(number, node)
 
     def _limit(self, number: int, node: Node) -> None:
-        self._shape(DEVICE, node.up_mbit, self._name(number))
-        self._shape(self._cable(number), node.down_mbit)
+        self.limit_bandwidth(self._names[number], node.up_mbit, node.down_mbit)
         self._groups[number].limit(node.cores)
-
-    def _shape(self, device: str, mbit: float, namespace: str = "") -> None:
-        tc = ["tc", "-n", namespace] if namespace else ["tc"]
-        if not mbit:
-            if "tbf" in run(*tc, "qdisc", "show", "dev", device):
-                run(*tc, "qdisc", "del", "dev", device, "root")
-            return
-        burst = max(BURST_BYTES_MIN, int(mbit * 1e6 / 8 * BURST_S))
-        rate = ["rate", f"{mbit}mbit", "burst", str(burst)]
-        queue = ["latency", f"{self.topology.queue_ms}ms"]
-        run(*tc, "qdisc", "replace", "dev", device, "root", "handle", "1:", "tbf", *rate, *queue)
 
     def _make_cuts(self) -> None:
         for index, (direction, mbit) in enumerate(self.topology.cuts.items()):
-            self._queues[direction] = device = f"{self._prefix}-i{index}"
-            run("ip", "link", "add", device, "type", "ifb")
-            run("ip", "link", "set", device, "up")
-            self._shape(device, mbit)
+            self._queues[direction] = device = f"{self.tag}-i{index}"
+            run_command("ip", "link", "add", device, "type", "ifb")
+            run_command("ip", "link", "set", device, "up")
+            shape(device, mbit)
             source, target = direction
             for number, node in enumerate(self.topology.nodes):
                 if node.site == source:
@@ -247,29 +208,53 @@ class Bed:
 
     def _redirect(self, device: str, number: int, target: str) -> None:
         """Redirect a node's traffic to another site through the device of the cut."""
-        at = ["dev", self._cable(number)]
-        if "ingress" not in run("tc", "qdisc", "show", *at):
-            run("tc", "qdisc", "add", *at, "handle", "ffff:", "ingress")
+        at = ["dev", self._veth(self._names[number])]
+        if "ingress" not in run_command("tc", "qdisc", "show", *at):
+            run_command("tc", "qdisc", "add", *at, "handle", "ffff:", "ingress")
         for other, node in enumerate(self.topology.nodes):
             if node.site == target:
-                match = ["u32", "match", "ip", "dst", f"{self.host(other)}/32"]
+                match = ["u32", "match", "ip", "dst", f"{self.address(other)}/32"]
                 action = ["action", "mirred", "egress", "redirect", "dev", device]
                 where = ["parent", "ffff:", "protocol", "ip"]
-                run("tc", "filter", "add", *at, *where, *match, *action)
+                run_command("tc", "filter", "add", *at, *where, *match, *action)
 
-    def _make_delay_line(self) -> None:
-        if len(self._sites) != 2:
-            raise BedError(
+    def _make_delay_line(self, delay_s: float) -> None:
+        """Give the second site its own bridge, and connect the bridges through the relay."""
+        sites = sorted({node.site for node in self.topology.nodes})
+        if len(sites) != 2:
+            raise DaemonError(
                 f"a delay needs a topology with exactly two sites, unlike {self.topology.name}"
             )
-        one, other = self._sites
-        ends = (f"{self._prefix}-t0", f"{self._prefix}-t1")
+        one, other = sites
+        ends = (f"{self.tag}-t0", f"{self.tag}-t1")
         mbit = self.topology.cuts.get((one, other), 0.0)
         # As in a router, a queue of one round trip lets a single Reno flow fill the link.
-        queue_s = max(self.topology.queue_ms / 1000, 2 * self._delay_s)
-        self._delay_line = DelayLine(ends, self._delay_s, mbit, queue_s)
-        for index, end in enumerate(ends):
-            run("ip", "link", "set", end, "master", f"{self._prefix}-b{index}", "up")
+        queue_s = max(QUEUE_MS / 1000, 2 * delay_s)
+        self._delay_line = DelayLine(ends, delay_s, mbit, queue_s)
+        second = self._add_bridge()
+        for name, node in zip(self._names, self.topology.nodes, strict=True):
+            if node.site == other:
+                run_command("ip", "link", "set", self._veth(name), "master", second)
+        for end, bridge in zip(ends, self._bridges, strict=True):
+            run_command("ip", "link", "set", end, "master", bridge, "up")
+
+
+def check_requirements() -> None:
+    """Check the privileges and commands that the testbed needs.
+
+    Raises:
+        DaemonError: something is missing. The message lists everything.
+    """
+    missing: list[str] = []
+    if os.geteuid() != 0:
+        missing.append("root (namespaces, links and limits need it; try sudo)")
+    missing += [
+        f"the command {name} (package {package})"
+        for name, package in NEEDED.items()
+        if shutil.which(name) is None
+    ]
+    if missing:
+        raise DaemonError("emulated networks need: " + "; ".join(missing))
 
 
 @contextlib.contextmanager
@@ -306,20 +291,22 @@ def _hosts_file(prefix: str) -> Path:
 
 def _remove_all(prefix: str) -> None:
     """Remove all objects with a slot's prefix, including those of a killed run."""
-    namespaces = [line.split()[0] for line in run("ip", "netns", "list").splitlines() if line]
+    namespaces = [
+        line.split()[0] for line in run_command("ip", "netns", "list").splitlines() if line
+    ]
     namespaces = [name for name in namespaces if name.startswith(f"{prefix}-")]
     groups = [path.name for parent in (V1_ROOT, V2_ROOT) for path in parent.glob(f"{prefix}-*")]
     for name in namespaces:
-        for pid in run("ip", "netns", "pids", name).split():
+        for pid in run_command("ip", "netns", "pids", name).split():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(int(pid), signal.SIGKILL)
     for name in sorted(set(groups)):
         CpuGroup(name).remove()
-    links: list[dict[str, Any]] = json.loads(run("ip", "-json", "link"))
+    links: list[dict[str, Any]] = json.loads(run_command("ip", "-json", "link"))
     for link in links:
         if str(link["ifname"]).startswith(f"{prefix}-"):
-            with contextlib.suppress(BedError):  # already removed with its peer
-                run("ip", "link", "del", str(link["ifname"]))
+            with contextlib.suppress(DaemonError):  # already removed with its peer
+                run_command("ip", "link", "del", str(link["ifname"]))
     for name in namespaces:
         _remove_namespace(name)
     _hosts_file(prefix).unlink(missing_ok=True)
@@ -332,8 +319,8 @@ def _remove_namespace(name: str) -> None:
     deadline_s = time.monotonic() + 5.0
     while True:
         try:
-            run("ip", "netns", "del", name)
-        except BedError:
+            run_command("ip", "netns", "del", name)
+        except DaemonError:
             if time.monotonic() > deadline_s:
                 raise
             time.sleep(0.05)

@@ -5,18 +5,14 @@ import math
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
 from typing import Any, Final, Self
 
-from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.lab import set_conditions
+from greedw_daemon.harness.namespace_network import PORT
 from greedw_daemon.harness.process import DaemonProcess
 from network.bed import Bed
 from network.peers import clean_environment
-from support import Training
 
-PORT: Final = 7946
 QUICK_S: Final = 60.0
 """Timeout of a command that does not wait for a job; a node may have only a quarter core."""
 
@@ -37,32 +33,17 @@ class CommandError(Exception):
 class BedCluster:
     """One daemon per node, with state directories that are removed with the network."""
 
-    def __init__(
-        self,
-        bed: Bed,
-        *,
-        encrypts: bool = False,
-        members: int | None = None,
-        slowdowns: Sequence[float] = (),
-        port: int = PORT,
-    ) -> None:
-        """Prepare the daemons. By default they use plain TCP, like the other programs.
-
-        ``members`` limits the cluster to the first nodes. ``slowdowns`` are the factors on each
-        node's computation time. A different ``port`` allows a second cluster on the same network.
-        """
+    def __init__(self, bed: Bed, *, encrypts: bool = False) -> None:
+        """Prepare the daemons. By default they use plain TCP, like the other programs."""
         self._bed = bed
-        names = [f"node-{number}" for number in range(members or bed.node_count)]
-        directory = bed.scratch / str(port)
+        names = [f"node-{number}" for number in range(bed.node_count)]
+        directory = bed.scratch / "daemons"
         directory.mkdir(exist_ok=True)
         self._cluster = LocalCluster(names, directory=directory)
         self._quiet_ms = math.inf
-        if slowdowns:
-            nodes = zip(names, slowdowns, strict=True)
-            set_conditions(self._cluster, {n: NodeConditions(slowdown=slow) for n, slow in nodes})
         for number, daemon in enumerate(self.daemons):
             daemon.prefix = bed.command_prefix(number)
-            daemon.listen = f"{bed.host(number)}:{port}"
+            daemon.listen = f"{bed.address(number)}:{PORT}"
             daemon.options = [] if encrypts else ["--insecure"]
 
     def __enter__(self) -> Self:
@@ -117,12 +98,6 @@ class BedCluster:
             if now_ms is not None and now_ms <= DISTURBED * self._quiet_ms:
                 break
             self._cluster.pause(POLL_S)
-
-    def train(self, *, wait_s: float, **changes: object) -> Training:
-        """Start a job on node 0 and wait until all nodes take part; see ``Training.start``."""
-        job = Training.start(self._cluster, self.daemons[0], **changes)
-        job.wait_for_rounds(self.daemons, 10, wait_s)
-        return job
 
     def command(self, number: int, *arguments: str, timeout_s: float = QUICK_S) -> str:
         """Run ``greedw`` in a node and return its standard output.

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from network.commands import BedError
+from greedw_p2p.errors import DaemonError
 
 RELAY: Final = Path(__file__).parent.parent / "relay.py"
 START_S: Final = 20.0
@@ -20,7 +20,7 @@ class DelayLine:
         """Start the relay and wait until both interfaces exist.
 
         Raises:
-            BedError: the relay could not create them.
+            DaemonError: the relay could not create them.
         """
         options = ["--delay-ms", f"{delay_s * 1000:g}", "--mbit", f"{mbit:g}"]
         options += ["--queue-ms", f"{queue_s * 1000:g}"]
@@ -31,7 +31,7 @@ class DelayLine:
         ready, _, _ = select.select([self._process.stdout], [], [], START_S)
         if not ready or self._process.stdout.readline() != "ready\n":
             self.close()
-            raise BedError("the relay between the sites did not start; see above")
+            raise DaemonError("the relay between the sites did not start; see above")
 
     def close(self) -> None:
         """Stop the relay, which also removes its interfaces."""

@@ -10,9 +10,10 @@ import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Final
 
-from network.bed import DEVICE, Bed
+from greedw_daemon.harness.namespace_network import DEVICE
+from network.bed import Bed
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PROGRAMS: Final = ROOT / "benchmarks" / "peers"
@@ -75,34 +76,20 @@ def measure(name: str, bed: Bed, python: str, work: Work, timeout_s: float) -> T
     return {int(nbytes): seconds for nbytes, seconds in times.items()}
 
 
-def run_torch(
-    bed: Bed, python: str, program: str, words: Sequence[str], timeout_s: float
-) -> dict[str, Any]:
-    """Run a torch.distributed script on all nodes and return the JSON object it prints.
-
-    Raises:
-        PeerError: the script failed or timed out.
-    """
-    with tempfile.TemporaryDirectory(dir=bed.scratch) as scratch:
-        answer = _run_ranks(bed, python, program, words, Path(scratch), timeout_s)
-    result: dict[str, Any] = json.loads(answer)
-    return result
-
-
 def _run_ranks(
     bed: Bed, python: str, program: str, words: Sequence[str], scratch: Path, timeout_s: float
 ) -> str:
-    return _run_all(program, rank_commands(bed, python, program, words), scratch, timeout_s)
+    return _run_all(program, _rank_commands(bed, python, program, words), scratch, timeout_s)
 
 
-def rank_commands(bed: Bed, python: str, program: str, words: Sequence[str]) -> list[list[str]]:
+def _rank_commands(bed: Bed, python: str, program: str, words: Sequence[str]) -> list[list[str]]:
     """Return the command of each node's rank, with rank 0's store as the rendezvous."""
     commands: list[list[str]] = []
     for rank in range(bed.node_count):
         variables = {
             "RANK": str(rank),
             "WORLD_SIZE": str(bed.node_count),
-            "MASTER_ADDR": bed.host(0),
+            "MASTER_ADDR": bed.address(0),
             "MASTER_PORT": str(STORE_PORT),
             "GLOO_SOCKET_IFNAME": DEVICE,
         }
@@ -118,7 +105,7 @@ def torchrun_commands(bed: Bed, python: str, script: Sequence[str]) -> list[list
     variables = f"PYTHONPATH={ROOT}:{ROOT / 'cli'}", f"GLOO_SOCKET_IFNAME={DEVICE}"
     torchrun = [
         "env", *variables, python, "-m", "torch.distributed.run", f"--nnodes={bed.node_count}",
-        f"--master-addr={bed.host(0)}", f"--master-port={STORE_PORT}",
+        f"--master-addr={bed.address(0)}", f"--master-port={STORE_PORT}",
     ]  # fmt: skip
     return [
         [*bed.command_prefix(node), *torchrun, f"--node-rank={node}", *script]
@@ -133,7 +120,7 @@ def _run_open_mpi(
     agent = scratch / "enter"
     agent.write_text(_agent(bed), encoding="utf-8")
     agent.chmod(0o700)
-    hosts = ",".join(f"{bed.host(rank)}:1" for rank in range(bed.node_count))
+    hosts = ",".join(f"{bed.address(rank)}:1" for rank in range(bed.node_count))
     settings = {
         "plm": "rsh",
         "plm_rsh_agent": str(agent),
@@ -157,7 +144,7 @@ def _run_open_mpi(
 def _agent(bed: Bed) -> str:
     """Return an ssh replacement that runs a command line in the node with a given address."""
     cases = [
-        f'{bed.host(number)}) exec {shlex.join(bed.command_prefix(number))} sh -c "$*" ;;'
+        f'{bed.address(number)}) exec {shlex.join(bed.command_prefix(number))} sh -c "$*" ;;'
         for number in range(bed.node_count)
     ]
     unknown = '*) echo "no node at $host" >&2; exit 1 ;;'

@@ -1,29 +1,18 @@
 """Topologies of emulated networks: node limits, cuts between sites, and lower bounds.
 
-A topology is a JSON or TOML file::
-
-    {"nodes": [{"count": 4, "up_mbit": 400, "down_mbit": 400, "cores": 0.5, "site": "a"},
-               {"count": 4, "up_mbit": 400, "site": "b"}],
-     "cuts": [{"between": ["a", "b"], "mbit": 60}],
-     "queue_ms": 50, "congestion_control": "reno"}
-
-An absent limit or 0 means unlimited; ``down_mbit`` defaults to ``up_mbit``. A cut limits each
-direction separately, and all flows that cross it share its bandwidth.
+A topology is one of ``BUNDLED``, or a profile of ``greedw lab``. A cut limits each direction
+separately, and all flows that cross it share its bandwidth.
 """
 
-import tomllib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-import msgspec
+from greedw_daemon.harness.lab_profile import load_profile
+from greedw_p2p.errors import ConfigError
 
-BUNDLED: Final = Path(__file__).parent / "topologies"
 NODES_MAX: Final = 64
-QUEUE_MS: Final = 50.0
-"""Capacity of each queue, as time. An empty queue adds no delay."""
-
 TCP_PER_WIRE: Final = 1448 / 1514
 """Fraction of an Ethernet frame that is TCP payload."""
 
@@ -49,11 +38,8 @@ class Topology:
     name: str
     about: str
     nodes: tuple[Node, ...]
-    cuts: Mapping[tuple[str, str], float]
+    cuts: Mapping[tuple[str, str], float] = field(default_factory=dict)
     """Mbit/s by source and target site. Each cut has an entry for both directions."""
-
-    queue_ms: float
-    congestion_control: str
 
     @property
     def is_shaped(self) -> bool:
@@ -70,54 +56,61 @@ class Bound:
     reason: str
 
 
-class _NodeEntry(msgspec.Struct, forbid_unknown_fields=True):
-    up_mbit: float = 0
-    down_mbit: float | None = None
-    cores: float = 0
-    site: str = ""
-    count: int = 1
+def _nodes(count: int, *mbits: float, cores: float = 0, site: str = "") -> tuple[Node, ...]:
+    """Return ``count`` nodes with each of the bandwidths."""
+    return tuple(Node(mbit, mbit, cores, site) for mbit in mbits for _ in range(count))
 
 
-class _CutEntry(msgspec.Struct, forbid_unknown_fields=True):
-    between: tuple[str, str]
-    mbit: float
-
-
-class _File(msgspec.Struct, forbid_unknown_fields=True):
-    nodes: list[_NodeEntry]
-    cuts: list[_CutEntry] = []
-    about: str = ""
-    queue_ms: float = QUEUE_MS
-    congestion_control: str = "reno"
-
-
-def bundled_names() -> list[str]:
-    """Return the names of the bundled topologies."""
-    return sorted(path.stem for path in BUNDLED.glob("*.json"))
+BUNDLED: Final = {
+    topology.name: topology
+    for topology in (
+        Topology(
+            "hetero8",
+            "2 nodes each at 400, 200, 100 and 50 Mbit/s, with 1, 0.5, 0.25 and 0.25 cores",
+            _nodes(2, 400, cores=1) + _nodes(2, 200, cores=0.5) + _nodes(2, 100, 50, cores=0.25),
+        ),
+        Topology("homogeneous8", "8 nodes at 200 Mbit/s", _nodes(8, 200)),
+        Topology("one_slow8", "7 nodes at 200 Mbit/s, 1 at 50", _nodes(7, 200) + _nodes(1, 50)),
+        Topology(
+            "spread16",
+            "16 nodes from 400 down to 50 Mbit/s",
+            _nodes(2, 400, 300) + _nodes(4, 200, 100) + _nodes(2, 75, 50),
+        ),
+        Topology(
+            "two_sites8",
+            "4 + 4 nodes at 400 Mbit/s, 60 between the sites",
+            _nodes(4, 400, site="a") + _nodes(4, 400, site="b"),
+            {("a", "b"): 60, ("b", "a"): 60},
+        ),
+        Topology("unshaped4", "4 nodes without limits: bound by the CPU", _nodes(4, 0)),
+    )
+}
 
 
 def load(name: str) -> Topology:
-    """Load a bundled topology by name, or a topology file.
+    """Return a bundled topology, or that of a lab profile. A slowdown becomes a CPU limit.
 
     Raises:
         TopologyError: the topology does not exist or is invalid.
     """
-    path = Path(name)
-    if not path.suffix:
-        path = BUNDLED / f"{name}.json"
+    if name in BUNDLED:
+        return BUNDLED[name]
     try:
-        text = path.read_text(encoding="utf-8")
-    except OSError as error:
-        known = ", ".join(bundled_names())
+        profile = load_profile(name)
+    except ConfigError as error:
         raise TopologyError(
-            f"cannot read the topology {name}: {error.strerror}; give a .json or .toml file, or "
-            f"one of {known}"
+            f"{error}; give a lab profile or one of {', '.join(BUNDLED)}"
         ) from error
-    try:
-        raw = tomllib.loads(text) if path.suffix == ".toml" else msgspec.json.decode(text)
-        return _checked(path.stem, msgspec.convert(raw, _File))
-    except (tomllib.TOMLDecodeError, msgspec.MsgspecError, ValueError) as error:
-        raise TopologyError(f"{path}: {error}") from error
+    nodes = tuple(
+        Node(each.up_mbit, each.down_mbit, 1 / each.slowdown if each.slowdown > 1 else 0)
+        for group in profile.nodes
+        for each in group.conditions()
+    )
+    if profile.changes is not None:
+        raise TopologyError(f"{name}: a topology has constant links; remove `changes`")
+    if not 2 <= len(nodes) <= NODES_MAX:
+        raise TopologyError(f"{name}: the count of nodes must be from 2 to {NODES_MAX}")
+    return Topology(Path(name).stem, profile.about, nodes)
 
 
 def bound(topology: Topology, nbytes: int) -> Bound:
@@ -156,33 +149,3 @@ def _rate(topology: Topology, paths: Sequence[tuple[str, str]]) -> float:
     """Return the total bandwidth of the paths, or infinity if there are none."""
     rates = [topology.cuts.get(path, 0) or float("inf") for path in paths]
     return sum(rates) if rates else float("inf")
-
-
-def _checked(name: str, file: _File) -> Topology:
-    nodes: list[Node] = []
-    for number, entry in enumerate(file.nodes):
-        down = entry.up_mbit if entry.down_mbit is None else entry.down_mbit
-        if min(entry.up_mbit, down, entry.cores) < 0:
-            raise ValueError(f"nodes[{number}]: a limit is negative")
-        if not 1 <= entry.count <= NODES_MAX:
-            raise ValueError(f"nodes[{number}]: count must be from 1 to {NODES_MAX}")
-        nodes += [Node(entry.up_mbit, down, entry.cores, entry.site)] * entry.count
-    if not 1 <= len(nodes) <= NODES_MAX:
-        raise ValueError(f"{len(nodes)} nodes; from 1 to {NODES_MAX} are possible")
-    sites = {node.site for node in nodes}
-    cuts: dict[tuple[str, str], float] = {}
-    for number, cut in enumerate(file.cuts):
-        one, other = cut.between
-        if one == other or one not in sites or other not in sites:
-            raise ValueError(f"cuts[{number}]: {one!r} and {other!r} are not two sites of nodes")
-        if cut.mbit < 0:
-            raise ValueError(f"cuts[{number}]: a limit is negative")
-        cuts[one, other] = cuts[other, one] = cut.mbit
-    return Topology(
-        name=name,
-        about=file.about,
-        nodes=tuple(nodes),
-        cuts=cuts,
-        queue_ms=file.queue_ms,
-        congestion_control=file.congestion_control,
-    )

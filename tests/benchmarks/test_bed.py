@@ -9,8 +9,8 @@ from typing import Final
 
 import pytest
 
+from greedw_p2p.errors import DaemonError
 from network.bed import PREFIX, Bed
-from network.commands import BedError
 from network.topology import Node, load
 from tests.support.faulty_namespaces import namespaces_are_allowed
 
@@ -49,10 +49,9 @@ def bed() -> Iterator[Bed]:
         nodes=(Node(40, 40, site="a"), Node(40, 40, site="a"), Node(40, 40, 0.5, site="b")),
         cuts={("a", "b"): 8.0, ("b", "a"): 8.0},
     )
-    bed = Bed(two_sites)
     try:
-        bed.__enter__()
-    except BedError as error:
+        bed = Bed(two_sites)
+    except DaemonError as error:
         if "another run" in str(error):
             pytest.skip(f"one network at a time: {error}")
         raise
@@ -63,11 +62,11 @@ def bed() -> Iterator[Bed]:
 def mbit_between(bed: Bed, source: int, target: int, nbytes: int = BYTES) -> float | None:
     """Return the received bandwidth, or None if the target is unreachable."""
     python = [sys.executable, "-c"]
-    serve = [*bed.command_prefix(target), *python, SERVE, bed.host(target)]
+    serve = [*bed.command_prefix(target), *python, SERVE, bed.address(target)]
     with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
         assert server.stdout.readline() == "ready\n"
-        call = [*bed.command_prefix(source), *python, CALL, bed.host(target), str(nbytes), "10"]
+        call = [*bed.command_prefix(source), *python, CALL, bed.address(target), str(nbytes), "10"]
         if subprocess.run(call, capture_output=True, check=False, timeout=30).returncode:
             server.kill()
             return None
@@ -104,20 +103,8 @@ def test_bandwidth_changes_apply_immediately(bed: Bed) -> None:
 
 
 @needs_namespaces
-def test_unplugged_node_is_unreachable_until_plugged_in(bed: Bed) -> None:
-    bed.pull_cable(1)
-    with subprocess.Popen(
-        [*bed.command_prefix(0), sys.executable, "-c", CALL, bed.host(1), "1", "0.3"],
-        stderr=subprocess.DEVNULL,
-    ) as call:
-        assert call.wait(30) != 0
-    bed.plug_cable(1)
-    assert mbit_between(bed, 0, 1, 1000) is not None
-
-
-@needs_namespaces
 def test_second_network_is_refused_while_one_is_up(bed: Bed) -> None:
-    with pytest.raises(BedError, match="another run"), Bed(bed.topology):
+    with pytest.raises(DaemonError, match="another run"), Bed(bed.topology):
         pass
     assert mbit_between(bed, 0, 1, 1000) is not None
 

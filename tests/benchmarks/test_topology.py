@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from network.topology import Node, Topology, TopologyError, bound, bundled_names, load
+from network.topology import Node, Topology, TopologyError, bound, load
 
 MB = 1_000_000
 
 
 def topology(*nodes: Node, cuts: dict[tuple[str, str], float] | None = None) -> Topology:
-    return Topology("here", "", nodes, cuts or {}, 50.0, "reno")
+    return Topology("here", "", nodes, cuts or {})
 
 
 def written(tmp_path: Path, content: dict[str, Any]) -> str:
@@ -43,11 +43,6 @@ def test_bundled_topology_has_expected_bound(
     least = bound(loaded, 100 * MB)
     assert least.seconds == pytest.approx(seconds)
     assert least.reason == reason
-
-
-def test_every_bundled_topology_is_listed_and_has_a_description() -> None:
-    assert len(bundled_names()) == 9
-    assert all(load(name).about for name in bundled_names())
 
 
 def test_slow_downlink_alone_sets_the_bound() -> None:
@@ -80,29 +75,27 @@ def test_bound_is_linear_in_size_and_at_least_that_of_slowest_node(
 
 def test_file_applies_defaults_and_expands_counts(tmp_path: Path) -> None:
     loaded = load(
-        written(tmp_path, {"nodes": [{"count": 2, "up_mbit": 20}, {"down_mbit": 5, "cores": 0.5}]})
+        written(tmp_path, {"nodes": [{"count": 2, "up_mbit": 20}, {"down_mbit": 5, "slow": 2}]})
     )
     assert loaded.nodes == (Node(20, 20), Node(20, 20), Node(0, 5, 0.5))
-    assert loaded.congestion_control == "reno"
     assert loaded.name == "given"
 
 
 def test_toml_file_is_supported(tmp_path: Path) -> None:
     path = tmp_path / "two.toml"
-    path.write_text('[[nodes]]\ncount = 2\nup_mbit = 20\nsite = "a"\n', encoding="utf-8")
-    assert load(str(path)).nodes == (Node(20, 20, site="a"),) * 2
+    path.write_text("[[nodes]]\ncount = 2\nup_mbit = 20\n", encoding="utf-8")
+    assert load(str(path)).nodes == (Node(20, 20),) * 2
 
 
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
-        ({"nodes": []}, "0 nodes"),
+        ({"nodes": []}, "at least one"),
         ({"nodes": [{"count": 65}]}, "count"),
-        ({"nodes": [{"up_mbit": -1}]}, "negative"),
+        ({"nodes": [{"up_mbit": -1}]}, "bandwidth"),
         ({"nodes": [{"up": 1}]}, "unknown field"),
         ({"nodes": [{"up_mbit": "fast"}]}, "float"),
-        ({"nodes": [{"count": 1}], "cuts": [{"between": ["a", "b"], "mbit": 1}]}, "not two sites"),
-        ({"nodes": [{"site": "a"}], "cuts": [{"between": ["a", "a"], "mbit": 1}]}, "not two"),
+        ({"nodes": [{"count": 2}], "changes": {"mbit": [20, 200]}}, "constant links"),
     ],
 )
 def test_invalid_file_is_rejected(tmp_path: Path, content: dict[str, Any], expected: str) -> None:

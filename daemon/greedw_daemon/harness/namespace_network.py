@@ -1,7 +1,12 @@
 """One Linux network namespace per daemon, connected by a bridge, with traffic shaping.
 
 Requires root and the ``ip`` and ``tc`` commands. The network is isolated from the host's network.
-All of its objects are named with one random tag, so that they can be removed completely.
+All of its objects are named with one tag, so that they can be removed completely. The kernel lab,
+the tests and the benchmarks all build their networks with this module.
+
+The uplink is limited at the node's end of its veth pair, where a full queue blocks the sender as a
+real network card does. The downlink is limited at the bridge's end, where a full queue drops
+packets as a switch does.
 """
 
 import contextlib
@@ -16,22 +21,29 @@ from greedw_p2p.errors import DaemonError
 
 PORT: Final = 7946
 COMMAND_TIMEOUT_S: Final = 10.0
-BURST_BYTES: Final = 16_000
+DEVICE: Final = "eth0"
+"""Name of the network interface in every namespace."""
+
+BURST_S: Final = 0.002
+BURST_BYTES_MIN: Final = 16_000
+"""Bursts are small relative to a gradient, but so large that a late timer loses no bandwidth."""
+
 QUEUE_MS: Final = 50
+"""Capacity of each queue, as time. An empty queue adds no delay."""
 
 
 class NamespaceNetwork:
     """A namespace for each named daemon. The N-th has the address ``198.18.0.N``."""
 
-    def __init__(self, names: Iterable[str]) -> None:
+    def __init__(self, names: Iterable[str], *, tag: str = "") -> None:
         """Create the namespaces and veth pairs. ``close`` removes them.
 
-        The daemons use plain TCP.
+        The daemons use plain TCP. The default tag is random.
 
         Raises:
             DaemonError: the machine lacks support or the user lacks permission.
         """
-        self.tag = f"gw{uuid.uuid4().hex[:6]}"
+        self.tag = tag or f"gw{uuid.uuid4().hex[:6]}"
         """Name prefix of every namespace and device that this network creates."""
         self._numbers = {name: number for number, name in enumerate(names, 1)}
         self._options = ["--insecure"]
@@ -63,8 +75,8 @@ class NamespaceNetwork:
 
     def limit_bandwidth(self, name: str, up_mbit: float, down_mbit: float) -> None:
         """Limit the named daemon's upload and download bandwidth; 0 removes a limit."""
-        _shape("eth0", up_mbit, "-n", self._namespace(name))
-        _shape(self._veth(name), down_mbit)
+        shape(DEVICE, up_mbit, "-n", self._namespace(name))
+        shape(self._veth(name), down_mbit)
 
     def close(self) -> None:
         """Remove all namespaces and devices. A running daemon continues without a network."""
@@ -89,11 +101,11 @@ class NamespaceNetwork:
     def _add_node(self, name: str) -> None:
         namespace, veth = self._namespace(name), self._veth(name)
         run_command("ip", "netns", "add", namespace)
-        peer = ["peer", "name", "eth0", "netns", namespace]
+        peer = ["peer", "name", DEVICE, "netns", namespace]
         run_command("ip", "link", "add", veth, "type", "veth", *peer)
         run_command("ip", "link", "set", veth, "master", self._bridges[0], "up")
-        run_command("ip", "-n", namespace, "address", "add", f"{self.host(name)}/24", "dev", "eth0")
-        for device in ("lo", "eth0"):
+        run_command("ip", "-n", namespace, "address", "add", f"{self.host(name)}/24", "dev", DEVICE)
+        for device in ("lo", DEVICE):
             run_command("ip", "-n", namespace, "link", "set", device, "up")
 
     def _namespace(self, name: str) -> str:
@@ -103,20 +115,22 @@ class NamespaceNetwork:
         return f"{self.tag}-c{self._numbers[name]}"
 
 
-def _shape(device: str, mbit_per_s: float, *namespace_args: str) -> None:
+def shape(device: str, mbit_per_s: float, *namespace_args: str) -> None:
+    """Limit the bandwidth at which a device sends; 0 removes the limit."""
     if not mbit_per_s:
         with contextlib.suppress(DaemonError):  # the device may have no qdisc
             run_command("tc", *namespace_args, "qdisc", "del", "dev", device, "root")
         return
-    rate = ["rate", f"{mbit_per_s}mbit", "burst", str(BURST_BYTES)]
+    burst_bytes = max(BURST_BYTES_MIN, int(mbit_per_s * 1e6 / 8 * BURST_S))
+    rate = ["rate", f"{mbit_per_s}mbit", "burst", str(burst_bytes)]
     queue = ["latency", f"{QUEUE_MS}ms"]
     run_command(
         "tc", *namespace_args, "qdisc", "replace", "dev", device, "root", "tbf", *rate, *queue
     )
 
 
-def run_command(*command: str) -> None:
-    """Run ``ip`` or ``tc``, and raise DaemonError with its error output if it fails."""
+def run_command(*command: str) -> str:
+    """Return a command's output, or raise DaemonError with its error output if it fails."""
     try:
         result = subprocess.run(  # noqa: S603 - fixed commands, no shell
             command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
@@ -125,3 +139,4 @@ def run_command(*command: str) -> None:
         raise DaemonError(f"{' '.join(command)}: {error}") from error
     if result.returncode != 0:
         raise DaemonError(f"{' '.join(command)}: {result.stderr.strip()}")
+    return result.stdout
