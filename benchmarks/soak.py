@@ -1,28 +1,38 @@
-"""Check that resource use stays flat in a long job with membership churn.
+"""Check that resource use stays flat in a long ``greedw run`` with membership churn.
 
-    python benchmarks/soak.py --minutes 20
+    python benchmarks/soak.py --minutes 40
 
-Local daemons train at full speed. Two members alternate in leaving and rejoining: one restarts its
-process, and the other leaves by command and redeems a new invitation in the same process. The
-founder and another member stay. Prints one line per sample, and a table that compares the two
-halves of the run.
+Four local daemons train ``models/long_training.py`` on emulated GPUs. Two members alternate in
+leaving and rejoining: one restarts its process, and the other leaves by command and redeems a new
+invitation in the same process. The founder and another member stay. Prints one line per sample, and
+a table that compares the two halves of the run. The exit code is 1 unless every evaluation has the
+loss that it has under ``python``.
 """
 
 import argparse
+import contextlib
+import math
+import os
 import re
+import shutil
 import signal
+import subprocess
 import sys
 import time
 import urllib.request
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from typing import Final
 
+import psutil
+
+from contest.rows import MODELS
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_p2p.errors import DaemonError
-from report import report, spread, table
+from report import report, table
 from support import Training
 
 NAMES: Final = {
@@ -32,18 +42,22 @@ NAMES: Final = {
     "returner": "member that left and rejoined",
 }
 COLUMNS: Final = {
-    "rss_mib": "daemon memory, MiB",
-    "worker_mib": "worker memory, MiB",
+    "rss_mib": "memory, MiB",
+    "worker_mib": "workers, MiB",
+    "disk_mib": "state directory, MiB",
     "descriptors": "descriptors",
     "tasks": "tasks",
 }
-WAIT_S: Final = 60.0
+SCRIPT: Final = "long_training.py"
+WAIT_S: Final = 120.0
 MINUTE_S: Final = 60.0
-EPOCHS: Final = 1_000_000
-"""Enough epochs that the job never finishes."""
+STEP_S: Final = 0.5
+"""The emulated time of a pass, which keeps the CPU load low."""
 
+LOSS_TOLERANCE: Final = 1e-3
 MIB: Final = 1024.0 * 1024.0
 _URL: Final = re.compile(r"url=(http://\S+/metrics)")
+_LOSS: Final = re.compile(r"step (\d+) held-out (\S+)")
 _METRICS: Final = {
     "rss_mib": "greedw_process_resident_memory_bytes",
     "descriptors": "greedw_process_open_fds",
@@ -53,21 +67,23 @@ _METRICS: Final = {
 
 @dataclass(frozen=True)
 class ResourceSample:
-    """One sample of the resource use of a daemon and its worker, with the job's round."""
+    """One sample of the resource use of a daemon or of the script, with the job's round."""
 
     at_s: float
     node: str
     round: int
     rss_mib: float
-    worker_mib: float
     descriptors: float
-    tasks: float
+    worker_mib: float | None = None
+    disk_mib: float | None = None
+    tasks: float | None = None
 
 
 class Soak:
     """A cluster that trains while members leave and rejoin."""
 
-    def __init__(self, cluster: LocalCluster, job: Training) -> None:
+    def __init__(self, cluster: LocalCluster, job: Training, script_pid: int) -> None:
+        self._script = psutil.Process(script_pid)
         self._cluster = cluster
         self._job = job
         self._begin_s = time.monotonic()
@@ -92,8 +108,11 @@ class Soak:
         return daemon.name
 
     def sample(self) -> list[ResourceSample]:
-        """Sample the resource use of each daemon."""
-        return [self._sample_daemon(daemon) for daemon in self._cluster.daemons.values()]
+        """Sample the resource use of each daemon and of the script."""
+        daemons = [self._sample_daemon(daemon) for daemon in self._cluster.daemons.values()]
+        rss_mib, descriptors = self._script.memory_info().rss / MIB, self._script.num_fds()
+        last = daemons[-1]
+        return [*daemons, ResourceSample(last.at_s, "script", last.round, rss_mib, descriptors)]
 
     def _sample_daemon(self, daemon: DaemonProcess) -> ResourceSample:
         usage = _metrics(_URL.findall(daemon.log())[-1])
@@ -103,6 +122,7 @@ class Soak:
             round=self._job.round_at(daemon),
             rss_mib=usage["rss_mib"] / MIB,
             worker_mib=sum(_own_mib(pid) for pid in daemon.children()),
+            disk_mib=_disk_mib(daemon.state_dir),
             descriptors=usage["descriptors"],
             tasks=usage["tasks"],
         )
@@ -122,52 +142,106 @@ def _own_mib(pid: int) -> float:
     return int(found[1]) / 1024 if found else 0.0
 
 
+def _disk_mib(directory: Path) -> float:
+    sizes: dict[int, int] = {}
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                found = Path(parent, name).lstat()
+                sizes[found.st_ino] = 512 * found.st_blocks
+    return sum(sizes.values()) / MIB
+
+
 def run(minutes: float, every_s: float) -> list[ResourceSample]:
-    """Train for ``minutes``, with a membership change every ``every_s`` seconds."""
-    with LocalCluster(list(NAMES)) as cluster:
+    """Train for at least ``minutes``, with a membership change every ``every_s`` seconds."""
+    changes = max(1, round(minutes * MINUTE_S / every_s))
+    duration_s = changes * every_s + MINUTE_S  # the job must outlast the last change
+    script = [SCRIPT, str(round(duration_s / STEP_S))]
+    variables = {
+        "GREEDW_PROGRAMS": "members",
+        "GREEDW_THREADS": "1",
+        "BENCHMARK_GPU": f"{STEP_S},0",
+    }
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster(list(NAMES), environment=variables))
+        project, output = (cluster.make_directory() / name for name in ("project", "output.txt"))
+        project.mkdir()
+        for name in (SCRIPT, "emulated_gpu.py"):
+            shutil.copy(MODELS / name, project)
+        in_project = {"cwd": project, "env": os.environ | {"OMP_NUM_THREADS": "1"}}
+        expected = subprocess.check_output([sys.executable, *script], text=True, **in_project)  # noqa: S603
         for daemon in cluster.daemons.values():
             daemon.options = ["--metrics-listen", "127.0.0.1:0"]
         cluster.start()
         cluster.form("soak")
-        job = Training.start(cluster, cluster.first, epochs=EPOCHS)
-        job.wait_for_rounds(cluster.daemons.values(), 10, WAIT_S)
-        soak = Soak(cluster, job)
-        samples = _print_samples(soak.sample())
-        begin_s = time.monotonic()
-        for number in range(1, max(1, round(minutes * MINUTE_S / every_s)) + 1):
-            cluster.pause(max(0.0, begin_s + number * every_s - time.monotonic()))
-            soak.change(number)
-            samples += _print_samples(soak.sample())
+        greedw = [sys.executable, "-m", "greedw_cli", "--state-dir", cluster.first.state_dir]
+        with output.open("wb") as sink:
+            command = subprocess.Popen(  # noqa: S603 - our own command
+                [*greedw, "run", "--together", *script], stdout=sink, stderr=sink, **in_project
+            )
+        stack.callback(command.kill)
+        try:
+            started = cluster.wait_for(
+                lambda: re.search(r"script process (\d+)", output.read_text()), WAIT_S, "the script"
+            )
+            # A run outlives its command.
+            stack.callback(_kill, psutil.Process(int(started[1])))
+            samples = _churn(cluster, int(started[1]), changes, every_s)
+            cluster.wait_for(lambda: command.poll() is not None, duration_s, "the run to end")
+        finally:
+            sys.stderr.write(output.read_text())
+        if command.returncode:
+            raise DaemonError(f"greedw run ended with {command.returncode}")
+        check_losses(output.read_text(), expected)
         return samples
 
 
-def _print_samples(samples: Sequence[ResourceSample]) -> list[ResourceSample]:
-    for sample in samples:
-        sys.stderr.write(
-            f"{sample.at_s:6.0f} s  {sample.node:10} round {sample.round:6}"
-            f"  {sample.rss_mib:6.1f} MiB  worker {sample.worker_mib:6.1f} MiB"
-            f"  {sample.descriptors:3.0f} descriptors  {sample.tasks:3.0f} tasks\n"
-        )
-    return list(samples)
+def _kill(process: psutil.Process) -> None:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        process.kill()
+
+
+def _churn(
+    cluster: LocalCluster, script_pid: int, changes: int, every_s: float
+) -> list[ResourceSample]:
+    jobs = cluster.wait_for(lambda: cluster.first.call("jobs")["jobs"], WAIT_S, "the job")
+    job = Training(cluster, jobs[0]["id"])
+    job.wait_for_rounds(cluster.daemons.values(), 10, WAIT_S)
+    soak, samples, begin_s = Soak(cluster, job, script_pid), [], time.monotonic()
+    for number in range(changes + 1):
+        if number:
+            cluster.pause(max(0.0, begin_s + number * every_s - time.monotonic()))
+            soak.change(number)
+        for sample in soak.sample():
+            sys.stderr.write(f"{sample}\n")
+            samples.append(sample)
+    return samples
+
+
+def check_losses(output: str, expected: str) -> None:
+    """Raise DaemonError unless both outputs have the same evaluations, with the same losses."""
+    found, wanted = _LOSS.findall(output), _LOSS.findall(expected)
+    if not wanted or [step for step, _ in found] != [step for step, _ in wanted]:
+        raise DaemonError("the script has evaluated at other steps than under python")
+    for (step, loss), (_, python) in zip(found, wanted, strict=True):
+        if not math.isclose(float(loss), float(python), rel_tol=LOSS_TOLERANCE):
+            raise DaemonError(f"the loss after step {step} is {loss}, but {python} under python")
 
 
 def print_halves(samples: Sequence[ResourceSample]) -> None:
-    """Print each node's median and range for the first and the second half of the run."""
+    """Print each process's medians for the first and the second half of the run."""
     half_s = max(sample.at_s for sample in samples) / 2
-    rows: list[list[str]] = []
-    for node, label in NAMES.items():
+
+    def cell(node: str, column: str) -> str:
         halves = [
-            [
-                asdict(sample)
-                for sample in samples
-                if sample.node == node and (sample.at_s > half_s) == later
-            ]
+            [getattr(s, column) for s in samples if s.node == node and (s.at_s > half_s) == later]
             for later in (False, True)
         ]
-        for which, half in zip(("first", "second"), halves, strict=True):
-            cells = (spread((each[name] for each in half), digits=0) for name in COLUMNS)
-            rows.append([label, which, *cells])
-    sys.stdout.write(table(["daemon", "half", *COLUMNS.values()], rows))
+        return "-" if None in halves[0] else " / ".join(f"{median(half):.0f}" for half in halves)
+
+    labels = NAMES | {"script": "the user's script"}
+    rows = ([label, *(cell(node, column) for column in COLUMNS)] for node, label in labels.items())
+    sys.stdout.write(table(["process", *COLUMNS.values()], rows))
 
 
 def main() -> int:
@@ -175,8 +249,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--minutes", type=float, default=20.0)
-    parser.add_argument("--every", type=float, default=60.0, help="seconds between two changes")
+    parser.add_argument("--minutes", type=float, default=40.0)
+    parser.add_argument("--every", type=float, default=120.0, help="seconds between two changes")
     parser.add_argument("--json", action="store_true", help="print only a JSON object")
     options = parser.parse_args()
     if min(options.minutes, options.every) <= 0:
