@@ -6,8 +6,8 @@ import pytest
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.explain.forecast import SNAPSHOT_INTERVAL_S, SNAPSHOTS_REQUIRED, BottleneckDetector
 from greedw_p2p.explain.snapshot import ClusterSnapshot
-from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import Speed
+from tests.support.views import view_of
 
 FAST, SLOW = (200.0, 200.0), (20.0, 40.0)
 

@@ -16,9 +16,9 @@ from greedw_p2p.links.cell import Source
 from greedw_p2p.links.table import LinkKey
 from greedw_p2p.plan.stripe_selection import IDLE_BYTES
 from greedw_p2p.testing.cluster import SimCluster
-from greedw_p2p.testing.routers import view_behind_routers
-from greedw_p2p.testing.views import NBYTES, node_cell, node_id, view_of
 from greedw_p2p.view import ActiveMembers, Speed, View, Workload
+from tests.support.routers import view_behind_routers
+from tests.support.views import NBYTES, node_cell, node_id, view_of
 
 SECOND_US = 1_000_000
 ONE_SLOW = [(200.0, 200.0)] * 5 + [(20.0, 40.0)]

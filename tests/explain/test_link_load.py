@@ -14,8 +14,8 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.prediction import loads_of
 from greedw_p2p.plan.trees.baselines import BASELINES
-from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import Stripe, Tree
+from tests.support.views import view_of
 
 rates = st.lists(st.sampled_from([50.0, 100.0, 200.0, 400.0]), min_size=2, max_size=9)
 

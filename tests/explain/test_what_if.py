@@ -8,8 +8,8 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.costs.rooted_trees import degrees
 from greedw_p2p.plan.stripe_selection import predict, select_stripes
-from greedw_p2p.testing.views import NBYTES, node_id, view_of
 from greedw_p2p.view import Tree, View, Workload
+from tests.support.views import NBYTES, node_id, view_of
 
 EQUAL = [(200.0, 200.0)] * 6
 

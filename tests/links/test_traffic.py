@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.links.flows import SERIES_WINDOWS, WINDOW_US, FlowWindow, Window
-from greedw_p2p.testing.fluid_network import FluidNetwork, FluidTree
-from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import Workload
+from tests.support.fluid_network import FluidNetwork, FluidTree
+from tests.support.views import view_of
 
 from .traffic_bed import MBIT, NODES, TrafficTestbed
 

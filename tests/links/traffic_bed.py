@@ -18,14 +18,14 @@ from greedw_p2p.node.effects import Send
 from greedw_p2p.node.events import DeliveryRateSeen, TrafficSeen
 from greedw_p2p.node.outbox import Outbox
 from greedw_p2p.node.peers.link_monitor import LinkMonitor, MeasurementMessage
-from greedw_p2p.testing.fluid_network import (
+from greedw_p2p.wire.messages import ControlMessage, ProbeChunk, ProbeTiming
+from tests.support.fluid_network import (
     STEP_US,
     FluidAllReduce,
     FluidConnections,
     FluidNetwork,
     FluidTree,
 )
-from greedw_p2p.wire.messages import ControlMessage, ProbeChunk, ProbeTiming
 
 SAMPLE_US = 20_000
 LINEAGE = LineageId("e" * 32)

@@ -13,8 +13,8 @@ from greedw_p2p.plan.mode_choice import choose_mode, first_reports
 from greedw_p2p.plan.mode_records import ModeName, ModeOptions, StepTime
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.testing.views import node_id, view_of
 from greedw_p2p.view import ViewDelta, Workload
+from tests.support.views import node_id, view_of
 
 MS = 1_000_000
 HOME = (300, 300, 600, 600)

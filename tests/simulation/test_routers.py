@@ -3,9 +3,9 @@
 import pytest
 
 from greedw_p2p.testing.profiles import profile_named
-from greedw_p2p.testing.routers import plan_behind_routers
 from greedw_p2p.testing.run_plan import plan_seed
 from greedw_p2p.testing.runner import run
+from tests.support.routers import plan_behind_routers
 
 KINDS = frozenset({"resets", "delays", "pauses", "slow-nodes", "workers", "partial-writes"})
 

@@ -17,9 +17,9 @@ from greedw_daemon.runtime import NodeRuntime
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import Exit
 from greedw_p2p.explain.snapshot import ClusterSnapshot
-from greedw_p2p.testing.routers import view_behind_routers
-from greedw_p2p.testing.views import NBYTES, view_of
 from greedw_p2p.view import View, Workload
+from tests.support.routers import view_behind_routers
+from tests.support.views import NBYTES, view_of
 
 Run = Callable[..., Any]
 WAIT_S = 20

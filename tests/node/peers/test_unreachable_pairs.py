@@ -9,9 +9,9 @@ from greedw_p2p.node.effects import Send
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.host import SimHost
-from greedw_p2p.testing.routers import put_behind_routers
 from greedw_p2p.view import View
 from greedw_p2p.wire.messages import Start
+from tests.support.routers import put_behind_routers
 
 pytestmark = pytest.mark.usefixtures("full_size_probes")
 

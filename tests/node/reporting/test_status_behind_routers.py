@@ -4,7 +4,7 @@ import pytest
 
 from greedw_p2p.node.status import NodeState
 from greedw_p2p.testing.cluster import SimCluster
-from greedw_p2p.testing.routers import put_behind_routers
+from tests.support.routers import put_behind_routers
 
 SECOND_US = 1_000_000
 

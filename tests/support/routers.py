@@ -9,8 +9,8 @@ import msgspec
 from greedw_p2p.plan.stripe_selection import select_stripes
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.run_plan import RunPlan
-from greedw_p2p.testing.views import node_id
 from greedw_p2p.view import View
+from tests.support.views import node_id
 
 
 def put_behind_routers(cluster: SimCluster, behind_nat: Collection[int]) -> None:
