@@ -11,6 +11,7 @@ replicas in all clusters must be bit-identical.
 import argparse
 import statistics
 import sys
+import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +29,7 @@ from greedw_p2p.log.entry import Entry
 from support import Training
 
 DAMPING: Final = 0.85
+EDGES_PER_NODE: Final = 25
 END_S: Final = 600.0
 WRITTEN_S: Final = 60.0
 PEER: Final = cast("Any", networkx)  # networkx is only partly typed
@@ -93,12 +95,28 @@ def main() -> None:
     parser.add_argument("graphs", nargs="*", type=Path, metavar="FILE")
     parser.add_argument("--nodes", default="1,4", help="cluster sizes to compare")
     parser.add_argument("--rounds", type=int, default=150)
+    parser.add_argument(
+        "--random", type=int, nargs="+", default=[], metavar="EDGES", help="also rank random graphs"
+    )
     options = parser.parse_args()
+    paths = [str(graph.absolute()) for graph in options.graphs] or [""]
+    with tempfile.TemporaryDirectory() as directory:
+        paths += [_write_random_graph(Path(directory), edges) for edges in options.random]
+        _compare(paths, options)
+
+
+def _write_random_graph(directory: Path, edges: int) -> str:
+    path, nodes = directory / f"random-{edges}", max(edges // EDGES_PER_NODE, 2)
+    np.savetxt(path, np.random.default_rng(1).integers(nodes, size=(edges, 2)), fmt="%d")
+    return str(path)
+
+
+def _compare(paths: list[str], options: argparse.Namespace) -> None:
     counts = [int(count) for count in options.nodes.split(",")]
     columns = [f"{count} daemon{'s' * (count > 1)}, ms" for count in counts]
     _print_row(["graph", "nodes", "edges", "L1 distance", "replicas", *columns])
     _print_row(["---", "---:", "---:", "---:", "---", *("---:" for _ in counts)])
-    for path in [str(graph.absolute()) for graph in options.graphs] or [""]:
+    for path in paths:
         graph = load_graph(path, weighted=False)
         runs = [run(count, path, options.rounds) for count in counts]
         found = runs[0].ranking
