@@ -45,6 +45,7 @@ _NATIVE: Final[tuple[tuple[str, str, int, str, int | None], ...]] = (
     ("pyarrow.ipc", "RecordBatchStreamWriter.__init__", 1, "sink", _WRITE),
     ("pyarrow.json", "read_json", 0, "input_file", _READ),
     ("pyarrow.parquet", "ParquetFile.__init__", 1, "source", _READ),
+    ("pyarrow.parquet", "ParquetWriter.__init__", 1, "where", _WRITE),
     ("pyarrow.parquet", "read_table", 0, "source", _READ),
     ("pyarrow.parquet", "write_table", 1, "where", _WRITE),
     ("safetensors", "safe_open", 0, "filename", _READ),

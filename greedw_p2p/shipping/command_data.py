@@ -16,7 +16,7 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.absolute_paths import ABSOLUTE_BYTES_MAX
 from greedw_p2p.shipping.credentials import is_credential, may_hold_secret
 from greedw_p2p.shipping.file_layout import is_translated, is_within
-from greedw_p2p.shipping.file_selection import is_hidden_or_generated
+from greedw_p2p.shipping.file_selection import is_environment, is_hidden_or_generated, parents_of
 from greedw_p2p.shipping.project_files import is_foreign, is_general_directory, outputs_in
 
 _FILES_MAX: Final = 300_000
@@ -36,7 +36,13 @@ def named_paths(words: Iterable[str]) -> list[str]:
     return [
         path
         for path in dict.fromkeys(map(os.path.abspath, paths))
-        if not is_general_directory(Path(path)) and not is_within(os.getcwd(), path)
+        if not is_general_directory(Path(path))
+        and not is_within(os.getcwd(), path)
+        and not any(
+            is_environment(one)
+            for one in (path, *parents_of(path))
+            if not is_within(os.getcwd(), one)
+        )
     ]
 
 

@@ -22,7 +22,9 @@ from greedw_p2p.shipping.file_access import GREEDW_MODULES, is_library_path
 from greedw_p2p.shipping.imports import ImportedModule, files_of, imports_of
 
 _SHELL_WORD: Final = re.compile(r"""[^\s"'=;&|<>(){}`\\]+""")
-_SHELL_COMMENT: Final = re.compile(r"(?m)(^|\s)#.*")
+_SKIPPED: Final = re.compile(r"""(?m)(^|\s)#.*|(\$\w+|[})`])["']*/""")
+"""A comment, or the computed start of a path, whose rest must not look like an absolute path."""
+
 _DEVELOPMENT_EXTRA: Final = re.compile(r"all|dev|test|doc|quality|lint|typ|bench|example|serv")
 
 
@@ -58,7 +60,7 @@ class CommandImports:
                 self._pending.append((os.fsencode(f"import {word}.__main__"), here, here, True))
             elif before == "-c" and not os.path.isfile(word):
                 self._pending.append((os.fsencode(word), here, here, True))
-                self._add_words(_SHELL_WORD.findall(word))
+                self._add_words(_shell_words(word))
             else:
                 with suppress(OSError, ValueError):
                     self._add_program(word, is_first=len(self.words) == len(words) and not before)
@@ -78,7 +80,7 @@ class CommandImports:
                 self._pending.append((source, path, path.parent, is_first))
         elif is_shell:
             self.scripts.append(path)
-            self._add_words(_SHELL_WORD.findall(_SHELL_COMMENT.sub("", os.fsdecode(source))))
+            self._add_words(_shell_words(os.fsdecode(source)))
         elif is_python or path.suffix == ".py" or (is_first and b"\0" not in source):
             self._search_path.insert(len(self.scripts), str(path.parent))
             self.scripts.append(path)
@@ -119,6 +121,10 @@ class CommandImports:
             if is_library_path(place) or os.path.dirname(place) not in self._search_path:
                 self.modules.add(top)
                 self.required.update([top] * is_certain)
+
+
+def _shell_words(text: str) -> list[str]:
+    return _SHELL_WORD.findall(_SKIPPED.sub(" ", text))
 
 
 def optional_modules(modules: Iterable[str]) -> set[str]:

@@ -4,6 +4,7 @@ The ranks above 0 run in mount namespaces in which the user's files do not exist
 """
 
 import errno
+import json
 import os
 import signal
 import socket
@@ -344,6 +345,36 @@ def test_shell_script_starts_modules_and_console_scripts(run, user, monkeypatch)
     assert Path("a1").read_text() == Path("b1").read_text() == "value"
 
 
+def test_modules_and_data_beside_the_project_are_shared_once_rank_0_uses_them(run, user):
+    write(user / "near/package/__init__.py")
+    write(user / "near/package/part.py", "X = 1")
+    write(user / "far/module.py", "Y = 2")
+    write(user / "samples/b/1", "3")
+    source = f"""
+        time.sleep(0 if rank else 0.5)
+        sys.path += ["../near", "{user}/far"]
+        import module, package.part
+        assert (package.part.X, module.Y) == (1, 2)
+        assert list(map(read, glob.glob("{user}/samples/*/*"))) == ["3"]
+    """
+    run(source)
+
+
+def test_editable_package_is_sent(run, user, monkeypatch):
+    write(user / "source/own/__init__.py", "X = 1")
+    origin = {"url": f"file://{user}/source", "dir_info": {"editable": True}}
+    write(user / "site-packages/own-1.dist-info/direct_url.json", json.dumps(origin))
+    write(user / "site-packages/own-1.dist-info/METADATA", "Name: own\nVersion: 1")
+    monkeypatch.syspath_prepend(user / "source")
+    monkeypatch.syspath_prepend(user / "site-packages")
+    source = """
+        if rank:
+            import own, importlib.metadata
+            assert own.X == int(importlib.metadata.version("own")) == 1
+    """
+    run(source)
+
+
 def test_no_process_outlives_a_killed_daemon(run):
     source = """
         if rank:
@@ -374,11 +405,8 @@ def test_member_refuses_a_missing_package_and_a_full_disk(run, user, monkeypatch
         write(site / f"{name}-1.dist-info/METADATA", f"Name: {name}\nVersion: 1\n{more}")
         write(site / f"{name}-1.dist-info/top_level.txt", name)
     monkeypatch.setenv("PYTHONPATH", str(site))
-    sys.path.append(str(site))
-    try:
-        (failure,) = run("import outer", statuses=[0, 1]).messages
-    finally:
-        sys.path.remove(str(site))
+    monkeypatch.syspath_prepend(site)
+    (failure,) = run("import outer", statuses=[0, 1]).messages
     assert "no module named 'outer'" in failure.text
     assert "lazy==1 outer==1" in failure.hint
 
@@ -400,6 +428,12 @@ def test_packing_omits_old_outputs_large_unrelated_files_and_secrets():
         os.truncate(name, 2**26)
     program = packed("train.py", "--out=out", "--init", "start.pt")
     assert set(program.files) == {"train.py", "helper.py", "labels.csv", "corpus.bin", "start.pt"}
+
+
+def test_end_of_a_computed_path_in_a_shell_script_is_not_shared(user):
+    write(user / "other/file")
+    write("go.sh", f'ls "${{A}}"{user}/other $(pwd){user}/other # {user}/other')
+    assert packed("sh", "go.sh").layout.shared == (os.getcwdb(), os.path.abspath(b"go.sh"))
 
 
 def test_server_validates_requests(user, tmp_path, monkeypatch):

@@ -16,6 +16,7 @@ from typing import Any, Final
 from greedw_daemon.ranks.files.records import Location, Use
 from greedw_daemon.system.proc_files import descriptor_path
 from greedw_p2p.adapters.overlay_hooks import hook_file_functions
+from greedw_p2p.shipping.file_access import is_library_path
 from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.shipping.relocation import ListedEntries
 
@@ -59,19 +60,25 @@ class FileHooks:
             initialize(process, self._command(args, directory), *more, **options)
 
         popen.__init__ = start
+        finders: Any = sys.meta_path
+        finders.insert(finders.index(PathFinder), self)
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, _target: object = None
     ) -> ModuleSpec | None:
         """Fetch a module before it is imported, because imports bypass ``os``."""
-        stem, given = name.rpartition(".")[2], list(sys.path if path is None else path)
+        stem, given = name.rpartition(".")[2], sys.path if path is None else path
+        given = [entry or os.curdir for entry in given if type(entry) is str]
         entries = list(given)
         for index, entry in enumerate(given):
-            if directory := os.fsdecode(self._find(entry or os.curdir, Use.IMPORT).path):
-                entries[index] = directory
-                for file in (f"{stem}.py", f"{stem}/__init__.py"):
-                    if posix.access(self._path(f"{directory}/{file}", Use.IMPORT), os.F_OK):
-                        sys.path_importer_cache.pop(directory, None)
+            if is_library_path(f"{entry}/"):
+                continue
+            # The tests of rank 0 share the modules of a directory that the script has added.
+            directory = entries[index] = self._path(entry, Use.TEST)
+            package = f"{directory}/{stem}"
+            for file in (f"{package}.py", *[f"{package}/__init__.py"] * os.path.isdir(package)):
+                if os.path.exists(file) and self._find(file, Use.IMPORT).path:
+                    sys.path_importer_cache.pop(directory, None)
         return None if entries == given else PathFinder.find_spec(name, entries)
 
     def _find(self, given: Any, use: Use, dir_fd: int | None = None) -> Location:

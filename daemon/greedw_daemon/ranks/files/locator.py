@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 import tempfile
 import threading
 import time
@@ -158,8 +159,10 @@ class Locator:
             return Location(os.fsencode(local), {os.fsencode(name): kind for name, kind in names})
         if use is Use.TEST and entry:  # scripts find the newest checkpoint by this time
             os.utime(local, ns=(entry.mtime_ns, entry.mtime_ns))
-        elif use is Use.REMOVE and self._mirror.names(path):
-            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY))
+        elif use is Use.REMOVE:
+            if self._mirror.names(path):
+                raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY))
+            shutil.rmtree(join(local, "__pycache__"), ignore_errors=True)  # listings omit it
         elif use in {Use.READ_ALL, Use.MOVE}:
             for name in self._mirror.names(path):
                 with suppress(*[PermissionError] * name.startswith(".")):

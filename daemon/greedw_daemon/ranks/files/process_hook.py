@@ -11,7 +11,7 @@ import sys
 import traceback
 from contextlib import suppress
 from functools import lru_cache
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_file_location
 from pathlib import Path
 from typing import Any, Final
@@ -71,8 +71,7 @@ class _RankProcess:
             os.register_at_fork(after_in_child=self._disconnect)
             sys.path.extend(map(os.fsdecode, self._settings.import_path))
             finders: Any = sys.meta_path
-            for finder in (self, file_hooks):
-                finders.insert(finders.index(PathFinder), finder)
+            finders.insert(finders.index(file_hooks), self)
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
         """Return the spec of an installed module that was sent; see ``sys.meta_path``."""

@@ -185,7 +185,10 @@ class FileServer:
             self._outputs.drop_equal_copies(path)
             for alias in self._aliases.get(path, ()):
                 changed[alias] = changed.get(alias, 0) | change
-        self._changes.update(p for p in changed if changed[p] & (Change.CONTENT | Change.NAME))
+        listed = (
+            p for p in changed if os.path.basename(p) in self._listings.get(os.path.dirname(p), ())
+        )
+        self._changes.update(p for p in listed if changed[p] & (Change.CONTENT | Change.NAME))
         self._update({*changed, *(os.path.dirname(p) for p in changed if changed[p] & Change.NAME)})
         for directory in unknown:
             self._scan(directory)
