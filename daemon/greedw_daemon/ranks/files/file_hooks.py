@@ -93,7 +93,7 @@ class FileHooks:
             return Location()
         location = self._locate(os.path.normpath(os.sep + text.lstrip(os.sep)), use)
         if location.errno:
-            raise OSError(location.errno, os.fsdecode(location.problem), os.fspath(given))
+            raise OSError(location.errno, os.fsdecode(location.problem), os.fsdecode(given))
         return location
 
     def _path(self, given: Any, use: Use, dir_fd: int | None = None) -> Any:
@@ -150,7 +150,8 @@ class FileHooks:
 
     def _list(self, function: Any, path: Any = None) -> Any:
         descriptor = path if isinstance(path, int) else None
-        given: Any = os.curdir if path is None or descriptor is not None else os.fspath(path)
+        spell: Callable[[Any], str | bytes] = os.fspath
+        given = os.curdir if path is None or descriptor is not None else spell(path)
         location = self._find(given, Use.LIST, descriptor)
         if location.names is None:
             try:
@@ -158,9 +159,9 @@ class FileHooks:
             except OSError as error:
                 error.filename = given
                 raise
-        decode: Any = bytes if isinstance(given, bytes) else os.fsdecode
+        decode = os.fsencode if isinstance(given, bytes) else os.fsdecode
         if function.__name__ == "listdir":
-            return list(map(decode, location.names))
+            return [decode(name) for name in location.names]
         directory = given if descriptor is None else ""
         return ListedEntries(
             [
@@ -202,7 +203,8 @@ class _Entry:
     """An ``os.DirEntry`` for a file that may not have been fetched."""
 
     def __init__(self, name: Any, directory: Any, location: bytes, *, is_directory: bool) -> None:
-        self.name, self.path = name, os.path.join(directory, name)
+        self.name = name
+        self.path: str | bytes = os.path.join(directory, name)
         self._location, self._is_directory = location, is_directory
 
     def __fspath__(self) -> Any:

@@ -61,7 +61,7 @@ class _Member:
         process = subprocess.Popen(  # noqa: S603 - the job's command
             command.arguments(), cwd=command.working, env=environment, stdin=subprocess.DEVNULL
         )
-        signal.signal(signal.SIGTERM, lambda *_: None)  # the whole group gets it
+        signal.signal(signal.SIGTERM, lambda _number, _frame: None)  # the whole group gets it
         threading.Thread(target=self._accept, args=(listener,), daemon=True).start()
         threading.Thread(target=self._exchange, daemon=True).start()
         status = process.wait()
