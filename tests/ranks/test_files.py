@@ -258,6 +258,7 @@ WRITING = """
         write("notes.txt", sys.argv[1])
         with open("data/large", "r+") as file:
             file.write("changed")
+        os.system("echo >> data/long")
         shutil.rmtree("old")
         assert not os.path.exists("old")
     barrier()
@@ -273,6 +274,7 @@ WRITING = """
 
 def test_outputs_are_collected_without_overwriting_also_in_a_second_run(run):
     originals = {"notes.txt": "mine", "old/model.pt": "kept", "data/large": "x" * 2_000_000}
+    originals["data/long"] = "y" * 2_000_000
     for name, content in originals.items():
         write(name, content)
     for word in ("first", "again"):
@@ -334,8 +336,10 @@ def test_shell_script_starts_modules_and_console_scripts(run, user, monkeypatch)
     write(user / "bin/tool", "#!/usr/bin/env python\nimport own.__main__")
     write(
         "go.sh",
-        f"#!/bin/sh -e\ncd {user}/project\npython -m own a\nPYTHONPATH=$PYTHONPATH:. tool b",
+        f"#!/bin/sh -e\ncd {user}/project\npython -m own a\nPYTHONPATH=$PYTHONPATH:. tool b\n"
+        "[ $RANK = 0 ] || echo >> large",
     )
+    write("large", "x" * 2_000_000)
     for program in ("go.sh", user / "bin/tool"):
         os.chmod(program, 0o700)
     monkeypatch.setenv("PYTHONPATH", str(user / "library"))
@@ -453,10 +457,14 @@ def test_server_validates_requests(user, tmp_path, monkeypatch):
     listings = origin.listings(map(os.path.abspath, ("..", ".git", "keys", "../.ssh")))
     assert list(map(list, listings.values())) == [["project"], [], [], []]
     paths = b"public", os.getcwdb() + b"/../letter", b"/\0", b""
-    for payload in (b"", b"\xc1", *(msgspec.msgpack.encode(records.Read(p, 0)) for p in paths)):
-        assert unpack(server.handle(1, payload), records.Reply).errno == errno.EINVAL
+    for payload in (
+        b"",
+        b"\xc1",
+        *(msgspec.msgpack.encode(records.ReadChunk(p, 0)) for p in paths),
+    ):
+        assert unpack(server.handle(1, payload), records.OriginReply).errno == errno.EINVAL
     origin.call(records.Remove(os.path.abspath(b"public")))
-    assert origin.call(records.Read(os.path.abspath(b"public"), 0)).data == b"text"
+    assert origin.call(records.ReadChunk(os.path.abspath(b"public"), 0)).data == b"text"
     publish_limit(tmp_path, 2**60)
     with pytest.raises(OSError, match="free-disk"):
         origin.upload(os.path.abspath("new"), "public", Content(), None, 0)

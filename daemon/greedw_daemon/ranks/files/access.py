@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.ranks.files.paths import SharedPaths
-from greedw_daemon.ranks.files.records import Kind, Use
+from greedw_daemon.ranks.files.records import SharedKind, Use
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.command_data import holds_secret
 from greedw_p2p.shipping.credentials import is_credential, is_secret_module
@@ -59,7 +59,7 @@ class Access:
             if (
                 name.startswith(".")
                 and name not in REPOSITORIES
-                and self.kind(parent) > Kind.PARTIAL
+                and self.kind(parent) > SharedKind.PARTIAL
             ):
                 self._hidden_outputs.update([name] * (not is_general_directory(Path(parent))))
         elif is_inner and not (use in {Use.READ, Use.READ_ALL} and _is_text(name)):
@@ -85,16 +85,16 @@ class Access:
         self._used.add(path)
         self._visible.update(_upward(path))
 
-    def kind(self, directory: str) -> Kind:
+    def kind(self, directory: str) -> SharedKind:
         """Return the extent to which a directory is shared."""
         is_whole = is_below(directory, self._trees)
         if not (is_whole or directory in self._writable) or self._is_private(directory):
-            return Kind.PARTIAL
-        return Kind.WHOLE if is_whole else Kind.WRITABLE
+            return SharedKind.PARTIAL
+        return SharedKind.WHOLE if is_whole else SharedKind.WRITABLE
 
-    def is_visible(self, path: str, parent: Kind) -> bool:
+    def is_visible(self, path: str, parent: SharedKind) -> bool:
         """Return whether a path's name, size and time are shared, given its directory's kind."""
-        return parent is Kind.WHOLE or path in self._visible
+        return parent is SharedKind.WHOLE or path in self._visible
 
     def visible_names(self, directory: str) -> list[str]:
         """Return the entries of a directory that are shared individually."""

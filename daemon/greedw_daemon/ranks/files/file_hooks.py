@@ -29,6 +29,7 @@ _USES: Final = {
     Use.REMOVE: ("remove", "rmdir", "unlink"),
 }
 _SHELL_WORD: Final = re.compile(r"[\w./@+-]+")
+_BEFORE_OUTPUT: Final = re.compile(r"""(>|\btee( -a)?|\bcp( \S+)+)[\s"']*\Z""")
 
 
 class FileHooks:
@@ -182,14 +183,16 @@ class FileHooks:
         is_python = any("python" in text for text in texts[:1])
 
         def fetched(match: re.Match[str]) -> str:
-            word = match[0]
+            word, before = match[0], match.string[: match.start()]
             with suppress(OSError):
                 if is_python and not word.endswith(".py"):
                     return word
                 found = os.fsdecode(self._find(os.path.join(directory, word), Use.IMPORT).path)
                 if found and os.path.isdir(found) and not is_within(os.getcwd(), found):
                     self._find(found, Use.READ_ALL)
-                is_whole = match.string[: match.start()][-1:] in " ='\"<>"
+                elif found and (_BEFORE_OUTPUT.search(before) or texts[0] in {"cp", "tee"}):
+                    self._find(found, Use.UPDATE)
+                is_whole = before[-1:] in " ='\"<>"
                 if os.path.isabs(word) and is_whole and _SHELL_WORD.fullmatch(found):
                     return found + os.sep * word.endswith(os.sep)
             return word

@@ -14,7 +14,7 @@ from typing import Final
 
 from greedw_daemon.ranks.files.mirror import Mirror, copy_attributes
 from greedw_daemon.ranks.files.paths import original, signature, status_of, version_of
-from greedw_daemon.ranks.files.records import Entry, Kind, Location, Use
+from greedw_daemon.ranks.files.records import Location, OriginEntry, SharedKind, Use
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.shipping.file_layout import is_below, is_within, replace_prefix
 
@@ -65,7 +65,7 @@ class Locator:
         if not self._is_shared(path, use) and not self._admit(given, path, use):
             return Location()
         entry = mirror.entry(path)
-        is_passage = entry and entry.kind is Kind.PARTIAL and not is_below(path, self._shared)
+        is_passage = entry and entry.kind is SharedKind.PARTIAL and not is_below(path, self._shared)
         if is_own and is_passage and os.path.isdir(given):
             return Location()
         if (parent := mirror.entry(dirname(path))) and parent.kind:
@@ -85,11 +85,11 @@ class Locator:
         known = path
         while (entry := self._mirror.entry(known)) is None:
             known = dirname(known)
-        if entry.kind in {Kind.FILE, Kind.WHOLE} or is_below(path, self._shared):
+        if entry.kind in {SharedKind.FILE, SharedKind.WHOLE} or is_below(path, self._shared):
             return True
         if known == path:
             return use not in {Use.LIST, Use.READ_ALL}
-        if entry.kind is Kind.WRITABLE and use >= Use.UPDATE and known == dirname(path):
+        if entry.kind is SharedKind.WRITABLE and use >= Use.UPDATE and known == dirname(path):
             self._shared.add(path)
             return True
         return use is Use.MAKE_DIRECTORY and any(is_within(one, path) for one in self._shared)
@@ -127,7 +127,7 @@ class Locator:
                 return os.fsdecode(reply.problem)
             self.lock.wait(_POLL_S)
 
-    def _file(self, path: str, entry: Entry, use: Use) -> str:
+    def _file(self, path: str, entry: OriginEntry, use: Use) -> str:
         mirror = self._mirror
         if use in {Use.TEST, Use.LIST, Use.MAKE_DIRECTORY} and not mirror.has_origin_status(
             path, entry
@@ -143,7 +143,7 @@ class Locator:
             mirror.provide(path, entry, use)
         return mirror.root + path
 
-    def _stand_in(self, path: str, entry: Entry) -> str:
+    def _stand_in(self, path: str, entry: OriginEntry) -> str:
         """Return a sparse file with an entry's size and time."""
         stand_in = self._stand_ins / version_of(path, None).hex()
         if not signature(status_of(str(stand_in))).endswith(f"-{entry.size}-{entry.mtime_ns}"):
@@ -152,7 +152,7 @@ class Locator:
             copy_attributes(entry, stand_in)
         return str(stand_in)
 
-    def _directory(self, path: str, entry: Entry | None, use: Use) -> Location:
+    def _directory(self, path: str, entry: OriginEntry | None, use: Use) -> Location:
         local = self._mirror.root + path
         if use is Use.LIST:
             names = self._mirror.names(path).items()

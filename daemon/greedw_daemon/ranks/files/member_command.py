@@ -1,6 +1,7 @@
 """Sets up the user's command on another machine, from an extracted program."""
 
 import os
+import re
 import shutil
 import sys
 from contextlib import suppress
@@ -46,7 +47,7 @@ class MemberCommand:
     def fill(self, mirror: Mirror) -> None:
         """Put the program's files into an empty mirror."""
         paths, free_bytes = list[str](), _COPIED_BYTES_MAX
-        pending = [os.curdir]
+        pending, shell_words = [os.curdir], self._shell_words()
         for name in pending:
             os.makedirs(self._root + (parent := self._layout.path_of(name)), exist_ok=True)
             for entry in os.scandir(self._directory / name):
@@ -63,7 +64,10 @@ class MemberCommand:
                     target.write_bytes(os.fsencode(self._translated(Path(entry).read_bytes())))
                     target.chmod(0o755)
                     continue
-                if size > min(free_bytes, SMALL_BYTES):
+                if (
+                    size > min(free_bytes, SMALL_BYTES)
+                    and os.fsencode(entry.name) not in shell_words
+                ):
                     with suppress(OSError):  # the file system may have no hard links
                         os.link(entry, target)
                         continue
@@ -112,6 +116,14 @@ class MemberCommand:
             return [sys.executable, program, *map(self._given, rest)]
         local = os.path.join(self.working, program)
         return [local if os.path.isfile(local) else program, *map(self._given, rest)]
+
+    def _shell_words(self) -> set[bytes]:
+        """Return the file names in a shell's command, which may change those files in place."""
+        texts = [] if self._command.is_python else list(self._launch.arguments)
+        for path in map(os.fsdecode, self._command.shell_scripts):
+            with suppress(OSError):  # it has not been sent
+                texts.append((self._directory / (self._layout.name_of(path) or "")).read_bytes())
+        return set(re.split(rb"""[\s/<>=;&|"']+""", b" ".join(texts)))
 
     def _given(self, text: bytes) -> str:
         """Python's hooks need no translation, and a script may compare arguments among ranks."""

@@ -18,15 +18,15 @@ from typing import Final
 
 from greedw_daemon.ranks.files import records
 from greedw_daemon.ranks.files.paths import MIRROR, Collectives, digest_of, signature, status_of
-from greedw_daemon.ranks.files.records import Entry, Kind, Reply, Use
+from greedw_daemon.ranks.files.records import OriginEntry, OriginReply, SharedKind, Use
 from greedw_daemon.ranks.files.transfers import Content, Origin
-from greedw_daemon.ranks.files.watcher import Change, DirectoryWatcher
+from greedw_daemon.ranks.files.watcher import DirectoryWatcher, FileEvent
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.file_layout import is_below
 
 SMALL_BYTES: Final = MIB
-_ROOT: Final = Entry(Kind.PARTIAL, b"")
+_ROOT: Final = OriginEntry(SharedKind.PARTIAL, b"")
 
 
 @dataclass(slots=True)
@@ -56,7 +56,7 @@ class Mirror:
 
         self.links: Final[set[str]] = set()
         self._origin, self._watcher, self._partial = origin, DirectoryWatcher(), scratch / "partial"
-        self._listings: dict[str, dict[str, Entry]] = {}
+        self._listings: dict[str, dict[str, OriginEntry]] = {}
         self._unordered: set[str] = set()
         self._files: dict[str, _File] = {}
         self._directories: dict[str, set[str]] = {}
@@ -94,9 +94,9 @@ class Mirror:
         else:
             self.refresh()
 
-    def refresh(self, asked: str = os.sep) -> Reply:
+    def refresh(self, asked: str = os.sep) -> OriginReply:
         """Apply the origin's changes, and return its verdict on a path."""
-        ended, reply = self.collectives.ended, Reply(has_more=True)
+        ended, reply = self.collectives.ended, OriginReply(has_more=True)
         while reply.has_more:
             reply = self._origin.call(records.Changes(os.fsencode(asked), self.collectives.begun))
             self._read_events()
@@ -117,7 +117,7 @@ class Mirror:
             self._outdated.discard(path)
         return reply
 
-    def entry(self, path: str) -> Entry | None:
+    def entry(self, path: str) -> OriginEntry | None:
         """Return the origin's entry, unless this rank has just removed it."""
         parent, name = os.path.split(path)
         if not name:
@@ -146,7 +146,7 @@ class Mirror:
             self._listings[directory] = entries
             self._unordered.discard(directory)
 
-    def _apply(self, path: str, entry: Entry | None) -> None:
+    def _apply(self, path: str, entry: OriginEntry | None) -> None:
         parent, name = os.path.split(path)
         if (listing := self._listings.get(parent)) is None or (old := listing.get(name)) == entry:
             return
@@ -207,7 +207,7 @@ class Mirror:
             return True
         return (entry := self.entry(path)) is not None and entry.version == file.version
 
-    def has_origin_status(self, path: str, entry: Entry) -> bool:
+    def has_origin_status(self, path: str, entry: OriginEntry) -> bool:
         """Return whether a local file can answer ``stat``. A hard link has another time."""
         if not self.is_current(path):
             return False
@@ -219,7 +219,7 @@ class Mirror:
             or file.signature.endswith(f"-{entry.mtime_ns}")
         )
 
-    def has_twin(self, path: str, entry: Entry) -> bool:
+    def has_twin(self, path: str, entry: OriginEntry) -> bool:
         """Return whether this machine has an equal file at the origin's own path."""
         status = status_of(path)
         if not status or status.st_size != entry.size or not os.access(path, os.R_OK):
@@ -228,13 +228,13 @@ class Mirror:
         if status.st_mtime_ns == entry.mtime_ns and status.st_mtime < time.time() - 3600:
             return True
         if self._twins.get(path) != (key := (entry.version, signature(status))):
-            request = records.Read(os.fsencode(path), None)
+            request = records.ReadChunk(os.fsencode(path), None)
             if not os.path.isfile(path) or self._origin.call(request).data != digest_of(path):
                 return False
             self._twins[path] = key
         return True
 
-    def provide(self, path: str, entry: Entry, use: Use) -> None:
+    def provide(self, path: str, entry: OriginEntry, use: Use) -> None:
         """Prepare the local copy of one of the origin's files for an operation."""
         local, file = self.root + path, self._files.get(path)
         if use in {Use.REPLACE, Use.REMOVE}:
@@ -252,14 +252,14 @@ class Mirror:
         file.is_output |= use >= Use.UPDATE
         file.is_rewritten |= use is Use.REPLACE
 
-    def _download(self, path: str, entry: Entry) -> None:
+    def _download(self, path: str, entry: OriginEntry) -> None:
         if entry.size:
             self._origin.download(path, self._partial)
         else:
             self._partial.write_bytes(b"")
         self._install(path, entry, entry.version)
 
-    def _install(self, path: str, entry: Entry, version: bytes) -> None:
+    def _install(self, path: str, entry: OriginEntry, version: bytes) -> None:
         copy_attributes(entry, self._partial)
         file = self._file(path)
         file.version, file.signature = version, signature(self._partial.stat())
@@ -297,19 +297,19 @@ class Mirror:
         (self.links.add if is_link else self.links.discard)(path)
         status = None if is_link else status_of(local)
         if status and stat.S_ISREG(status.st_mode):
-            if change & Change.CONTENT or self._file(path).signature != signature(status):
+            if change & FileEvent.CONTENT or self._file(path).signature != signature(status):
                 file = self._file(path)
                 file.is_output = True
                 file.is_rewritten |= not file.signature.startswith(f"{status.st_ino}-")
                 self._changed.add(path)
                 self._removed_after.pop(path, None)
         elif status and stat.S_ISDIR(status.st_mode):
-            if (is_new := path not in self._directories) or change & Change.NAME:
+            if (is_new := path not in self._directories) or change & FileEvent.NAME:
                 self._changed.update([path] * is_new)
                 self._removed_after.pop(path, None)
                 self.make_directory(path)
                 self._watcher.watch(local, path)
-                self._inspect_entries(path, Change.NAME)
+                self._inspect_entries(path, FileEvent.NAME)
         elif path in self._files or path in self._directories:
             for child in self._directories.pop(path, ()):
                 self._inspect(child, 0)
@@ -356,7 +356,7 @@ class Mirror:
         self._apply(path, entry)
 
 
-def copy_attributes(entry: Entry, path: str | Path) -> None:
+def copy_attributes(entry: OriginEntry, path: str | Path) -> None:
     """Give a local file the time and the permissions of an entry."""
     os.chmod(path, 0o755 if entry.is_executable else 0o644)
     os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns))

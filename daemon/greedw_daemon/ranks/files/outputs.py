@@ -18,7 +18,7 @@ from typing import Final
 
 from greedw_daemon.ranks.files.access import Access
 from greedw_daemon.ranks.files.paths import REPLACEMENTS, digest_of, newest, signature, status_of
-from greedw_daemon.ranks.files.records import Commit, Reply, Write
+from greedw_daemon.ranks.files.records import Deliver, OriginReply, WriteChunk
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.program_errors import format_names
 
@@ -46,7 +46,7 @@ class Outputs:
         for key, copy in tuple(self._replacements.items()):
             self._redirect(key, copy)
 
-    def write(self, rank: int, path: str, request: Write) -> None:
+    def write(self, rank: int, path: str, request: WriteChunk) -> None:
         """Store a chunk. A rank delivers one file at a time."""
         staged, (previous, nbytes) = self._staged(rank), self._received.get(rank, ("", 0))
         if previous != path:
@@ -59,7 +59,7 @@ class Outputs:
             file.write(request.data)
         self._received[rank] = path, nbytes + len(request.data)
 
-    def commit(self, rank: int, path: str, request: Commit, *, is_later: bool) -> Reply:
+    def commit(self, rank: int, path: str, request: Deliver, *, is_later: bool) -> OriginReply:
         """Store a file. ``is_later`` means that a shared disk would replace the present one."""
         try:
             return self._commit(rank, path, request, is_later=is_later)
@@ -67,7 +67,7 @@ class Outputs:
             self._received.pop(rank, None)
             self._staged(rank).unlink(missing_ok=True)
 
-    def _commit(self, rank: int, path: str, request: Commit, *, is_later: bool) -> Reply:
+    def _commit(self, rank: int, path: str, request: Deliver, *, is_later: bool) -> OriginReply:
         status, target = status_of(path), self._target(rank, path)
         if status and status.st_size == request.size:
             with suppress(OSError):
@@ -76,13 +76,13 @@ class Outputs:
                     self._redirect(signature(status), "")
                     if target != path:
                         Path(target).unlink(missing_ok=True)
-                    return Reply(is_current=True)
+                    return OriginReply(is_current=True)
         present = status_of(target)
         kept = request.kept if present and present.st_size == request.kept else 0
-        self.write(rank, path, Write(b"", 0, b""))
+        self.write(rank, path, WriteChunk(b"", 0, b""))
         if kept + (received := self._received[rank][1]) + len(request.tail) != request.size:
-            return Reply(has_more=True, size=kept)
-        self.write(rank, path, Write(b"", received, request.tail))
+            return OriginReply(has_more=True, size=kept)
+        self.write(rank, path, WriteChunk(b"", received, request.tail))
         self.make_directory(rank, os.path.dirname(path))
         if kept:
             with open(target, "ab") as file, self._staged(rank).open("rb") as added:
@@ -95,7 +95,9 @@ class Outputs:
             self.copies.setdefault(path, set()).add(target)
         if status and is_later and (target != path or self._replacements):
             self._redirect(signature(status), target if target != path else "")
-        return Reply(is_aside=target != path, is_current=newest(self._scratch, path) == target)
+        return OriginReply(
+            is_aside=target != path, is_current=newest(self._scratch, path) == target
+        )
 
     def make_directory(self, rank: int, path: str) -> None:
         """Create a directory and its parents, unless they exist."""

@@ -74,7 +74,7 @@ class Location(Record, frozen=True):
     problem: bytes = b""
 
 
-class Kind(IntEnum):
+class SharedKind(IntEnum):
     """A file, or the extent to which a directory is shared."""
 
     FILE = 0
@@ -87,10 +87,10 @@ class Kind(IntEnum):
     WHOLE = 3
 
 
-class Entry(Record, frozen=True, gc=False):
+class OriginEntry(Record, frozen=True, gc=False):
     """A file or directory of the origin."""
 
-    kind: Kind
+    kind: SharedKind
     version: bytes
     size: int = 0
     mtime_ns: int = 0
@@ -113,25 +113,25 @@ class List(_Request, frozen=True):
     is_first: bool
 
 
-class Read(_Request, frozen=True):
+class ReadChunk(_Request, frozen=True):
     """Asks for a chunk of a file, or for the file's digest if there is no offset."""
 
     offset: _Count | None
 
 
-class Write(_Request, frozen=True):
-    """Stores a chunk for the next ``Commit`` of a path."""
+class WriteChunk(_Request, frozen=True):
+    """Stores a chunk for the next ``Deliver`` of a path."""
 
     offset: _Count
     data: bytes
 
 
-class Commit(_Request, frozen=True):
+class Deliver(_Request, frozen=True):
     """Delivers a file. The reply ``has_more`` if the origin lacks some of its content.
 
     Attributes:
         kept: the size of the rank's previous delivery, if the file has only grown since.
-        tail: the file's end. ``Write`` requests carry the bytes between ``kept`` and it.
+        tail: the file's end. ``WriteChunk`` requests carry the bytes between ``kept`` and it.
         base: the version that the rank has modified; None if it has written the whole file.
     """
 
@@ -151,10 +151,10 @@ class Remove(_Request, frozen=True):
     """Removes a file or an empty directory, if the rank has created it."""
 
 
-Request = Changes | List | Read | Write | Commit | MakeDirectory | Remove
+Request = Changes | List | ReadChunk | WriteChunk | Deliver | MakeDirectory | Remove
 
 
-class Reply(Record, frozen=True):
+class OriginReply(Record, frozen=True):
     """The answer to any request.
 
     Attributes:
@@ -165,7 +165,9 @@ class Reply(Record, frozen=True):
         is_current: readers of the path get the delivered content.
     """
 
-    entries: dict[bytes, Entry | None] = msgspec.field(default_factory=dict[bytes, Entry | None])
+    entries: dict[bytes, OriginEntry | None] = msgspec.field(
+        default_factory=dict[bytes, OriginEntry | None]
+    )
     has_more: bool = False
     data: bytes = b""
     size: int = 0

@@ -25,8 +25,15 @@ from greedw_daemon.ranks.files.paths import (
     status_of,
     version_of,
 )
-from greedw_daemon.ranks.files.records import CHUNK_BYTES, Entry, Kind, Reply, Request, Use
-from greedw_daemon.ranks.files.watcher import Change, DirectoryWatcher
+from greedw_daemon.ranks.files.records import (
+    CHUNK_BYTES,
+    OriginEntry,
+    OriginReply,
+    Request,
+    SharedKind,
+    Use,
+)
+from greedw_daemon.ranks.files.watcher import DirectoryWatcher, FileEvent
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.file_layout import FileLayout
 
@@ -49,7 +56,7 @@ class FileServer:
         self._outputs.start(self._scratch)
         self._access, self._watcher = self._outputs.access, DirectoryWatcher()
         self._collectives, self._started_ns = Collectives(scratch), time.time_ns()
-        self._listings: dict[str, dict[str, Entry]] = {}
+        self._listings: dict[str, dict[str, OriginEntry]] = {}
         self._subscribers = defaultdict[str, set[int]](set)
         self._unreported = defaultdict[int, dict[str, None]](dict)
         self._unlisted: dict[tuple[int, str], dict[str, None]] = {}
@@ -65,7 +72,7 @@ class FileServer:
             code, text = error.errno or errno.EIO, error.strerror or str(error)
         except (ValueError, OverflowError, RuntimeError, msgspec.DecodeError) as error:
             code, text = errno.EINVAL, f"invalid file request: {error}"
-        return pack(Reply(errno=code, problem=os.fsencode(text[:500])))
+        return pack(OriginReply(errno=code, problem=os.fsencode(text[:500])))
 
     def finish(self) -> list[str]:
         """Stop serving, and return notes for the user."""
@@ -76,7 +83,7 @@ class FileServer:
             self._outputs.drop_equal_copies(path)
         return self._outputs.notes()
 
-    def _serve(self, rank: int, request: Request) -> Reply:
+    def _serve(self, rank: int, request: Request) -> OriginReply:
         path = os.fsdecode(request.path)
         if path != os.path.normpath(os.sep + path.lstrip(os.sep)) or "\0" in path:
             raise ValueError("the path is not absolute and normalized")
@@ -84,11 +91,11 @@ class FileServer:
         with locked_journal(self._scratch) as journal:
             self._read_journal(journal)
             self._read_events()
-            if not isinstance(request, records.Changes | records.List | records.Read):
+            if not isinstance(request, records.Changes | records.List | records.ReadChunk):
                 return self._change(rank, path, request)  # rank 0 cannot begin to write meanwhile
         match request:
             case records.Changes():
-                return Reply(
+                return OriginReply(
                     self._page(self._unreported[rank], ""),
                     has_more=bool(self._unreported[rank]),
                     is_pending=begun <= request.collectives and not self._access.is_used(path),
@@ -96,26 +103,26 @@ class FileServer:
                 )
             case records.List():
                 return self._list(rank, path, is_first=request.is_first)
-            case records.Read():
+            case records.ReadChunk():
                 return self._read(path, request.offset)
 
-    def _read(self, path: str, offset: int | None) -> Reply:
+    def _read(self, path: str, offset: int | None) -> OriginReply:
         self._access.check_read(path)
         if offset is None:
-            return Reply(data=digest_of(newest(self._scratch, path)))
+            return OriginReply(data=digest_of(newest(self._scratch, path)))
         with open(newest(self._scratch, path), "rb", buffering=0) as file:
             status = os.fstat(file.fileno())
             data = os.pread(file.fileno(), CHUNK_BYTES, offset)
-        return Reply(data=data, size=status.st_size, inode=status.st_ino)
+        return OriginReply(data=data, size=status.st_size, inode=status.st_ino)
 
-    def _change(self, rank: int, path: str, request: Request) -> Reply:
+    def _change(self, rank: int, path: str, request: Request) -> OriginReply:
         self._access.check_write(path)
-        reply = Reply()
+        reply = OriginReply()
         match request:
-            case records.Write():
+            case records.WriteChunk():
                 self._outputs.write(rank, path, request)
                 return reply
-            case records.Commit():
+            case records.Deliver():
                 reply = self._outputs.commit(
                     rank, path, request, is_later=self._is_later(path, request)
                 )
@@ -127,7 +134,7 @@ class FileServer:
         self._read_events()
         return msgspec.structs.replace(reply, entries={request.path: self._entry(path)})
 
-    def _is_later(self, path: str, request: records.Commit) -> bool:
+    def _is_later(self, path: str, request: records.Deliver) -> bool:
         """Return whether a collective separates a rank's write from the file's last change."""
         status, entry = status_of(path), self._entry(path)
         if not status or not entry or entry.kind or request.base not in {None, entry.version}:
@@ -137,7 +144,7 @@ class FileServer:
             self._collectives.begun_ns(number) if number else self._started_ns
         )
 
-    def _list(self, rank: int, path: str, *, is_first: bool) -> Reply:
+    def _list(self, rank: int, path: str, *, is_first: bool) -> OriginReply:
         is_visible = self._access.is_visible(path, self._access.kind(os.path.dirname(path)))
         if is_first and is_visible and os.path.isdir(path):
             self._watcher.watch(path, path)
@@ -147,11 +154,11 @@ class FileServer:
         entries = self._page(names, path)
         if names:
             self._unlisted[rank, path] = names
-        return Reply(entries, has_more=bool(names))
+        return OriginReply(entries, has_more=bool(names))
 
-    def _page(self, names: dict[str, None], directory: str) -> dict[bytes, Entry | None]:
+    def _page(self, names: dict[str, None], directory: str) -> dict[bytes, OriginEntry | None]:
         """Remove as many of the last names as fit into a reply, and return their entries."""
-        entries, nbytes = dict[bytes, Entry | None](), 0
+        entries, nbytes = dict[bytes, OriginEntry | None](), 0
         while names and nbytes < CHUNK_BYTES:
             key = names.popitem()[0]
             parent, name = os.path.split(os.path.join(directory, key))
@@ -188,8 +195,10 @@ class FileServer:
         listed = (
             p for p in changed if os.path.basename(p) in self._listings.get(os.path.dirname(p), ())
         )
-        self._changes.update(p for p in listed if changed[p] & (Change.CONTENT | Change.NAME))
-        self._update({*changed, *(os.path.dirname(p) for p in changed if changed[p] & Change.NAME)})
+        self._changes.update(p for p in listed if changed[p] & (FileEvent.CONTENT | FileEvent.NAME))
+        self._update(
+            {*changed, *(os.path.dirname(p) for p in changed if changed[p] & FileEvent.NAME)}
+        )
         for directory in unknown:
             self._scan(directory)
 
@@ -207,7 +216,7 @@ class FileServer:
             if entry:
                 listing[name] = entry
 
-    def _entry(self, path: str) -> Entry | None:
+    def _entry(self, path: str) -> OriginEntry | None:
         source = newest(self._scratch, path)
         if source != path or os.path.islink(path):
             self._aliases[source := os.path.realpath(source)].add(path)
@@ -217,11 +226,13 @@ class FileServer:
             return None
         if stat.S_ISDIR(status.st_mode):
             version = version_of(str(status.st_ino), None, self._changes[path])
-            return Entry(self._access.kind(path), version, 0, status.st_mtime_ns)
+            return OriginEntry(self._access.kind(path), version, 0, status.st_mtime_ns)
         if not stat.S_ISREG(status.st_mode):
             return None
         version, is_executable = (
             version_of(path, status, self._changes[path]),
             status.st_mode & stat.S_IXUSR,
         )
-        return Entry(Kind.FILE, version, status.st_size, status.st_mtime_ns, bool(is_executable))
+        return OriginEntry(
+            SharedKind.FILE, version, status.st_size, status.st_mtime_ns, bool(is_executable)
+        )

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from greedw_daemon.ranks.files import records
-from greedw_daemon.ranks.files.records import CHUNK_BYTES, Entry, Reply, Request
+from greedw_daemon.ranks.files.records import CHUNK_BYTES, OriginEntry, OriginReply, Request
 from greedw_daemon.ranks.protocol import FILE_REQUESTS_MAX
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.record import pack, unpack
@@ -32,13 +32,13 @@ class Origin:
     def __init__(self, ask: Callable[[Sequence[bytes]], Sequence[bytes]]) -> None:
         self._ask = ask
 
-    def call(self, request: Request) -> Reply:
+    def call(self, request: Request) -> OriginReply:
         """Return the reply to one request."""
         return next(self._replies([request]))
 
-    def listings(self, directories: Iterable[str]) -> dict[str, dict[str, Entry]]:
+    def listings(self, directories: Iterable[str]) -> dict[str, dict[str, OriginEntry]]:
         """Return the entries of directories, in the origin's order."""
-        found = {directory: dict[str, Entry]() for directory in directories}
+        found = {directory: dict[str, OriginEntry]() for directory in directories}
         pending, is_first = list(found), True
         while pending:
             asked, pending = pending, list[str]()
@@ -52,12 +52,12 @@ class Origin:
     def download(self, path: str, target: Path) -> None:
         """Copy a file. A transfer starts again if the file is replaced meanwhile."""
         for _ in range(_ATTEMPTS_MAX):
-            first = self.call(records.Read(name := os.fsencode(path), 0))
+            first = self.call(records.ReadChunk(name := os.fsencode(path), 0))
             require_room(target, first.size)
             offsets = range(CHUNK_BYTES, first.size, CHUNK_BYTES)
             with target.open("wb") as file:
                 file.write(first.data)
-                for reply in self._replies(records.Read(name, offset) for offset in offsets):
+                for reply in self._replies(records.ReadChunk(name, offset) for offset in offsets):
                     if reply.inode != first.inode or reply.size < first.size:
                         break
                     file.write(reply.data)
@@ -67,7 +67,7 @@ class Origin:
 
     def upload(
         self, path: str, source: str, sent: Content, base: bytes | None, collectives: int
-    ) -> tuple[Reply, Content]:
+    ) -> tuple[OriginReply, Content]:
         """Deliver a file, without the bytes that the origin has from ``sent`` or from rank 0."""
         with open(source, "rb") as file:
             hashed = hashlib.sha256()
@@ -83,19 +83,19 @@ class Origin:
                 return os.pread(file.fileno(), nbytes, offset).ljust(nbytes, b"\0")
 
             tail = chunk(kept) if size - kept <= CHUNK_BYTES else b""
-            commit = records.Commit(name, size, digest, kept, tail, base, collectives)
+            commit = records.Deliver(name, size, digest, kept, tail, base, collectives)
             for _ in range(_ATTEMPTS_MAX):
                 if not (reply := self.call(commit)).has_more:
                     return reply, Content(size, digest)
                 offsets = range(kept := reply.size, size, CHUNK_BYTES)
-                all(self._replies(records.Write(name, n - kept, chunk(n)) for n in offsets))
+                all(self._replies(records.WriteChunk(name, n - kept, chunk(n)) for n in offsets))
                 commit = msgspec.structs.replace(commit, kept=kept, tail=b"")
         raise OSError(errno.EBUSY, "the file keeps changing on the user's machine")
 
-    def _replies(self, requests: Iterable[Request]) -> Iterator[Reply]:
+    def _replies(self, requests: Iterable[Request]) -> Iterator[OriginReply]:
         payloads = map(pack, requests)
         while batch := list(islice(payloads, FILE_REQUESTS_MAX)):
             for payload in self._ask(batch):
-                if (reply := unpack(payload, Reply)).errno:
+                if (reply := unpack(payload, OriginReply)).errno:
                     raise OSError(reply.errno, os.fsdecode(reply.problem))
                 yield reply

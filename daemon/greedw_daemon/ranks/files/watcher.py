@@ -13,7 +13,7 @@ _EVENT: Final = struct.Struct("iIII")
 _OVERFLOW, _UNWATCHED = 0x4000, 0x8000
 
 
-class Change(IntFlag):
+class FileEvent(IntFlag):
     """The groups of inotify's events."""
 
     CONTENT = 0x2
@@ -35,12 +35,12 @@ class DirectoryWatcher:
 
     def watch(self, directory: str, name: str) -> None:
         """Report the changes in a directory under a name."""
-        mask = Change.CONTENT | Change.POSSIBLE | Change.NAME
+        mask = FileEvent.CONTENT | FileEvent.POSSIBLE | FileEvent.NAME
         number = self._libc.inotify_add_watch(self._descriptor, os.fsencode(directory), int(mask))
         (self._unwatched if number < 0 else self._paths.setdefault(number, set())).add(name)
 
     def changes(self) -> tuple[dict[str, int], set[str]]:
-        """Return each entry's ``Change`` since the last call, and the directories to scan again."""
+        """Return each entry's ``FileEvent`` since the last call, and the directories to rescan."""
         changed, unknown = dict[str, int](), set(self._unwatched)
         with suppress(OSError):  # no event is left
             while events := os.read(self._descriptor, 64 * KIB):
