@@ -49,6 +49,7 @@ WIRE_FORMAT = {
     "stop": ({"job": "a"}, "job"),
     "printed": ({"job": "a", "after": 3}, "newest dropped lines ended"),
     "expect_job": ({"run": "a", "modules": ["m"], "variables": {"A": "/w=="}, "without": []}, ""),
+    "open_rank_socket": ({}, ""),
     "refresh_runs": ({}, ""),
     "stop_script": ({"run": "a"}, ""),
     "script_fetch": (
