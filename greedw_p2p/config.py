@@ -71,10 +71,12 @@ class Config(Record, frozen=True, dict=True):
     At most one incarnation of a node is a member. The first voter breaks ties, so that a new
     member does not become the tie-breaker of a two-node cluster. ``chosen_tie_breaker`` is the node
     that a user wants in that position (``node/peers/tie_breaker.py``); it need not be a member.
+    ``suspended`` lists the members without a vote during a job (``node/scheduling/exclusions.py``).
     """
 
     members: Annotated[tuple[Member, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     chosen_tie_breaker: NodeIdField | None = None
+    suspended: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
     def __post_init__(self) -> None:
         nodes = [member.node for member in self.members]
@@ -130,21 +132,26 @@ class Config(Record, frozen=True, dict=True):
         )
 
     @cached_property
-    def voters(self) -> tuple[Member, ...]:
-        """The members that count for a quorum, in order: all but the secondary nodes.
+    def machines(self) -> tuple[Member, ...]:
+        """One member for each machine, in order: all but the secondary nodes.
 
-        Only a forced recovery can leave secondary nodes alone. The first of them then votes.
+        Only a forced recovery can leave secondary nodes alone. The first of them then counts.
         """
         return tuple(m for m in self.members if not m.is_secondary) or self.members[:1]
+
+    @cached_property
+    def voters(self) -> tuple[Member, ...]:
+        """The machines that count for a quorum, in order; all if only suspended ones remain."""
+        return tuple(m for m in self.machines if m.node not in self.suspended) or self.machines
 
     @cached_property
     def voter_ids(self) -> frozenset[MemberId]:
         """The voters' ids."""
         return frozenset(member.id for member in self.voters)
 
-    def is_only_voter(self, member: MemberId) -> bool:
-        """Return whether no other member has a vote."""
-        return self.voter_ids <= {member}
+    def has_only(self, *members: MemberId) -> bool:
+        """Return whether no machine would remain without these members."""
+        return all(machine.id in members for machine in self.machines)
 
     @property
     def tie_breaker(self) -> Member:
@@ -153,12 +160,13 @@ class Config(Record, frozen=True, dict=True):
 
     @property
     def is_tie_breaker_chosen(self) -> bool:
-        """Whether the tie-breaker is the node that a user has chosen."""
-        return self.tie_breaker.node == self.chosen_tie_breaker
+        """Whether the node that a user has chosen breaks ties, unless its vote is suspended."""
+        return self.machines[0].node == self.chosen_tie_breaker
 
     def with_tie_breaker(self, node: NodeId) -> "Config":
         """Return a new config in which a member is the chosen tie-breaker, and comes first."""
-        return Config(tuple(sorted(self.members, key=lambda member: member.node != node)), node)
+        members = tuple(sorted(self.members, key=lambda member: member.node != node))
+        return Config(members, node, self.suspended)
 
     def is_quorum(self, members: Iterable[MemberId]) -> bool:
         """Return whether ``members`` include most voters, or exactly half with the tie-breaker.
@@ -184,18 +192,25 @@ class Config(Record, frozen=True, dict=True):
         removed_ids = set(removed)
         newcomers = tuple(joined)
         replaced = {member.node for member in newcomers}
-        kept = (m for m in self.members if m.id not in removed_ids and m.node not in replaced)
-        return Config((*kept, *newcomers), self.chosen_tie_breaker)
+        kept = [m for m in self.members if m.id not in removed_ids and m.node not in replaced]
+        suspended = tuple(m.node for m in kept if m.node in self.suspended)
+        return Config((*kept, *newcomers), self.chosen_tie_breaker, suspended)
 
 
 def config_for_job(config: Config, without: Collection[NodeId]) -> Config:
-    """Return the config in which a job runs without these nodes, which may move the vote."""
-    if not without:
+    """Return the config in which a job runs without these nodes; ``config`` itself if it is equal.
+
+    If the remaining machines are no quorum of all machines, the newest left-out ones are suspended
+    until the remaining ones are a majority. The others keep their votes, so that they can help to
+    remove a failed member of the job.
+    """
+    if not without and not config.suspended:
         return config
-    remaining = [member.id for member in config.voters if member.node not in without]
-    if config.is_quorum(remaining):
+    remaining = [m.id for m in config.machines if m.node not in without]
+    suspended: tuple[NodeId, ...] = ()
+    if remaining and not Config(config.members).is_quorum(remaining):
+        left_out = tuple(m.node for m in config.machines if m.node in without)
+        suspended = left_out[len(remaining) - 1 :]
+    if suspended == config.suspended:
         return config
-    for member in remaining:
-        if (moved := config.with_tie_breaker(member.node)).is_quorum(remaining):
-            return msgspec.structs.replace(moved, chosen_tie_breaker=config.chosen_tie_breaker)
-    return config
+    return Config(config.members, config.chosen_tie_breaker, suspended)

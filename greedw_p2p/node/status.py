@@ -116,6 +116,9 @@ class MemberStatus(msgspec.Struct, frozen=True):
     device: str = ""
     """The device of the newest job's PyTorch model on the member; empty if none or unknown."""
 
+    is_vote_suspended: bool = False
+    """Whether the member has no vote for now, so that a job without it has a quorum."""
+
 
 class NewcomerStatus(msgspec.Struct, frozen=True):
     """A connected node that is waiting for admission.
@@ -443,5 +446,5 @@ class NodeStatus(msgspec.Struct, frozen=True):
 
     @property
     def voters(self) -> tuple[MemberStatus, ...]:
-        """The members that count for a quorum, as in ``Config.voters``."""
+        """The members with a vote, even a suspended one, as in ``Config.machines``."""
         return tuple(m for m in self.members if not is_secondary_name(m.name)) or self.members[:1]

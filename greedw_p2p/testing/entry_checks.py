@@ -6,7 +6,6 @@ from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX, JobPhase
 from greedw_p2p.ids import (
     EntryId,
     JobId,
-    MemberId,
     short,
 )
 from greedw_p2p.log.entry import Entry, EntryKind
@@ -23,16 +22,15 @@ def check_entry(require: Require, before: Entry, before_id: EntryId, entry: Entr
     )
     kept = [m.id for m in entry.config.members if m.id in before.config]
     in_order = [m for m in before.config.ids if m in kept]
-    first = entry.config.tie_breaker.id
+    first = entry.config.machines[0].id
     # Only the tie-breaker may move, and only to the front. A secondary node may precede it.
-    if first == entry.config.ids[0] and (
-        entry.config.is_tie_breaker_chosen or _job_needs_moved_vote(entry, in_order)
-    ):
+    if first == entry.config.ids[0] and entry.config.is_tie_breaker_chosen:
         in_order.sort(key=lambda member: member != first)
     require(
         list(entry.config.ids[: len(kept)]) == in_order,
         f"{label} does not keep the members in admission order",
     )
+    _check_suspensions(require, before, entry, label)
     _check_job(require, before, entry, label)
     if entry.kind is not EntryKind.CONFIG:
         require(running_job(before) is not None, f"{label} is a round without a running job")
@@ -43,15 +41,15 @@ def check_entry(require: Require, before: Entry, before_id: EntryId, entry: Entr
         )
 
 
-def _job_needs_moved_vote(entry: Entry, old_order: list[MemberId]) -> bool:
-    """Return whether the running job's members are a quorum only with the new tie-breaker."""
+def _check_suspensions(require: Require, before: Entry, entry: Entry, label: str) -> None:
+    """Check that only left-out members lose their votes, and no more than the job needs."""
     job, config = running_job(entry), entry.config
-    oldest = next((member for member in old_order if member in config.voter_ids), None)
-    if job is None or oldest is None:
-        return False
-    included = [member for member in config.ids if member.node not in job.excluded_nodes]
-    unmoved = config.with_tie_breaker(oldest.node)
-    return config.is_quorum(included) and not unmoved.is_quorum(included)
+    if set(config.suspended) <= set(before.config.suspended):
+        return
+    left_out = set(() if job is None else job.excluded_nodes)
+    require(left_out.issuperset(config.suspended), f"{label} suspends a member of the job")
+    margin = sum(-1 if voter.node in left_out else 1 for voter in config.voters)
+    require(margin == 1, f"{label} gives the job's members a majority of {margin}, not of 1")
 
 
 def check_skipped_round(

@@ -167,7 +167,7 @@ class LivenessCheck:
         """Return whether the running hosts are required to make progress.
 
         If all hosts are running and no pair is permanently unreachable, progress is required unless
-        the last voters have left, which ends the cluster. Otherwise the running hosts must be able
+        all machines have left, which ends the cluster. Otherwise the running hosts must be able
         to learn the last chosen entry. Some member must also reach a quorum of the newest config
         and of every config that a running node has accepted, counted by incarnation. Failing that,
         recovery is required if all running hosts reach each other and include a quorum of each of
@@ -180,7 +180,7 @@ class LivenessCheck:
             bool(up)
             and all_are_up
             and not is_partitioned
-            and not self._newest_entry().config.voter_ids <= {*stopped}
+            and not self._newest_entry().config.has_only(*stopped)
         )
         if is_required or not self._can_learn_newest(up):
             return is_required

@@ -603,7 +603,7 @@ class Oracle:
             known = history.config_after(last[1]) or ()
             self._require(
                 # A node that is admitted while it is leaving may not know of its admission.
-                me not in config or me not in known or config.is_only_voter(me),
+                me not in config or me not in known or config.has_only(me),
                 f"{host.name} stops while it is still a member",
             )
         elif history.newest == removal_index:

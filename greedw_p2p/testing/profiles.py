@@ -479,7 +479,7 @@ GPUS: Final = RunProfile(
 
 EXCLUSIONS: Final = RunProfile(
     "exclusions",
-    "jobs leave out members, including the tie-breaker and the submitter",
+    "jobs leave out the tie-breaker, the submitter or a majority",
     (2, 5),
     _MIXED | {"power": 4, "leaves": 3, "stops": 4},
     spare_hosts=1,

@@ -287,12 +287,13 @@ class Run:
         )
 
     def _draw_left_out(self, submitter: int) -> list[int]:
-        """Return up to half of the members, often with the tie-breaker or the submitter."""
+        """Return any members but one machine, often the tie-breaker or the submitter."""
         cluster, rng = self.cluster, self.cluster.rng
         config = cluster.oracle.liveness.newest_config()
         numbers = {host.node_id: number for number, host in enumerate(cluster.hosts)}
         choices = [submitter, *(numbers[node] for node in (config.tie_breaker.node, *config.nodes))]
-        return sorted(set(rng.choices(choices, k=len(config.members) // 2)))
+        drawn = rng.sample(choices, k=rng.randint(2, len(choices)))
+        return sorted(set(drawn) - {numbers[rng.choice(config.machines).node]})
 
 
 def run(plan: RunPlan) -> RunOutcome:

@@ -35,8 +35,9 @@ def test_members_are_resolved_by_name_or_id_and_added_to_earlier_exclusions() ->
     assert resolve_excluded_nodes(["lab-2"], (), statuses, config) == (NODES[1],)
     assert resolve_excluded_nodes([NODES[1], "lab-2"], (), statuses, config) == (NODES[1],)
     assert resolve_excluded_nodes(["lab-1"], (), *members(2)) == (NODES[0],)
-    with pytest.raises(DaemonError, match="1 of 4 members would be left, and a job needs 2"):
-        resolve_excluded_nodes(["lab-2", "lab-3"], (NODES[0],), *members(4, here=2))
+    assert len(resolve_excluded_nodes(["lab-2", "lab-3"], (NODES[0],), statuses, config)) == 3
+    with pytest.raises(DaemonError, match="no member would be left"):
+        resolve_excluded_nodes(["lab-2", "lab-3"], (NODES[0],), *members(3, here=2))
     gone = NodeId("e" * 32)
     assert resolve_excluded_nodes(["lab-2"], (gone,), statuses, config) == (NODES[1], gone)
 
@@ -52,7 +53,7 @@ def test_excluding_a_machine_excludes_its_further_gpus() -> None:
     ("excluded", "count", "here", "message", "hint"),
     [
         ("lab-9", 3, 0, "no member is named 'lab-9'", "the members are lab-1, lab-2, lab-3"),
-        ("lab-1", 1, 0, "0 of 1 members would be left, and a job needs 1", "greedw invite"),
+        ("lab-1", 1, 0, "without lab-1, no member would be left", "greedw invite"),
     ],
 )
 def test_invalid_exclusion_is_rejected_with_hint(

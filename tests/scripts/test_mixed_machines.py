@@ -19,6 +19,7 @@ from tests.support.forked_process import ForkedPopen
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
 
 SCRIPT = "demanding.py"
+PAIR = "laptop", "desk"
 TOKEN = "hf_" + "Qz" * 17
 PROGRAM = """\
 import os
@@ -48,12 +49,12 @@ def _fork():
 
 @pytest.fixture(scope="module")
 def cluster(_fork):
-    found = LocalCluster(["laptop", "desk"], popen=ForkedPopen, environment=ENVIRONMENT)
+    found = LocalCluster([*PAIR, "netbook"], popen=ForkedPopen, environment=ENVIRONMENT)
     for name, daemon in found.daemons.items():
         daemon.environment |= {"MACHINE": name, "HF_TOKEN": ""}
     with closing(found):
-        found.start()
-        found.form()
+        found.start(*PAIR)
+        found.form(names=PAIR)
         yield found
 
 
@@ -90,7 +91,7 @@ def hub():
 def assert_no_token(cluster, *results):
     for result in results:
         assert TOKEN not in result.out + result.err
-    for daemon in cluster.daemons.values():
+    for daemon in map(cluster.daemons.get, PAIR):
         assert not daemon.is_running() or TOKEN not in str(daemon.status())
         for path in filter(Path.is_file, (daemon.log_path, *daemon.state_dir.rglob("*"))):
             with contextlib.suppress(FileNotFoundError):
@@ -114,11 +115,24 @@ def test_laptop_runs_a_gated_script_on_the_desktop_only(cluster, laptop, hub, ex
         assert not any(TOKEN.encode() in report.read(name) for name in report.namelist())
 
 
-def test_unsuitable_member_is_left_out_with_a_note(laptop, expected):
-    done = laptop("run", "--env", "UNSUITABLE=desk", SCRIPT)
+@pytest.fixture
+def _netbook(cluster):
+    cluster.start("netbook")
+    cluster.join("netbook", by="laptop")
+    cluster.wait_for_members(cluster.daemons, WAIT_S)
+    yield
+    cluster.daemons["netbook"].call("leave", timeout_s=WAIT_S)
+    cluster.wait_for_members(PAIR, WAIT_S)
+
+
+@pytest.mark.usefixtures("_netbook")
+def test_desktop_trains_without_the_submitter_and_an_unsuitable_member(cluster, laptop, expected):
+    done = laptop("run", "--without", "laptop", "--env", "UNSUITABLE=netbook", SCRIPT)
     assert done.code == 0, done
     assert_same_output(done.out, expected)
-    assert "desk is left out: the device cannot run the script: it has no bfloat16" in done.err
+    assert "netbook is left out: the device cannot run the script: it has no bfloat16" in done.err
+    assert "Machines: desk. Mode: single-node." in done.err, done
+    cluster.wait_for(lambda: cluster.first.call("status")["quorum"] == 2, WAIT_S, "three votes")
 
 
 def test_errors_name_the_remedy_for_a_401_and_hide_the_token(cluster, laptop, hub, monkeypatch):
@@ -159,7 +173,7 @@ def test_only_copy_of_a_token_survives_the_rollback_after_a_lost_worker(cluster,
     train()
     daemon.kill_workers()
     cluster.wait_for(lambda: "node began a new life" in daemon.log() or None, WAIT_S, "a rollback")
-    cluster.wait_for_members(cluster.daemons, WAIT_S)
+    cluster.wait_for_members(PAIR, WAIT_S)
     train()
     assert laptop("stop", job).code == 0
 
@@ -169,11 +183,11 @@ def test_laptop_exports_and_resumes_a_program_that_it_did_not_train(cluster, lap
     secret = "--env", f"DB_PASSWORD={TOKEN}"
     trained = laptop("train", "tiny.py", "--epochs", 1, "--without", "laptop", *secret)
     assert trained.code == 0, trained
-    for daemon in cluster.daemons.values():
-        daemon.kill()
+    for name in PAIR:
+        cluster.daemons[name].kill()
     assert_no_token(cluster, trained)
-    cluster.start()
-    cluster.wait_for_members(cluster.daemons, WAIT_S)
+    cluster.start(*PAIR)
+    cluster.wait_for_members(PAIR, WAIT_S)
     refused = laptop("resume", "tiny", "--epochs", 2)
     assert "export DB_PASSWORD" in refused.err, refused
     monkeypatch.setenv("DB_PASSWORD", TOKEN)

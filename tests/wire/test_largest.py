@@ -61,7 +61,11 @@ INCARNATION = Incarnation(2**31)
 COUNT = 2**40
 NODES = [NodeId(f"{number:032x}") for number in range(MEMBERS_MAX)]
 ADDRESS = Address("f" * 39, 65_535)
-CONFIG = Config(tuple(Member(node, INCARNATION, "n" * NAME_CHARS_MAX, ADDRESS) for node in NODES))
+CONFIG = Config(
+    tuple(Member(node, INCARNATION, "n" * NAME_CHARS_MAX, ADDRESS) for node in NODES),
+    NODES[0],
+    tuple(NODES),
+)
 LINKS = tuple(
     LinkCell(
         a, b, INCARNATION, 2**31, LATENCY_CODE_MAX, COST_CODE_MAX, COST_CODE_MAX, Source.AT_LEAST
@@ -85,7 +89,7 @@ SPEC = make_spec(
     1.0,
     0.0,
     COUNT,
-    excluded_nodes=tuple(NODES[: MEMBERS_MAX // 2]),
+    excluded_nodes=tuple(NODES),
 )
 QUEUE = (QueuedJob(SPEC, StateDigest(b"s" * 16), NODES[0]),) * QUEUE_LENGTH_MAX
 

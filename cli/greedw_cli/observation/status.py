@@ -256,9 +256,9 @@ def _headline(node: NodeDetails, health: str, remaining_s: float | None) -> str:
         text = "1 member, this machine"
     else:
         text = f"{alive} of {total} members, quorum {node.quorum}"
-    voters = node.voters
+    voters, noun = _current_voters(node)
     if len(voters) < total:
-        text += f" of {formatting.plural(len(voters), 'machine')}"
+        text += f" of {formatting.plural(len(voters), noun)}"
     if 2 * node.quorum == len(voters):  # exactly half is a quorum only with the tie-breaker
         text += f" including {voters[0].name}"
     job = newest_job(node)
@@ -278,14 +278,21 @@ def _headline(node: NodeDetails, health: str, remaining_s: float | None) -> str:
     return f"{text}\n{reason}" if reason else text
 
 
+def _current_voters(node: NodeDetails) -> tuple[list[MemberStatus], str]:
+    """Return the members that count for the quorum now, and the noun for one of them."""
+    voters = [member for member in node.voters if not member.is_vote_suspended]
+    if len(voters) < len(node.voters):
+        return voters, "voter"
+    return voters, "member" if len(voters) == len(node.members) else "machine"
+
+
 def _frozen_headline(node: NodeDetails) -> str:
-    total = len(node.voters)
-    reachable = total - sum(member in node.voters for member in _missing_members(node))
-    noun = "members" if total == len(node.members) else "machines"
-    text = f"{reachable} of {total} {noun} reachable, {node.quorum} needed. No work is lost"
+    voters, noun = _current_voters(node)
+    reachable = len(voters) - sum(member in voters for member in _missing_members(node))
+    text = f"{reachable} of {len(voters)} {noun}s reachable, {node.quorum} needed. No work is lost"
     if node.advice:  # the node's advice has a more precise condition for resuming
         return f"{text}."
-    return f"{text}; the cluster resumes {_quorum_condition(node.voters, node.quorum - reachable)}."
+    return f"{text}; the cluster resumes {_quorum_condition(voters, node.quorum - reachable)}."
 
 
 def _missing_members(node: NodeDetails) -> list[MemberStatus]:

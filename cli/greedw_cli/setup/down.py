@@ -109,12 +109,12 @@ def _discard_membership(directory: Path, *, assume_yes: bool) -> None:
         config = None if durable is None else durable.config
         is_counted = (
             config is not None
-            and len(config.voters) > 1
+            and len(config.machines) > 1
             and config.find(opened.identity.node) is not None
         )
         if is_counted:
             _confirm_without_quorum("has no running daemon to notify its cluster", assume_yes)
-        elif config is not None and len(config.voters) == 1:
+        elif config is not None and len(config.machines) == 1:
             confirm(
                 "this machine is the last member and its daemon is stopped, so leaving ends any "
                 "unfinished job",

@@ -7,7 +7,8 @@ Rules:
 2. A leaving member is removed once the remaining members know that they are members and can
    continue without it. Evicted and long-unreachable members are removed too. Joining nodes are
    admitted when they are ready.
-3. A job fails only when the members without a failed worker are no longer a quorum.
+3. A job fails only when the members without a failed worker are no longer a quorum. Members
+   that report an unsuitable device after the start are left out first.
 4. The next leader is the preferred root of the next view, if it reaches a quorum, can compute, and
    reaches as many peers as any other member. After a round, this node remains the leader if it has
    a change to propose.
@@ -110,7 +111,7 @@ class Proposals:
         if (tie_breaker := self._tie_breaker.pending(ledger.config)) is not None:
             return Change(tie_breaker=tie_breaker)
         if with_job_quorum(self._context, ledger.config, ledger.job) is not ledger.config:
-            return Change()  # every config entry moves the vote if the job needs it
+            return Change()  # every config entry suspends or restores votes as needed
         return Change() if self._should_hand_over() or self._follower_reports() else None
 
     def should_publish_links(self) -> bool:
@@ -328,26 +329,32 @@ class Proposals:
         """Return the job state for the next entry, or None if it is unchanged."""
         ledger = self._ledger()
         job, failed = ledger.running_job, self._submission.lost_workers.all()
-        able = (m for m in ledger.config.ids if m not in failed)
+        able = [m for m in ledger.config.ids if m not in failed]
         if job is None or config_for_job(ledger.config, job.excluded_nodes).is_quorum(able):
             return self._submission.requested_job_state()
+        if late := self._submission.lost_workers.newly_unsuitable():
+            # Former members are dropped, to keep the list within its limit.
+            nodes = filter(ledger.config.find, sorted({*job.unsuitable_nodes, *late}))
+            reduced = msgspec.structs.replace(job, unsuitable_nodes=tuple(nodes))
+            if config_for_job(ledger.config, reduced.excluded_nodes).is_quorum(able):
+                return reduced
         return job.ended(JobPhase.FAILED, self._submission.lost_workers.summary(job))
 
     def _removed(self) -> tuple[MemberId, ...]:
-        """Return the leaving and evicted members; never all voters."""
+        """Return the leaving and evicted members; never all machines."""
         leavers, evicted = self._leavers(), self._evictions.removable()
-        removes_all = {*leavers, *evicted} >= self._ledger().config.voter_ids
+        removes_all = self._ledger().config.has_only(*leavers, *evicted)
         return evicted if removes_all else tuple(dict.fromkeys((*leavers, *evicted)))
 
     def _leavers(self) -> tuple[MemberId, ...]:
-        """Return the leaving members that can be removed; never all voters.
+        """Return the leaving members that can be removed; never all machines.
 
         This includes a member that announced its leave, timed out, and stopped without being
         removed.
         """
         config = self._ledger().config
         leaving = [m for m in config.ids if m != self._context.id and self._is_leaving(m)]
-        if self._context.leaving and not config.voter_ids <= {*leaving, self._context.id}:
+        if self._context.leaving and not config.has_only(*leaving, self._context.id):
             leaving.append(self._context.id)
         if not leaving or self._can_remove(tuple(leaving)):
             return tuple(leaving)
@@ -361,7 +368,7 @@ class Proposals:
         permanently, and not if no member has the state.
         """
         config = self._ledger().config
-        if config.voter_ids.issubset(leaving):
+        if config.has_only(*leaving):
             return False
         remaining = config.changed(removed=leaving)
         present = [m for m in remaining.ids if self._has_confirmed_admission(m)]

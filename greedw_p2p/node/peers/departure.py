@@ -2,7 +2,7 @@
 
 A leaving member keeps voting and serving until its removal is committed and a quorum of the
 remaining members knows that entry, so that the entry is not lost when the member stops. A cluster's
-only voter stays while a reachable node is waiting for admission, because no other node could admit
+only machine stays while a reachable node is waiting for admission, because no other could admit
 it. A restarted node whose previous incarnation is still a member stays until the others can
 continue without it: if they are not a quorum, they need its proof that the previous incarnation is
 dead.
@@ -110,9 +110,9 @@ class Departure:
             return not self._is_needed_for_recovery()
         if self._removal_index is None:
             if context.is_member:
-                # The cluster stops with its only voter, so that member's state must be saved
+                # The cluster stops with its only machine, so that member's state must be saved
                 # first.
-                is_last = ledger.config.is_only_voter(context.id)
+                is_last = ledger.config.has_only(context.id)
                 is_awaited = bool(self._newcomers()) or self._is_needed_by_leaving_peer(ledger)
                 return is_last and not self._is_saving() and not is_awaited
             # An entry that admits this node may be in flight. Stopping now would leave a dead
@@ -176,8 +176,8 @@ class Departure:
         config = context.config
         if config is None:
             return False
-        if config.is_only_voter(context.id):
-            # The only voter waits for itself, or for a joining node that is admitted after the
+        if config.has_only(context.id):
+            # The only machine waits for itself, or for a joining node that is admitted after the
             # current round. The time that other joining nodes need to fetch the job's state is
             # unknown.
             newcomers = self._newcomers()
@@ -212,7 +212,7 @@ class Departure:
 
     def _abort_reason(self, leader: str, seconds: int) -> str:
         context = self._context
-        if context.config is not None and context.config.is_only_voter(context.id):
+        if context.config is not None and context.config.has_only(context.id):
             names = ", ".join(context.name_of(peer.member.node) for peer in self._newcomers())
             return (
                 f"only this node can admit the joining nodes ({names}), and they were not ready "

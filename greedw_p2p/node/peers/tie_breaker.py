@@ -156,4 +156,4 @@ class TieBreaker:
 
 
 def _has_vote_by_choice(config: Config, member: Member) -> bool:
-    return config.is_tie_breaker_chosen and config.tie_breaker == member
+    return config.is_tie_breaker_chosen and config.machines[0] == member

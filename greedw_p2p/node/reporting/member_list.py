@@ -16,7 +16,7 @@ def member_statuses(
 ) -> tuple[MemberStatus, ...]:
     """Return the status of each member, oldest first."""
     newest = _highest_committed(context)
-    return tuple(_member(context, plan, member, newest) for member in config.members)
+    return tuple(_member(context, config, plan, member, newest) for member in config.members)
 
 
 def newcomer_statuses(context: Context, ledger: Ledger) -> tuple[NewcomerStatus, ...]:
@@ -45,7 +45,9 @@ def has_restarted(context: Context, member: Member) -> bool:
     return newer is not None and newer.member.incarnation > member.incarnation
 
 
-def _member(context: Context, plan: Plan | None, member: Member, newest: int) -> MemberStatus:
+def _member(
+    context: Context, config: Config, plan: Plan | None, member: Member, newest: int
+) -> MemberStatus:
     measurements = context.measurements
     report = measurements.reports.get(member.node, RoundReport(member.node, 0, 0, 0, 0, 0, 0))
     peer = context.peers.get(member.id)
@@ -84,6 +86,7 @@ def _member(context: Context, plan: Plan | None, member: Member, newest: int) ->
         dials_only=dials_only(context, member.node),
         left_out=context.job_excludes(member.node),
         is_standby=is_standby,
+        is_vote_suspended=member.node in config.suspended and member.id not in config.voter_ids,
         device=context.device if is_self else _device_of(context, peer),
     )
 

@@ -83,7 +83,7 @@ def report_status(
         advice=_advice(context),
         apart=tuple(sorted(context.name_of(node) for node in context.diverged_nodes)),
         why_apart="; ".join(sorted(set(context.diverged_nodes.values()))),
-        tie_breaker="" if config is None else context.name_of(config.tie_breaker.node),
+        tie_breaker="" if config is None else context.name_of(config.machines[0].node),
         is_tie_breaker_chosen=config is not None and config.chosen_tie_breaker is not None,
     )
 
@@ -106,7 +106,8 @@ def pause_reason(context: Context, entry: OpenEntry | None) -> str:
         reachable = sum(voter not in lost for voter in ledger.config.voters)
         total = len(ledger.config.voters)
         needed = quorum_needed(context, ledger.config)
-        details = f"no quorum: {reachable} of {total} members reachable, {needed} needed; {details}"
+        noun = "voters" if ledger.config.suspended else "members"
+        details = f"no quorum: {reachable} of {total} {noun} reachable, {needed} needed; {details}"
     elif context.no_round_reason:
         details = f"{context.no_round_reason}; {details}" if details else context.no_round_reason
     else:

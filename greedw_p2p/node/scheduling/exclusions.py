@@ -1,9 +1,14 @@
 """The quorum of a job that leaves members out.
 
 A member that is left out has no state, and cannot acknowledge a round. The remaining members must
-therefore be a quorum. If they lack only the tie-breaking vote, a config entry gives it to the
-oldest of them. A tie-breaker that a user has chosen gets it back when the job has ended
-(``node/peers/tie_breaker.py``).
+therefore be a quorum. Rules:
+
+1. If they are not, a config entry suspends the votes of enough left-out members. This is as safe as
+   removing them: a quorum of the previous config persists and decides the change.
+2. The votes follow the members and the running job, but change only if the new quorum is reachable.
+   A job's end therefore does not freeze the cluster while the suspended members sleep.
+3. Suspensions last until the next queued job starts, because that job may need them too.
+4. A recovered lineage starts without suspensions, and its leader applies rule 1 again.
 """
 
 from collections.abc import Callable, Collection
@@ -15,27 +20,23 @@ from greedw_p2p.node.context import Context
 
 
 def with_job_quorum(context: Context, config: Config, job: JobState | None) -> Config:
-    """Return the next entry's config, with the vote moved if its job needs that.
-
-    The vote moves only to a current member, and only if the new quorum is reachable.
-    """
-    if job is None or job.phase is not JobPhase.RUNNING or context.config is None:
+    """Return the next entry's config, with the votes that its job needs."""
+    ledger = context.ledger
+    running = job if job is not None and job.phase is JobPhase.RUNNING else None
+    if ledger is None or (running is None and ledger.waiting_jobs):
         return config
-    if (moved := config_for_job(config, job.excluded_nodes)) is config:
-        return config
-    present = tuple(filter(context.peers.is_reachable, context.config.ids))
-    return moved if moved.tie_breaker.id in present and moved.is_quorum(present) else config
+    wanted = config_for_job(config, () if running is None else running.excluded_nodes)
+    present = filter(context.peers.is_reachable, ledger.config.ids)
+    return wanted if wanted is config or wanted.is_quorum(present) else config
 
 
 def exclusion_error(
     config: Config, without: Collection[NodeId], name_of: Callable[[NodeId], str]
 ) -> str:
     """Return why a job cannot run without these nodes; empty if it can."""
-    remaining = [member.id for member in config.voters if member.node not in without]
-    if config_for_job(config, without).is_quorum(remaining):
+    if any(machine.node not in without for machine in config.machines):
         return ""
     named = " and ".join(name_of(node) for node in config.nodes if node in without)
-    return (
-        f"without {named}, {len(remaining)} of {len(config.voters)} members would be left, and a "
-        f"job needs {config.quorum_size}"
-    )
+    if all(node in without for node in config.nodes):
+        return f"without {named}, no member would be left"
+    return f"without {named}, only further GPUs would be left, and a job needs a machine's first"

@@ -9,7 +9,8 @@ as it can compute.
 from typing import Final
 
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.ids import JobId, MemberId
+from greedw_p2p.errors import UNSUITABLE_DEVICE
+from greedw_p2p.ids import JobId, MemberId, NodeId
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.reduction.faults import Fault, group_by_cause
@@ -91,6 +92,14 @@ class LostWorkers:
         return excluded | {
             m: reason for m, reason in reported.items() if not self._computes_again(m)
         }
+
+    def newly_unsuitable(self) -> list[NodeId]:
+        """Return the nodes that report an unsuitable device, but are not left out yet."""
+        return [
+            member.node
+            for member, reason in self.all().items()
+            if UNSUITABLE_DEVICE in reason and not self._context.job_excludes(member.node)
+        ]
 
     def faults(self) -> tuple[Fault, ...]:
         """Return the distinct errors of the members whose worker has failed."""

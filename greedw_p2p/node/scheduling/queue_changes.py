@@ -163,7 +163,7 @@ class QueueChanges:
         if not refusals.config_for(config, job.spec).is_quorum(holders):
             return False
         has_waited = self._waiting_ticks.get(job.spec.id, 0) >= ALL_MEMBERS_WAIT_TICKS
-        machines = len(config.voter_ids.intersection(holders))
+        machines = sum(machine.id in holders for machine in config.machines)
         return (has_waited and machines > 1) or all(
             member in holders for member in self._able(job, ledger) if peers.is_reachable(member)
         )

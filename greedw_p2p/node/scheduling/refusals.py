@@ -106,8 +106,8 @@ class Refusals:
             return "\nNo member of the job can run it. Change the script, or add a machine."
         error = exclusion_error(config, without, context.name_of)
         return error and (
-            f"\nToo few members can run it: {error}. Change the script, add a machine, or stop "
-            "an unsuitable one with greedw down."
+            f"\nToo few members can run it: {error}. Change the script, or put a suitable GPU "
+            "first in that machine's CUDA_VISIBLE_DEVICES."
         )
 
 

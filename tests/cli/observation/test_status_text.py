@@ -290,6 +290,12 @@ def test_join_says_whether_the_machine_is_a_member_yet() -> None:
     assert first == f'This machine has been accepted by "lab": {reason}.'
 
 
+def test_frozen_status_does_not_count_suspended_votes() -> None:
+    members = (member("attic", is_vote_suspended=True), member("desk", state="failed"))
+    lines = text_of(node(hears_quorum=False, members=members, quorum=1))
+    assert lines["frozen"].startswith("0 of 1 voters reachable, 1 needed")
+
+
 def test_frozen_status_shows_the_quorum_size() -> None:
     members = (member("attic"), member("pi-1", state="failed"), member("pi-2", state="failed"))
     lines = text_of(node(hears_quorum=False, members=members))

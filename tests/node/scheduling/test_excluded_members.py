@@ -100,15 +100,13 @@ def test_excluded_member_reports_status_while_all_participants_leave() -> None:
     ]
 
 
-def test_job_that_excludes_a_quorum_is_refused_with_member_counts() -> None:
+def test_job_that_excludes_all_members_is_refused() -> None:
     cluster = SimCluster.formed(3, seed=5)
-    submit(cluster, 1, 0, 2)
+    submit(cluster, 1, 0, 1, 2)
     cluster.run_until(lambda: cluster.hosts[1].replies != [], within_us=20 * SECOND_US)
     reply = cluster.hosts[1].replies[-1]
     assert reply.fault is RequestFault.USAGE
-    assert reply.error == (
-        "without host-0 and host-2, 1 of 3 members would be left, and a job needs 2"
-    )
+    assert reply.error == "without host-0 and host-1 and host-2, no member would be left"
 
 
 def test_excluded_member_votes_on_evictions_and_on_stopping_the_job() -> None:

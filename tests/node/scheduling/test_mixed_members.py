@@ -62,7 +62,7 @@ def wait_for_progress(cluster: SimCluster, number: int, job: JobId = JOB) -> Non
 
 
 def has_vote(cluster: SimCluster, number: int) -> bool:
-    return cluster.oracle.liveness.newest_config().nodes[0] == cluster.hosts[number].node_id
+    return cluster.oracle.liveness.newest_config().tie_breaker.node == cluster.hosts[number].node_id
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -163,18 +163,16 @@ def test_unsuitable_joiner_is_left_out_with_a_note(hosts: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("hosts", "unsuitable", "error"),
+    ("machines", "secondaries", "error"),
     [
-        (2, [1], "No member of the job can run it"),
-        (3, [1, 2], "No member of the job can run it"),
-        (3, [1], "Too few members can run it: without host-0 and host-1, 1 of 3 members"),
+        (2, 0, "No member of the job can run it"),
+        (3, 0, "No member of the job can run it"),
+        (2, 1, "Too few members can run it: without host-0 and host-1, only further GPUs"),
     ],
 )
-def test_job_is_refused_if_too_few_devices_suit_it(
-    hosts: int, unsuitable: list[int], error: str
-) -> None:
-    cluster = SimCluster.formed(hosts, seed=6)
-    for number in unsuitable:
+def test_job_is_refused_if_no_machine_suits_it(machines: int, secondaries: int, error: str) -> None:
+    cluster = cluster_of(machines=machines, secondaries=secondaries)
+    for number in range(1, machines):
         cluster.hosts[number].refusal_reason = REFUSAL
     submit_without_first(cluster)
     assert f"cannot run it: {REFUSAL}\n{error}" in reply_to(cluster, 0, JOB).error
