@@ -64,7 +64,10 @@ def test_job_with_unavailable_data_is_refused_naming_all_members_that_lack_it() 
     cluster.hosts[0].data.is_present = False  # its files were removed
     cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=2 * STALL_TIMEOUT_US)
     (reply,) = cluster.hosts[0].replies
-    assert reply.error == ("host-1 and host-2 cannot run it: host-0: it does not have the bytes")
+    assert reply.error == (
+        "host-1 and host-2 cannot run it: host-0: it does not have the bytes\n"
+        "Or train without them: --without host-1 --without host-2"
+    )
     assert all(not host.workers for host in cluster.hosts[1:])
 
 
@@ -76,7 +79,8 @@ def test_refusal_lists_every_member_that_cannot_run_the_job() -> None:
     cluster.submit(0)
     cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=5 * SECOND_US)
     assert cluster.hosts[0].replies[0].error == (
-        "host-1 and host-3 cannot run it: no data\nhost-2 cannot run it: no room"
+        "host-1 and host-3 cannot run it: no data\nhost-2 cannot run it: no room\n"
+        "Or train without them: --without host-1 --without host-2 --without host-3"
     )
 
 
@@ -103,7 +107,8 @@ def test_refusal_waits_for_members_that_load_slowly_and_groups_equal_reasons() -
     cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=25 * SECOND_US)
     assert cluster.hosts[0].replies[0].error == (
         "host-1 and host-2 cannot run it: each forbids it. Type on each: allow\n"
-        "host-3 and host-4 cannot run it: no file 'x.csv'"
+        "host-3 and host-4 cannot run it: no file 'x.csv'\n"
+        "Or train without them: --without host-1 --without host-2 --without host-3 --without host-4"
     )
     assert [note.event for note in cluster.hosts[1].notes].count("job refused here") == 1
 
