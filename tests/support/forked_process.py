@@ -27,7 +27,7 @@ SERVER_MODULE: Final = "tests.support.fork_server"
 SCRIPTS_VARIABLE: Final = "PYTEST_FORK_SCRIPTS"
 """Permits forking ``python FILE``, ``python -c CODE`` and the subprocesses of greedw's commands."""
 
-_SCRIPT_VARIABLES: Final = frozenset({"PATH", "PYTHONPATH", "_GREEDW_EXECUTION"})
+_SCRIPT_VARIABLES: Final = frozenset({"PATH", "PYTHONPATH"})
 """Variables that the supervisor sets for a script. ``forked_script`` applies ``PYTHONPATH``."""
 
 _SERVER_PROGRAM: Final = (
@@ -56,7 +56,7 @@ _RUN_TIME_VARIABLES: Final = frozenset(
 Libraries set ``TORCHINDUCTOR_CACHE_DIR`` and the ``KMP_`` variables themselves.
 """
 
-_RUN_TIME_PREFIXES: Final = ("GREEDW_", "KMP_", "PYTEST_", "XDG_")
+_RUN_TIME_PREFIXES: Final = ("_GREEDW_", "GREEDW_", "KMP_", "PYTEST_", "XDG_")
 
 _EXECUTE_CHILD_PARAMETERS: Final = (
     "args", "executable", "preexec_fn", "close_fds", "pass_fds", "cwd", "env", "startupinfo",
@@ -166,6 +166,12 @@ class ForkedPopen(subprocess.Popen[AnyStr]):
 
     def _execute_child(self, *given: Any) -> None:
         """Replace the ``fork`` and ``exec`` step. ``Popen`` does the rest."""
+        self._fork_or_spawn(given)
+        if self.server is not None and self.server.is_single_use:
+            self.server.channel.close()
+            type(self).server = None
+
+    def _fork_or_spawn(self, given: Sequence[Any]) -> None:
         options: Any = SimpleNamespace(**dict(zip(_EXECUTE_CHILD_PARAMETERS, given, strict=True)))
         environment = dict(os.environ if options.env is None else options.env)
         server = type(self).server
@@ -193,9 +199,6 @@ class ForkedPopen(subprocess.Popen[AnyStr]):
             self.pid = server.start(request, [*standard, *options.pass_fds, cwd_fd])
         finally:
             os.close(cwd_fd)
-        if server.is_single_use:
-            server.channel.close()
-            type(self).server = None
         self._child_created = True
         self._close_pipe_fds(*given[_FIRST_PIPE : _FIRST_PIPE + 6])
 
