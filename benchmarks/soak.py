@@ -188,6 +188,9 @@ def run(minutes: float, every_s: float) -> list[ResourceSample]:
             stack.callback(_kill, psutil.Process(int(started[1])))
             samples = _churn(cluster, int(started[1]), changes, every_s)
             cluster.wait_for(lambda: command.poll() is not None, duration_s, "the run to end")
+        except DaemonError:
+            sys.stderr.write(cluster.log_tails(60) + "\n")
+            raise
         finally:
             sys.stderr.write(output.read_text())
         if command.returncode:
