@@ -68,7 +68,6 @@ class Coordinator:
         self._facts = fx.ClusterFacts({})
         self._names: dict[NodeId, str] = {}
         self._reports: dict[NodeId, Report] = {}
-        self._dead: set[NodeId] = set()
         self._ticks = self._failures = self._failed_sum = 0
         self._broken = ""
         self._pace: RankPace | None = None
@@ -79,7 +78,7 @@ class Coordinator:
         self._facts, self._ticks = facts, self._ticks + 1
         self._names |= facts.members
         if not self.silences and facts.turn == self.launch.run and self._me in facts.members:
-            nodes = (n for n in facts.members if n not in self._without and n not in self._dead)
+            nodes = (n for n in facts.members if n not in self._without)
             self.silences, self._ticks = {node: Silence() for node in (self._me, *nodes)}, 0
         self._check_silences()
         if self.has_ended:
@@ -188,16 +187,18 @@ class Coordinator:
     def _check_silences(self) -> None:
         for node, silence in self.silences.items():
             silence.ticks = 0 if self._is_dispensable(node) else silence.ticks + 1
-            is_started = bool(self._orders.placement)
-            has_choice = not is_started or self._can_restart or self._can_spare(node)
-            if cause := silence.verdict(REPLACEABLE_S if has_choice else SILENCE_MAX_S):
-                self._dead.add(node)
-                if is_started:
+            if cause := silence.verdict(self._silence_limit_s(node)):
+                if self._orders.placement:
                     self._lose(node, RankFailure(f"{self._ranks_text(node)} lost: {cause}"))
                 else:
                     self._inform(f"note: {self._names[node]} is left out, because {cause}")
                     self._dismiss([node])
                 return
+
+    def _silence_limit_s(self, node: NodeId) -> int:
+        if not self._orders.placement:
+            return REPLACEABLE_S if node in self._facts.members else NOTICEABLE_S
+        return REPLACEABLE_S if self._can_restart or self._can_spare(node) else SILENCE_MAX_S
 
     def _is_dispensable(self, node: NodeId) -> bool:
         states = self._reports[node].ranks if node in self._reports else ()

@@ -10,6 +10,7 @@ import typer
 
 from greedw_cli.console import print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
+from greedw_cli.jobs.rank_text import runs_with_local_ranks
 from greedw_cli.machine.service import up_unit_path
 from greedw_cli.waiting import WaitingClient, reporting_wait
 from greedw_daemon.control import calls
@@ -81,6 +82,8 @@ def consequences(prior_status: DaemonStatus | None) -> list[str]:
                 "missing too."
             )
         ]
+    if runs := runs_with_local_ranks(prior_status):
+        return [f"This machine's ranks of {', '.join(runs)} have ended."]
     if others:
         summary = (
             f"{'The job continues' if active_jobs else 'The other members continue'} without this "

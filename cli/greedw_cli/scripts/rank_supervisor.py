@@ -12,8 +12,6 @@ from functools import partial
 from typing import Final
 
 import psutil
-from greedw_daemon.ranks.files.environment import rank_environment
-from greedw_daemon.ranks.files.server import FileServer
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr, report_error
@@ -28,6 +26,8 @@ from greedw_cli.waiting import WaitingClient
 from greedw_daemon.control import calls
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
+from greedw_daemon.ranks.files.environment import rank_environment
+from greedw_daemon.ranks.files.server import FileServer
 from greedw_daemon.runs.directory import PREEMPTED_EXIT, RunDirectory
 from greedw_daemon.runs.status import RankDetails
 from greedw_daemon.system.parent_death import die_with_parent

@@ -10,9 +10,9 @@ import time
 from pathlib import Path
 
 import numpy as np
-from greedw_daemon.ranks.files.records import HookSettings
 
 from greedw_daemon.ranks.connection import SumConnection
+from greedw_daemon.ranks.files.records import HookSettings
 from greedw_p2p.ranks.sums import SumKind
 from greedw_p2p.record import unpack
 

@@ -33,6 +33,10 @@ from greedw_p2p.wire.messages import JobExpected
 SCRATCH_PREFIX: Final = ".rank-"
 """Start of the names of the ranks' private directories, in the state directory."""
 
+_PAUSED_PERCENT: Final = 5
+_REST_S_MAX: Final = 10.0
+"""The limits of a job whose machines are all throttled. No other machine can take a rank's work."""
+
 
 class HostedLaunch:
     """The files, processes and sums of this node's ranks."""
@@ -58,6 +62,7 @@ class HostedLaunch:
         self._summing: dict[int, Client] = {}
         self._tasks = TaskSet()
         self._is_released = False
+        self._delivered_us = 0
 
     async def prepare(self) -> None:
         """Fetch the program, its data and its packages, and report the outcome."""
@@ -97,6 +102,7 @@ class HostedLaunch:
             case fx.AbortSum():
                 self.summation.abort()
             case fx.Deliver(number, lost):
+                self._delivered_us = monotonic_us()
                 done = protocol.SumDone(self.summation.publish(number), lost)
                 for client in self._summing.values():
                     client.send(done)
@@ -157,6 +163,7 @@ class HostedLaunch:
     async def _handle(self, client: Client, rank: int, message: protocol.LocalMessage) -> None:
         match message:
             case protocol.StartSum() if self._summing.get(rank) is client:
+                await self._respect_cpu_limit()
                 self._report(
                     partial(self._participant.requested, rank, message.sum, monotonic_us())
                 )
@@ -170,6 +177,13 @@ class HostedLaunch:
                 client.send(protocol.Notice(""))
             case _:
                 raise DaemonError(f"a rank cannot send {type(message).__name__}")
+
+    async def _respect_cpu_limit(self) -> None:
+        """Delay a sum until the computation before it is within the owner's share of the time."""
+        percent = max(self._context().throttle.percent, _PAUSED_PERCENT)
+        if percent < 100 and self._delivered_us:
+            busy_s = (monotonic_us() - self._delivered_us) / 1e6
+            await asyncio.sleep(min(busy_s * (100 - percent) / percent, _REST_S_MAX))
 
     def _start(self, orders: Orders) -> None:
         self.summation.open(orders)
