@@ -207,7 +207,7 @@ def _open(
     return descriptor
 
 
-def _open_file(opener: Any, function: Any, *args: object, **options: object) -> Any:
+def _open_file(opener: Any, function: Any, /, *args: object, **options: object) -> Any:
     if len(args) < 8 and options.get("opener") is None:  # other openers call os.open
         options["opener"] = partial(opener, posix.open, mode=0o666)
     return function(*args, **options)
