@@ -469,3 +469,27 @@ def test_server_validates_requests(user, tmp_path, monkeypatch):
     with pytest.raises(OSError, match="free-disk"):
         origin.upload(os.path.abspath("new"), "public", Content(), None, 0)
     assert server.finish() == []
+
+
+def test_home_directory_is_shared_only_as_far_as_rank_0_uses_it(run, monkeypatch):
+    monkeypatch.setenv("HOME", os.getcwd())
+    write("input.txt", "1")
+    write("letter.txt", "private")
+    source = """
+        import tempfile
+        assert read("input.txt") == "1"
+        with tempfile.TemporaryDirectory() as directory:
+            tempfile.NamedTemporaryFile(dir=directory).close()
+            write(directory + "/file", str(rank))
+            os.makedirs(f"out/{rank}")
+            shutil.move(directory + "/file", f"out/{rank}")
+        os.makedirs(cache := os.path.expanduser("~/.cache/torch"), exist_ok=True)
+        write(f"{cache}/{rank}", "")
+        barrier()
+        assert read(f"out/{1 - rank}/file") == str(1 - rank)
+        assert os.listdir(cache) == [str(rank)]
+        assert not rank or "ranks share only" in error_of(read, "letter.txt")
+        barrier()
+    """
+    home = Path.cwd().parent
+    assert run(source, prefix=(*HIDING, home, "env", f"HOME={home}")).messages == []
