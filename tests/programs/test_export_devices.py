@@ -26,6 +26,7 @@ from .test_predict import state_dir as state_dir
 from .test_predict import train as train
 
 torch = pytest.importorskip("torch")
+pytestmark = pytest.mark.usefixtures("fork_pytorch", "fork_scripts")
 
 BFLOAT16 = """
 class Net(nn.Linear):
