@@ -3,7 +3,7 @@
 
 PYTHON ?= python3
 
-.PHONY: check docs format lint types imports test slow determinism simulation mutants fuzz oldest pretrained tutorial services demo
+.PHONY: check docs format lint types imports test slow release determinism simulation mutants fuzz oldest pretrained tutorial services demo
 
 check: lint types imports docs
 
@@ -30,6 +30,11 @@ test:
 
 slow:
 	$(PYTHON) -m pytest -m slow
+
+# Run before a release: further seeds and parameters of tests in .ci/run, which omits them.
+release:
+	$(PYTHON) -m pytest -m release
+	PYTHONHASHSEED=42 $(PYTHON) -m greedw_cli simulate --seeds 64:168
 
 # Tests of the code that must give equal results on every node. Run it with several values of
 # PYTHONHASHSEED.
