@@ -29,6 +29,10 @@ REDUCTIONS: Final = {
     "bxor": torch.bitwise_xor,
 }
 
+_ROW_ALIGNMENT: Final = 8
+"""In values. Two ranks must not share an int64: the sum treats -2**63 as an overflow, which would
+erase the other rank's bytes."""
+
 _Pieces = Iterator[tuple[int, Tensor]]
 """Offsets with their values, each valid until the next is requested."""
 
@@ -152,14 +156,15 @@ class Collective:
         """Share a matrix in which one rank supplies each row. Yield lists of the rows' pieces."""
         sources = {at: _flat(one) for at, one in own.items()}
         for start, count in _spans(like.numel(), row_count * like.itemsize):
-            memory = self._input(row_count * count * like.itemsize)
-            for at, row in enumerate(memory.view(like.dtype).view(row_count, count)):
+            width = count + -count % _ROW_ALIGNMENT
+            memory = self._input(row_count * width * like.itemsize)
+            for at, row in enumerate(memory.view(like.dtype).view(row_count, width)):
                 if at in sources:
-                    _copy(row, sources[at][start : start + count])
-                else:
-                    ctypes.memset(row.data_ptr(), 0, row.nbytes)
+                    _copy(row[:count], sources[at][start : start + count])
+                rest = row[count:] if at in sources else row
+                ctypes.memset(rest.data_ptr(), 0, rest.nbytes)
             total = self._sum(SumKind.BITS, memory)
-            yield start, list(total.view(like.dtype).view(row_count, count))
+            yield start, list(total.view(like.dtype).view(row_count, width)[:, :count])
 
     def _input(self, nbytes: int) -> Tensor:
         if self._size == 1:
@@ -185,7 +190,7 @@ class Collective:
 
 def _spans(count: int, bytes_each: int) -> Iterator[tuple[int, int]]:
     """Yield each piece's offset and length. Empty tensors have one, so that labels are compared."""
-    step = SUM_BYTES_MAX // bytes_each
+    step = SUM_BYTES_MAX // bytes_each // _ROW_ALIGNMENT * _ROW_ALIGNMENT
     for start in range(0, max(count, 1), step):
         yield start, min(step, count - start)
 
