@@ -292,7 +292,7 @@ def hook_file_functions(
         to_open: returns the path that a native library must open with some flags.
         is_active: returns whether the replacements apply.
     """
-    open_file = partial(_open_file, next(call for call in calls if "open" in calls[call]))
+    open_file: Any = partial(_open_file, next(call for call in calls if "open" in calls[call]))
     hooks: dict[object, object] = {}
     replaced = [(os, name, call) for call, names in calls.items() for name in names]
     for module, name, call in (*replaced, (io, "open", open_file)):

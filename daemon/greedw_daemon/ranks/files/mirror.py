@@ -100,8 +100,8 @@ class Mirror:
         while reply.has_more:
             reply = self._origin.call(records.Changes(os.fsencode(asked), self.collectives.begun))
             self._read_events()
-            for path, entry in sorted(reply.entries.items()):
-                self._apply(os.fsdecode(path), entry)
+            for name, entry in sorted(reply.entries.items()):
+                self._apply(os.fsdecode(name), entry)
         self._refreshed_after = ended
         # Code without hooks must not read an old version.
         for path in tuple(self._outdated):

@@ -18,7 +18,7 @@ from typing import Final
 
 from greedw_daemon.ranks.files.access import Access
 from greedw_daemon.ranks.files.paths import REPLACEMENTS, digest_of, newest, signature, status_of
-from greedw_daemon.ranks.files.records import Deliver, OriginReply, WriteChunk
+from greedw_daemon.ranks.files.records import DeliverFile, OriginReply, WriteChunk
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.program_errors import format_names
 
@@ -59,7 +59,7 @@ class Outputs:
             file.write(request.data)
         self._received[rank] = path, nbytes + len(request.data)
 
-    def commit(self, rank: int, path: str, request: Deliver, *, is_later: bool) -> OriginReply:
+    def commit(self, rank: int, path: str, request: DeliverFile, *, is_later: bool) -> OriginReply:
         """Store a file. ``is_later`` means that a shared disk would replace the present one."""
         try:
             return self._commit(rank, path, request, is_later=is_later)
@@ -67,7 +67,7 @@ class Outputs:
             self._received.pop(rank, None)
             self._staged(rank).unlink(missing_ok=True)
 
-    def _commit(self, rank: int, path: str, request: Deliver, *, is_later: bool) -> OriginReply:
+    def _commit(self, rank: int, path: str, request: DeliverFile, *, is_later: bool) -> OriginReply:
         status, target = status_of(path), self._target(rank, path)
         if status and status.st_size == request.size:
             with suppress(OSError):

@@ -120,13 +120,13 @@ class ReadChunk(_Request, frozen=True):
 
 
 class WriteChunk(_Request, frozen=True):
-    """Stores a chunk for the next ``Deliver`` of a path."""
+    """Stores a chunk for the next ``DeliverFile`` of a path."""
 
     offset: _Count
     data: bytes
 
 
-class Deliver(_Request, frozen=True):
+class DeliverFile(_Request, frozen=True):
     """Delivers a file. The reply ``has_more`` if the origin lacks some of its content.
 
     Attributes:
@@ -151,7 +151,7 @@ class Remove(_Request, frozen=True):
     """Removes a file or an empty directory, if the rank has created it."""
 
 
-Request = Changes | List | ReadChunk | WriteChunk | Deliver | MakeDirectory | Remove
+Request = Changes | List | ReadChunk | WriteChunk | DeliverFile | MakeDirectory | Remove
 
 
 class OriginReply(Record, frozen=True):

@@ -122,7 +122,7 @@ class FileServer:
             case records.WriteChunk():
                 self._outputs.write(rank, path, request)
                 return reply
-            case records.Deliver():
+            case records.DeliverFile():
                 reply = self._outputs.commit(
                     rank, path, request, is_later=self._is_later(path, request)
                 )
@@ -134,7 +134,7 @@ class FileServer:
         self._read_events()
         return msgspec.structs.replace(reply, entries={request.path: self._entry(path)})
 
-    def _is_later(self, path: str, request: records.Deliver) -> bool:
+    def _is_later(self, path: str, request: records.DeliverFile) -> bool:
         """Return whether a collective separates a rank's write from the file's last change."""
         status, entry = status_of(path), self._entry(path)
         if not status or not entry or entry.kind or request.base not in {None, entry.version}:

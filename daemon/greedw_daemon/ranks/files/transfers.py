@@ -83,7 +83,7 @@ class Origin:
                 return os.pread(file.fileno(), nbytes, offset).ljust(nbytes, b"\0")
 
             tail = chunk(kept) if size - kept <= CHUNK_BYTES else b""
-            commit = records.Deliver(name, size, digest, kept, tail, base, collectives)
+            commit = records.DeliverFile(name, size, digest, kept, tail, base, collectives)
             for _ in range(_ATTEMPTS_MAX):
                 if not (reply := self.call(commit)).has_more:
                     return reply, Content(size, digest)
