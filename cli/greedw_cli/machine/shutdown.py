@@ -84,6 +84,9 @@ def consequences(prior_status: DaemonStatus | None) -> list[str]:
         ]
     if runs := runs_with_local_ranks(prior_status):
         return [f"This machine's ranks of {', '.join(runs)} have ended."]
+    has_vote = any(m.name in others and not m.is_vote_suspended for m in prior_status.voters)
+    if others and active_jobs and not has_vote:
+        return ["The job cannot continue without this machine. Start greedwd again to resume it."]
     if others:
         summary = (
             f"{'The job continues' if active_jobs else 'The other members continue'} without this "
