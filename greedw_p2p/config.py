@@ -24,7 +24,7 @@ The name carries the role because ``Member`` cannot gain a field: older releases
 
 def secondary_name(primary: str, gpu: int) -> str:
     """Return the name of the secondary node for one further GPU of a machine."""
-    return f"{_secondary_prefix(primary)}{gpu}"
+    return f"{secondary_prefix(primary)}{gpu}"
 
 
 def is_secondary_name(name: str) -> bool:
@@ -32,7 +32,8 @@ def is_secondary_name(name: str) -> bool:
     return _SECONDARY_MARK in name
 
 
-def _secondary_prefix(primary: str) -> str:
+def secondary_prefix(primary: str) -> str:
+    """Return the start of the names of a machine's secondary nodes."""
     return primary[: NAME_CHARS_MAX - len(f"{_SECONDARY_MARK}999")] + _SECONDARY_MARK
 
 
@@ -126,7 +127,7 @@ class Config(Record, frozen=True, dict=True):
         primary = self.find(node)
         if primary is None or primary.is_secondary:
             return ()
-        prefix, host = _secondary_prefix(primary.name), primary.address.host
+        prefix, host = secondary_prefix(primary.name), primary.address.host
         return tuple(
             m for m in self.members if m.name.startswith(prefix) and m.address.host == host
         )

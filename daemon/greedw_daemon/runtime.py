@@ -760,7 +760,7 @@ class NodeRuntime:
         """Return whether rounds may be using the network: several members have a job's data."""
         ledger = self._node.ledger
         if ledger is None or ledger.running_job is None:
-            return False
+            return self.ranks.has_ranks
         job, is_lacking = ledger.running_job.spec.id, self._node.job_data.is_lacking
         return sum(not is_lacking(job, member) for member in ledger.config.ids) > 1
 

@@ -134,7 +134,8 @@ class Coordinator:
             self.end(RankFailure(text, "greedw status lists the members"))
             return
         machines = tuple(self._names[node][:NAME_CHARS_MAX] for node in placement)
-        self._change(placement=placement, machines=machines, links=self._facts.links)
+        instances, links = tuple(reports[node].instance for node in placement), self._facts.links
+        self._change(placement=placement, machines=machines, links=links, instances=instances)
         self._publish_status()
 
     # -- sums -------------------------------------------------------------------------------------

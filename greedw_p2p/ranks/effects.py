@@ -15,7 +15,7 @@ class ClusterFacts(msgspec.Struct, frozen=True):
 
     Attributes:
         members: the names of the members that are up, in the order of the config.
-        turn: the running job, or else the head of the queue.
+        turn: the running job, or else the head of the queue; None without a quorum.
         has_new_links: whether the first measurements of a link are in progress.
         progress: the data transfers and installations for ``turn``, if any.
     """

@@ -12,10 +12,8 @@ from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.plan.rank_choice import COMPRESSION_MAX, STEPS_PER_COMPRESSION, with_compression
 from greedw_p2p.plan.split_steps import ROUND_STEPS_MAX, ROUNDS_MIN
 
-TIMED_STEPS: Final = 3
-"""The first steps are exact, and measure the computation and the transfer."""
-
-REVIEW_STEPS: Final = (TIMED_STEPS, 12, *(STEPS_PER_COMPRESSION << n for n in range(6)))
+REVIEW_PASSES: Final = (3, 12, *(STEPS_PER_COMPRESSION << n for n in range(16)))
+"""The backward passes after which the choice is made. The first ones are exact, and are timed."""
 
 _INT8_PERCENT: Final = 27
 _GAIN_PERCENT: Final = 10

@@ -1,5 +1,6 @@
 """All rank state of one daemon. It outlives the node's incarnations, as the ranks do."""
 
+import random
 from collections.abc import Collection
 from typing import Final
 
@@ -17,11 +18,12 @@ class RankNode:
     The caller performs and removes ``effects`` after each call, also of ``participant``.
     """
 
-    def __init__(self, me: NodeId, name: str, *, has_gpu: bool) -> None:
+    def __init__(self, me: NodeId, name: str, rng: random.Random, *, has_gpu: bool) -> None:
         self.effects: Final[list[fx.RankEffect]] = []
         self.participant: Participant | None = None
         self._me, self._name, self._has_gpu = me, name, has_gpu
         self._coordinators: dict[JobId, Coordinator] = {}
+        self._rng = rng
         self._turn: JobId | None = None
 
     @property
@@ -87,13 +89,16 @@ class RankNode:
                     self._release()
             case Orders() if not _is_valid(message, sender, self._me):
                 pass
-            case Orders() if participant and (participant.is_ready or not message.placement):
+            case Orders() if participant and participant.can_follow(message):
                 participant.on_orders(message)
             case Orders():
                 self._on_other_launch(fx.Prepare(launch, sender, message))
 
     def _on_other_launch(self, start: fx.Prepare) -> None:
-        current, report = self.participant, Report(has_gpu=self._has_gpu)
+        current, report = (
+            self.participant,
+            Report(has_gpu=self._has_gpu, instance=self._rng.getrandbits(60)),
+        )
         if start.orders.placement:
             text = (
                 f"the ranks on {self._name} are lost: its daemon has restarted, or was cut off "
@@ -102,7 +107,7 @@ class RankNode:
             report = Report(failure=RankFailure(text))
         elif current is None or self._replaces(start.launch, current):
             self._release()
-            self.participant = Participant(self._me, start, self.effects, has_gpu=self._has_gpu)
+            self.participant = Participant(self._me, start, self.effects, report)
             self.participant.send_report()
             return
         self.effects.append(fx.Send(start.origin, start.launch, report))

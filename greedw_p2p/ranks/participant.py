@@ -34,24 +34,24 @@ class Participant:
     """Follows the orders of ``origin``, and appends its effects to ``out``."""
 
     def __init__(
-        self, me: NodeId, start: fx.Prepare, out: list[fx.RankEffect], *, has_gpu: bool
+        self, me: NodeId, start: fx.Prepare, out: list[fx.RankEffect], report: Report
     ) -> None:
         self.launch: Final[LaunchId] = start.launch
         self.origin: Final = start.origin
         self.orders = start.orders
         self.silence = Silence()
         self._me, self._out = me, out
-        self._report = Report(has_gpu=has_gpu)
+        self._report = report
         self._ranks: dict[int, RankState] = {}
         self._running: fx.BeginSum | None = None
         self._is_repaired = False
         self._requested_us = self._first_result_us = 0
         out.append(start)
 
-    @property
-    def is_ready(self) -> bool:
-        """Whether the node has all that its ranks need."""
-        return self._report.is_ready
+    def can_follow(self, orders: Orders) -> bool:
+        """Return False for ranks that an earlier participant on this node has been given."""
+        report = self._report
+        return not orders.placement or (report.is_ready and report.instance in orders.instances)
 
     def on_orders(self, orders: Orders) -> None:
         """Follow the orders if they are new, and report."""

@@ -81,6 +81,8 @@ class Orders(Record, frozen=True, tag=True):
     repair: Repair | None = None
     lost: Ranks = ()
     links: Links = Links()
+    instances: Annotated[tuple[Counter, ...], _PER_RANK] = ()
+    """The ``instance`` of each report at the start. A restarted daemon has another one."""
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
@@ -131,6 +133,7 @@ class Report(Record, frozen=True, tag=True):
     failure: RankFailure | None = None
     elapsed_us: Counter = 0
     summing_us: Counter = 0
+    instance: Counter = 0
 
 
 class Dismissal(Record, frozen=True, tag=True):

@@ -75,7 +75,7 @@ class _Simulation:
     def __init__(self, seed: int, nodes: int | None) -> None:
         rng = self._rng = random.Random(seed)  # noqa: S311 - reproducible
         ids = [NodeId(f"{rng.getrandbits(128):032x}") for _ in range(nodes or rng.randint(2, 5))]
-        self._hosts = {one: _Host(one, _new_node(one)) for one in ids}
+        self._hosts = {one: _Host(one, _new_node(one, 0)) for one in ids}
         self._origin = self._hosts[ids[0]]
         self._options = RankOptions(rng.choice((0, 0, 2, 7)), rng.randrange(2), rng.randrange(3))
         self._script_fault = rng.choice(("", "", "", "", "", "", "calls", "has exited"))
@@ -83,6 +83,7 @@ class _Simulation:
         self._events: list[tuple[int, int, _Host, Callable[[], None]]] = []
         self._order = count()
         self._parts: dict[tuple[LaunchId, int, int], list[_Part]] = {}
+        self._starts: set[tuple[NodeId, LaunchId]] = set()
         self._orders: Orders | None = None
         self._deaths, self._limit_us = 0, _LIMIT_US
         self.now_us = self.sums = self.repairs = 0
@@ -141,7 +142,7 @@ class _Simulation:
 
     def _kill_daemon(self, host: _Host) -> None:
         self._deaths += 1
-        host.node, host.running, host.inputs = _new_node(host.id), None, {}
+        host.node, host.running, host.inputs = _new_node(host.id, self.now_us), None, {}
         host.is_down = self._rng.random() < 0.5
         host.is_port_closed = host.is_down and self._rng.random() < 0.9
         if host.is_down and not host.is_port_closed:
@@ -157,6 +158,7 @@ class _Simulation:
             case fx.Prepare():
                 self._later(host, Participant.prepared)
             case fx.StartRanks(orders):
+                self._check_first_start(host)
                 host.inputs, host.results = dict.fromkeys(orders.ranks_on(host.id), 0), []
                 self._continue_ranks(host)
             case fx.BeginSum():
@@ -231,6 +233,12 @@ class _Simulation:
 
     # -- checks -----------------------------------------------------------------------------------
 
+    def _check_first_start(self, host: _Host) -> None:
+        assert host.node.participant is not None, "it has emitted the effect"
+        if (start := (host.id, host.node.participant.launch)) in self._starts:
+            raise _ViolationError("a node has started its ranks twice in one launch")
+        self._starts.add(start)
+
     def _deliver(self, host: _Host, effect: fx.Deliver) -> None:
         assert host.node.participant is not None, "it has emitted the effect"
         number, ranks = len(host.results) + 1, range(len(host.node.participant.orders.placement))
@@ -257,8 +265,9 @@ class _Simulation:
             raise _ViolationError("the surviving ranks have got different results")
 
 
-def _new_node(node: NodeId) -> RankNode:
-    return RankNode(node, node[:4], has_gpu=False)
+def _new_node(node: NodeId, now_us: int) -> RankNode:
+    rng = random.Random(f"{node} {now_us}")  # noqa: S311 - reproducible
+    return RankNode(node, node[:4], rng, has_gpu=False)
 
 
 def run_ranks(seed: int, nodes: int | None = None) -> RunOutcome:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_p2p.ranks.exchange_choice import REVIEW_STEPS, Exchange, StepCosts, choose_exchange
+from greedw_p2p.ranks.exchange_choice import REVIEW_PASSES, Exchange, StepCosts, choose_exchange
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
@@ -18,7 +18,7 @@ VALUES = {0: 1024, 4: 16, 8: 32, 16: 64, 32: 128, 64: 256, 128: 512}
 
 def choices(transfer_us, *, allows_local_sgd=False):
     found, costs = [Exchange()], StepCosts(1000, transfer_us, VALUES, allows_local_sgd)
-    for steps in REVIEW_STEPS:
+    for steps in REVIEW_PASSES[:9]:
         found.append(choose_exchange(costs, steps, found[-1]))
     return found[1:]
 
@@ -29,7 +29,7 @@ def test_a_fast_network_stays_exact_and_a_moderate_one_gets_only_int8():
 
 
 def test_the_compression_grows_with_the_steps_up_to_its_limit():
-    assert [one.rank for one in choices(10**6)] == [0, 0, 0, 128, 64, 32, 16, 8]
+    assert [one.rank for one in choices(10**6)] == [0, 0, 0, 128, 64, 32, 16, 8, 8]
 
 
 def test_local_steps_grow_with_the_steps_up_to_their_limit():

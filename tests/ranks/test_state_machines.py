@@ -1,5 +1,7 @@
 """The pure part of runs with ranks: simulated faults, planted bugs, placement and pace."""
 
+import random
+
 import pytest
 from msgspec.structs import replace
 
@@ -53,9 +55,23 @@ def test_the_simulator_detects_a_planted_bug(monkeypatch, owner, name, bug):
     assert any(run_ranks(seed).fault for seed in range(300))
 
 
+def test_a_restarted_daemon_with_late_orders_does_not_rejoin_its_launch():
+    node, launch = RankNode(B, "b", random.SystemRandom(), has_gpu=False), LaunchId("run", 0)
+    first = Orders(1, b"", 0, RankOptions())
+    node.on_message(A, launch, first)
+    node.participant.prepared()
+    node.effects.clear()
+
+    started = replace(first, version=2, placement=(A, B), machines=("a", "b"), instances=(1, 2))
+    node.on_message(A, launch, started)
+
+    [sent] = node.effects
+    assert "its daemon has restarted" in sent.content.failure.text
+
+
 def start(ranks=0, gpus="", without=(), turn="run"):
     """Let ready nodes answer the first orders; return the news for the user."""
-    node = RankNode(A, "a", has_gpu="a" in gpus)
+    node = RankNode(A, "a", random.SystemRandom(), has_gpu="a" in gpus)
     node.submit("run", Orders(1, b"", 0, RankOptions(ranks)), without)
     node.tick(fx.ClusterFacts(NAMES, turn))
     for to in [effect.to for effect in node.effects if isinstance(effect, fx.Send)]:

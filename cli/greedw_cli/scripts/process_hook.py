@@ -305,8 +305,11 @@ class _CommandProcess:
         needs_set_up = any(remedy in f"{error}{hint}" for remedy in _SET_UP_REMEDIES)
         if code != Exit.INCOMPATIBLE or needs_set_up or "greedw" in sys.modules:
             return hint
-        command = RunDirectory(self._execution.path.parent).read().command_line
-        return f"{hint}\nIf it runs under torchrun: greedw run --ranks all {command}".lstrip()
+        record = RunDirectory(self._execution.path.parent).read()
+        has_options = record.variables or record.extra or record.job_options.get("without")
+        options = ", with the same --env, --with and --without" if has_options else ""
+        command = f"greedw run --ranks all {record.command_line}"
+        return f"{hint}\nIf it runs under torchrun{options}: {command}".lstrip()
 
     def _warn(self, text: str) -> None:
         from greedw_cli.console import print_stderr  # noqa: PLC0415

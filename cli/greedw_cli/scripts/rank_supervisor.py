@@ -11,8 +11,6 @@ import time
 from functools import partial
 from typing import Final
 
-import psutil
-
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr, report_error
 from greedw_cli.isolation import daemon_environment
@@ -26,9 +24,9 @@ from greedw_cli.waiting import WaitingClient
 from greedw_daemon.control import calls
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
-from greedw_daemon.ranks.files.environment import rank_environment
+from greedw_daemon.ranks.files.environment import kill_command, rank_environment
 from greedw_daemon.ranks.files.server import FileServer
-from greedw_daemon.runs.directory import PREEMPTED_EXIT, RunDirectory
+from greedw_daemon.runs.directory import PREEMPTED_EXIT, PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.runs.status import RankDetails
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
@@ -70,15 +68,13 @@ class _RankZero:
             recorder.start()
 
     def end(self) -> None:
-        """End the command if it is running, and complete its output."""
-        if self.process.poll() is None:
-            self._is_ending, processes = True, psutil.Process().children(recursive=True)
-            for number in (signal.SIGTERM, signal.SIGKILL):
-                for process in processes:
-                    with contextlib.suppress(psutil.Error):
-                        process.send_signal(number)
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    self.process.wait(_TERMINATE_S)
+        """End all processes of a command that has not succeeded, and complete its output."""
+        if self.process.poll() != 0:
+            self._is_ending = True
+            self.process.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.process.wait(_TERMINATE_S)
+            kill_command(self._scratch)
         for recorder in self._recorders:
             recorder.finish()
         for recorder in self._recorders:
@@ -185,6 +181,8 @@ def _start_text(settings: protocol.RankSettings) -> str:
 def supervise_ranks(directory: RunDirectory) -> int:
     """Run a command as ranks, record its end, and return its exit code."""
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(PREEMPTED_EXIT))
+    for number in PREEMPTION_SIGNALS if directory.read().shared else ():
+        signal.signal(number, lambda _number, _frame: None)  # Slurm signals the script itself
     supervisor, code = _RankSupervisor(directory), 0
     try:
         supervisor.run()

@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final, Self
 
@@ -16,7 +17,7 @@ from greedw_cli.setup.user_session import outliving_logout
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
-from greedw_daemon.system.gpus import GPUS_VARIABLE, isolate_gpu, visible_gpus
+from greedw_daemon.system.gpus import GPUS_VARIABLE, installed_gpus, isolate_gpu, visible_gpus
 from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
 from greedw_p2p.errors import DaemonError
 
@@ -102,11 +103,20 @@ def with_one_gpu(
     Rank 0 always gets the daemon's GPU, because the other GPUs have their own ranks.
     """
     gpus = visible_gpus(environment)
-    if gpus and is_rank:
-        return {**environment, GPUS_VARIABLE: _daemon_gpu(state_dir) or ""}
+    if is_rank and installed_gpus():
+        own = _daemon_gpu(state_dir)
+        if environment.get(GPUS_VARIABLE, own) != own:
+            print_stderr(
+                f"note: ranks use the GPUs of the daemons, whatever {GPUS_VARIABLE} is here. To "
+                "leave one out: --without NAME"
+            )
+        return {**environment, GPUS_VARIABLE: own}
     if len(gpus) <= 1:
         return dict(environment)
-    gpu = (GPUS_VARIABLE not in environment and _daemon_gpu(state_dir)) or gpus[0]
+    gpu = gpus[0]
+    if GPUS_VARIABLE not in environment:
+        with suppress(DaemonError):  # the script reports that when it submits its job
+            gpu = _daemon_gpu(state_dir) or gpu
     print_stderr(
         f"note: the script sees one of {len(gpus)} GPUs ({GPUS_VARIABLE}={gpu}), and the cluster "
         f"shares each of its batches. Under python, a batch size per device would count "
@@ -115,14 +125,11 @@ def with_one_gpu(
     return {**environment, GPUS_VARIABLE: gpu}
 
 
-def _daemon_gpu(state_dir: Path) -> str | None:
+def _daemon_gpu(state_dir: Path) -> str:
     client = ControlClient(state_dir, CALL_TIMEOUT_S, starting_s=0)
-    try:
-        variables = client.send(calls.GetEnvironment()).variables
-        device = client.send(calls.GetSettings()).settings["device"]["value"]
-    except DaemonError:  # the script reports that when it submits its job
-        return None
-    return next(iter(visible_gpus(variables | isolate_gpu(str(device), variables)[1])), None)
+    variables = client.send(calls.GetEnvironment()).variables
+    device = client.send(calls.GetSettings()).settings["device"]["value"]
+    return next(iter(visible_gpus(variables | isolate_gpu(str(device), variables)[1])), "")
 
 
 class ScriptOutput:

@@ -167,7 +167,8 @@ def _run_script(
             if preemption.is_signaled:
                 (run.path / PREEMPTED_FILE).touch()
                 targets = [held.enter_context(path.open("ab")) for path in shared.outputs]
-                follow(targets, lambda: bool(run.read().job))  # without a job, nothing is lost
+                # Before the training, nothing is lost.
+                follow(targets, lambda: bool(run.read().job or run.read().rank_status))
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

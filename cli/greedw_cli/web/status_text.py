@@ -5,7 +5,8 @@ from typing import Final, NamedTuple
 
 from greedw_cli import formatting
 from greedw_cli.jobs.job_text import live_loss_text, loss_text, scores_text, skipped_text, terms_of
-from greedw_cli.jobs.run_text import run_of_newest_job
+from greedw_cli.jobs.rank_text import placement_text
+from greedw_cli.jobs.run_text import run_of_newest_job, running_ranks
 from greedw_cli.observation.status import HEALTHY, health_of, status_lines
 from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
 from greedw_daemon.runs.status import RunStatus
@@ -77,6 +78,8 @@ def headline_of(node: NodeDetails) -> Headline:
         return headline(health, _capitalize(reason or "waiting for a member to return"))
     members, unavailable = len(node.members), len(unavailable_members(node.members))
     machines = formatting.plural(members, "machine")
+    if (run := running_ranks(node)) and run.ranks:
+        return headline(health, f"{run.id} runs as {placement_text(run.ranks.machines)}.")
     if job is None:
         ready = f"{members - unavailable} of {machines}" if unavailable else machines
         ready += " is ready" if members == 1 else " are ready"

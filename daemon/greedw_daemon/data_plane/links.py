@@ -44,6 +44,8 @@ link still acknowledges some bytes within this time."""
 LinkKey: TypeAlias = tuple[NodeId, int]
 """Peer and stripe number. Connections with the same key are interchangeable."""
 
+_KEEPALIVE_S: Final = 20
+
 
 class FrameVerdict(Enum):
     """The action for a frame that is given no destination buffer."""
@@ -180,6 +182,10 @@ class BulkLink(asyncio.BufferedProtocol):
             self._closed.set()
             return
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # A NAT would forget a connection that waits for a rank's long evaluation.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+            sock.setsockopt(socket.IPPROTO_TCP, option, _KEEPALIVE_S)
         # With a limit of 0, uvloop writes immediately instead of after all reads of the loop
         # iteration. This cuts the time to send 0.8 MB up and down a four-node chain on loopback
         # from 10 ms to 6.5 ms. With TLS, a limit of 0 would report an empty buffer as full.

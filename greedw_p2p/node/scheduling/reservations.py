@@ -46,6 +46,6 @@ def cluster_facts(context: Context) -> ClusterFacts:
     first = ledger.running_job or next(iter(ledger.waiting_jobs), None)
     return ClusterFacts(
         {node: context.name_of(node) for node in ledger.config.nodes if is_up(context, node)},
-        None if first is None else first.spec.id,
+        first.spec.id if first is not None and context.can_serve_requests else None,
         Links(tuple(zip(ledger.view.links, ledger.view.link_updated_at, strict=True))),
     )

@@ -68,6 +68,14 @@ def evaluate(model):
     return loss_of(model, 0, samples=4000).item()
 
 
+def save_other_weights(model):
+    """Swap weights in and out, as scripts do with a moving average."""
+    trained = weights(model)
+    nn.utils.vector_to_parameters(torch.full_like(trained, 9), model.parameters())
+    assert all((one == 9).all() for one in model.state_dict().values())
+    nn.utils.vector_to_parameters(trained, model.parameters())
+
+
 def compare(name, model, steps):
     plain, equal = copy.deepcopy(model), {}
     uses = {
@@ -81,6 +89,8 @@ def compare(name, model, steps):
     for step in train(DistributedDataParallel(model), steps, slice(RANK, None, SIZE)):
         if step == 100:
             model.state_dict()
+        if step == 214 and RANK == 0:
+            save_other_weights(model)
         if step in uses:
             if RANK == 0:
                 uses[step]()

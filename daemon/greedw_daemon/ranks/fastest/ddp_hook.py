@@ -16,11 +16,11 @@ from typing import Any, Final
 from greedw_daemon.ranks.distributed.channel import SumChannel, torch
 from greedw_daemon.ranks.distributed.collectives import Collective
 from greedw_daemon.ranks.fastest.compression import BucketCompressor, compressed_values
-from greedw_daemon.ranks.fastest.local_sgd import LocalSgd
+from greedw_daemon.ranks.fastest.local_sgd import WeightAverager
 from greedw_p2p.limits import RANKS
 from greedw_p2p.plan.split_steps import SPLIT_MEMBERS_MAX
 from greedw_p2p.pytorch.model.adapter_training import adapter_obstacle
-from greedw_p2p.ranks.exchange_choice import REVIEW_STEPS, Exchange, StepCosts, choose_exchange
+from greedw_p2p.ranks.exchange_choice import REVIEW_PASSES, Exchange, StepCosts, choose_exchange
 
 _LATENCY_PROBES: Final = 3
 
@@ -28,27 +28,32 @@ _LATENCY_PROBES: Final = 3
 class _ModelExchange:
     """The communication hook of one model."""
 
-    def __init__(self, model: Any, channel: SumChannel, local_sgd: LocalSgd) -> None:
+    def __init__(self, model: Any, channel: SumChannel, local_sgd: WeightAverager) -> None:
         self.script_hook: Callable[[Any], Any] | None = None
         self._module, self._group = weakref.ref(model.module), model.process_group
         self._channel, self._local_sgd = channel, local_sgd
         self._trained = [one for one in model.module.parameters() if one.requires_grad]
-        self._exchange, self._steps, self._is_in_step = Exchange(), 0, False
+        self._exchange, self._passes, self._is_in_step = Exchange(), 0, False
         self._costs: StepCosts | None = None
-        self._is_adapter_training: bool | None = None
+        self._steps, self._is_adapter_training = 0, False
+        self._is_own_optimizer = weakref.WeakKeyDictionary[Any, bool]()
         self._compressors = defaultdict[int, BucketCompressor](BucketCompressor)
         self._transfers_s: list[list[float]] = []
         self._computes_s: list[float] = []
         self._sum_ended_s = self._step_ended_s = time.perf_counter()
 
     def note_optimizer(self, optimizer: Any) -> None:
-        """Decide at the model's first step whether local SGD would keep its loss."""
-        if self._is_adapter_training is None and (module := self._module()) is not None:
+        """Count a step of the model's first optimizer, and see if local SGD would suit it."""
+        known, module = self._is_own_optimizer, self._module()
+        if optimizer not in known and module is not None:
             updated = (id(one) for group in optimizer.param_groups for one in group["params"])
-            if not set(map(id, self._trained)).isdisjoint(updated):
+            is_first = not any(known.values())
+            known[optimizer] = is_first and not set(map(id, self._trained)).isdisjoint(updated)
+            if known[optimizer]:
                 has_statistics = any(hasattr(one, "running_mean") for one in module.modules())
                 obstacle = adapter_obstacle(module, self._trained, optimizer)
                 self._is_adapter_training = not (has_statistics or obstacle)
+        self._steps += known.get(optimizer, False)
 
     def exchange(self, bucket: Any) -> Any:
         """Return a future of a bucket's mean."""
@@ -91,25 +96,32 @@ class _ModelExchange:
     def _begin_step(self) -> None:
         if self._exchange.local_steps:
             self._local_sgd.meet()
-        if self._steps in REVIEW_STEPS:
+        if self._passes in REVIEW_PASSES:
             self._review()
         if self._costs is None:
             self._transfers_s.append([])
-        self._steps += 1
+        self._passes += 1
 
     def _review(self) -> None:
         before, is_first = self._exchange, self._costs is None
         costs = self._costs or self._measure()
         is_few = self._channel.settings.world_size <= SPLIT_MEMBERS_MAX
         if not before.rank:  # with accumulation or a gradient scaler, the first step may come late
-            costs = costs._replace(allows_local_sgd=is_few and bool(self._is_adapter_training))
-        self._costs, self._exchange = costs, choose_exchange(costs, self._steps, before)
+            costs = costs._replace(allows_local_sgd=is_few and self._is_adapter_training)
+        steps = self._agreed_steps()
+        self._costs, self._exchange = costs, choose_exchange(costs, steps, before)
         if is_first or self._exchange != before:
-            self._channel.notify(f"--fastest, after step {self._steps:,}: {self._exchange}.")
+            self._channel.notify(f"--fastest, after step {steps:,}: {self._exchange}.")
         if self._exchange.local_steps:
             self._local_sgd.period = self._exchange.local_steps
             if not before.local_steps:
                 self._local_sgd.add(self._module())
+
+    def _agreed_steps(self) -> int:
+        """Return the optimizer steps so far, including the few that a gradient scaler skips."""
+        steps = torch.tensor([self._steps], dtype=torch.int64, device="cpu")
+        self._group.allreduce([steps], op=torch.distributed.ReduceOp.MAX).wait()
+        return self._passes // max(round(self._passes / max(int(steps), 1)), 1)
 
     def _measure(self) -> StepCosts:
         """Agree on the slowest computation, and on the transfer time without latency or waiting."""
@@ -137,7 +149,7 @@ class _Fastest:
     """The hooks of a process."""
 
     def __init__(self, channel: SumChannel) -> None:
-        self._channel, self._local_sgd = channel, LocalSgd(channel)
+        self._channel, self._local_sgd = channel, WeightAverager(channel)
         self._exchanges = weakref.WeakKeyDictionary[Any, _ModelExchange]()
         self._has_stepped = False
 

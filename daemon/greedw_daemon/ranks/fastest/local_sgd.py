@@ -15,6 +15,8 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import wraps
+from inspect import getattr_static, isfunction
+from itertools import product
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -42,15 +44,44 @@ class _EvaluationHook:
         return getattr, ({}, "get")
 
 
-class LocalSgd:
+class _Weight:
+    """A trained parameter. Between two steps, a script may swap in other values, such as an EMA.
+
+    Those stay out of the average and are left alone. The average then follows after the next step.
+    """
+
+    def __init__(self, parameter: Tensor) -> None:
+        self._parameter, self._trained = parameter, parameter.detach().clone()
+        self._agreed = self._trained.to(torch.float32, copy=True)
+        self._correction: Tensor | None = None
+
+    def after_step(self) -> None:
+        if self._correction is not None:
+            self._parameter.data.add_(self._correction)
+        self._correction = None
+        self._trained.copy_(self._parameter.data)
+
+    def write_delta(self, out: Tensor) -> None:
+        if self._correction is None:
+            out.copy_((self._trained - self._agreed).flatten())
+
+    def apply(self, mean: Tensor) -> None:
+        self._agreed.add_(mean.view(self._agreed.shape).to(self._agreed.device))
+        if torch.equal(self._parameter.data.to(self._trained), self._trained):
+            # Writing to ``data`` keeps the graph of a pending backward pass valid.
+            self._parameter.data.copy_(self._trained.copy_(self._agreed))
+            self._correction = None
+        else:
+            self._correction = self._agreed - self._trained
+
+
+class WeightAverager:
     """Averages the trained weights of all models that take local steps."""
 
     def __init__(self, channel: SumChannel) -> None:
         self.period = 1
         self._channel, self._process = channel, os.getpid()
-        self._weights: dict[Tensor, Tensor] = {}
-        """Each trained parameter, with its value after the last average."""
-
+        self._weights: dict[Tensor, _Weight] = {}
         self._modules = WeakSet[Any]()
         self._steps = 0
         self._thread = threading.current_thread()
@@ -61,17 +92,22 @@ class LocalSgd:
             self._install()
         for parameter in module.parameters():
             if parameter.requires_grad and parameter not in self._weights:
-                self._weights[parameter] = parameter.detach().to(torch.float32, copy=True)
+                self._weights[parameter] = _Weight(parameter)
         self._modules.update(
             one
             for one in module.modules()
             if any(map(self._weights.__contains__, one.parameters()))
         )
         module.register_forward_pre_hook(_EvaluationHook(self._require_average))
+        for kind, name in product({type(one) for one in self._modules}, ("merge", "generate")):
+            if isfunction(getattr_static(kind, name, None)):
+                self._average_before(kind, name, self._is_trained)
 
     def after_step(self) -> None:
         """Count an optimizer step, and average if that is due."""
         self._steps, self._thread = self._steps + bool(self._weights), threading.current_thread()
+        for weight in self._weights.values():
+            weight.after_step()
         if self._steps >= self.period:
             self._require_average()
 
@@ -99,44 +135,37 @@ class LocalSgd:
     def _average(self) -> None:
         weights = self._weights
         vector, deltas = block_vector([one.numel() for one in weights], next(iter(weights)).device)
-        for (parameter, agreed), delta in zip(weights.items(), deltas, strict=True):
-            delta.view(agreed.shape).copy_(parameter.to(agreed.device) - agreed)
+        for weight, delta in zip(weights.values(), deltas, strict=True):
+            weight.write_delta(delta)
         label = f"an average of {len(vector):,} weights"
         Collective(self._channel, label).all_reduce(vector, "avg", SumKind.INT8)
-        for (parameter, agreed), delta in zip(weights.items(), deltas, strict=True):
-            # Writing to ``data`` keeps the graph of a pending backward pass valid.
-            parameter.data.copy_(agreed.add_(delta.view(agreed.shape).to(agreed.device)))
+        for weight, mean in zip(weights.values(), deltas, strict=True):
+            weight.apply(mean)
 
     def _install(self) -> None:
         self._channel.before_script_collective.append(self.meet)
         atexit.register(self._meet_at_exit)
+        for name in ("state_dict", "_load_from_state_dict", "__getstate__"):
+            self._average_before(torch.nn.Module, name, self._is_trained)
+        self._average_before(torch.nn.Module, "train", self._ends_training)
+        self._average_before(torch, "save", lambda *_, **_options: True)
 
-        def is_trained(module: Any, *_: object, **_options: object) -> bool:
-            return module in self._modules
+    def _is_trained(self, module: Any, /, *_: object, **_options: object) -> bool:
+        return module in self._modules
 
-        def ends_training(module: Any, mode: bool = True) -> bool:  # noqa: FBT001, FBT002
-            return not mode and is_trained(module)
+    def _ends_training(self, module: Any, mode: object = True) -> bool:  # noqa: FBT002
+        return not mode and self._is_trained(module)
 
-        module = torch.nn.Module
-        for owner, name, applies in (
-            (module, "state_dict", is_trained),
-            (module, "_load_from_state_dict", is_trained),
-            (module, "__getstate__", is_trained),
-            (module, "train", ends_training),
-            (torch, "save", lambda *_, **_options: True),
-        ):
-            setattr(owner, name, self._averaging_before(getattr(owner, name), applies))
+    def _average_before(self, owner: object, name: str, applies: Callable[..., bool]) -> None:
+        function = getattr(owner, name)
 
-    def _averaging_before(
-        self, function: Callable[..., object], applies: Callable[..., bool]
-    ) -> Callable[..., object]:
         @wraps(function)
         def call(*args: object, **kwargs: object) -> object:
             if not torch.compiler.is_compiling() and self._steps and applies(*args, **kwargs):
                 self._require_average()
             return function(*args, **kwargs)
 
-        return call
+        setattr(owner, name, call)
 
     def _meet_at_exit(self) -> None:
         if os.getpid() == self._process and not hasattr(sys, "last_value"):

@@ -1,14 +1,17 @@
 """The environment in which a rank's command starts."""
 
 import os
+import signal
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from greedw_daemon.ranks.distributed.variables import rank_variables
 from greedw_daemon.ranks.files.records import HookSettings
 from greedw_daemon.ranks.protocol import RankSettings
-from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
+from greedw_daemon.runs.hook_variables import EXECUTION_VARIABLE, path_with_wrappers, with_hook
+from greedw_daemon.system.proc_files import environment_of, process_ids
 from greedw_p2p.record import pack
 
 HOOK_MODULE: Final = "greedw_daemon.ranks.files.process_hook"
@@ -27,3 +30,11 @@ def rank_environment(
     variables = {**environment, **rank_variables(settings)}
     variables["PATH"] = path_with_wrappers(scratch, environment)
     return with_hook(variables, scratch, HOOK_MODULE)
+
+
+def kill_command(scratch: Path) -> None:
+    """Kill a rank's remaining processes, including those in sessions of their own."""
+    for process in process_ids():
+        with suppress(OSError):
+            if environment_of(process, "surrogateescape").get(EXECUTION_VARIABLE) == str(scratch):
+                os.kill(process, signal.SIGKILL)

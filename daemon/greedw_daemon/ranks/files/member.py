@@ -21,6 +21,7 @@ import msgspec
 
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.files.access import PRIVATE
+from greedw_daemon.ranks.files.environment import kill_command
 from greedw_daemon.ranks.files.locator import Locator
 from greedw_daemon.ranks.files.member_command import MemberCommand
 from greedw_daemon.ranks.files.mirror import Mirror
@@ -28,9 +29,7 @@ from greedw_daemon.ranks.files.paths import socket_path
 from greedw_daemon.ranks.files.records import Location, Use, receive_frame, send_frame
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.ranks.protocol import RankSettings
-from greedw_daemon.runs.hook_variables import EXECUTION_VARIABLE
 from greedw_daemon.system.parent_death import die_with_parent
-from greedw_daemon.system.proc_files import environment_of, process_ids
 from greedw_daemon.worker.child_processes import clean_up_at_exit
 from greedw_p2p.errors import DaemonError, GreedwError
 from greedw_p2p.program_errors import format_names
@@ -65,7 +64,7 @@ class _Member:
         threading.Thread(target=self._accept, args=(listener,), daemon=True).start()
         threading.Thread(target=self._exchange, daemon=True).start()
         status = process.wait()
-        _kill_command(self._scratch)
+        kill_command(self._scratch)
         self._locator.lock.acquire()  # the other threads must not use the connection again
         try:
             self._deliver(is_last=True)
@@ -135,20 +134,12 @@ def _printable(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def _kill_command(scratch: Path) -> None:
-    """Kill the command's remaining processes, including those in sessions of their own."""
-    for process in process_ids():
-        with suppress(OSError):
-            if environment_of(process, "surrogateescape").get(EXECUTION_VARIABLE) == str(scratch):
-                os.kill(process, signal.SIGKILL)
-
-
 def main() -> None:
     """Run the rank that the arguments and standard input describe."""
     directory, scratch = (Path(os.path.realpath(one)) for one in sys.argv[1:])
 
     def abandon(*_: object) -> None:
-        _kill_command(scratch)
+        kill_command(scratch)
         os._exit(1)
 
     signal.signal(signal.SIGHUP, abandon)

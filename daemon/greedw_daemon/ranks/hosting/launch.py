@@ -19,6 +19,7 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.gpus import isolate_gpu
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.upgrading.installation import installation_of_process
+from greedw_daemon.worker.duty_cycle import PAUSED_PERCENT, SLEEP_US_MAX
 from greedw_daemon.worker.hosting.process import ProcessExit
 from greedw_daemon.worker.resources import resolve_threads, threads_per_node
 from greedw_p2p.description.kinds import PROGRAM
@@ -32,10 +33,6 @@ from greedw_p2p.wire.messages import JobExpected
 
 SCRATCH_PREFIX: Final = ".rank-"
 """Start of the names of the ranks' private directories, in the state directory."""
-
-_PAUSED_PERCENT: Final = 5
-_REST_S_MAX: Final = 10.0
-"""The limits of a job whose machines are all throttled. No other machine can take a rank's work."""
 
 
 class HostedLaunch:
@@ -180,10 +177,10 @@ class HostedLaunch:
 
     async def _respect_cpu_limit(self) -> None:
         """Delay a sum until the computation before it is within the owner's share of the time."""
-        percent = max(self._context().throttle.percent, _PAUSED_PERCENT)
+        percent = max(self._context().throttle.percent, PAUSED_PERCENT)
         if percent < 100 and self._delivered_us:
-            busy_s = (monotonic_us() - self._delivered_us) / 1e6
-            await asyncio.sleep(min(busy_s * (100 - percent) / percent, _REST_S_MAX))
+            rest_us = (monotonic_us() - self._delivered_us) * (100 - percent) // percent
+            await asyncio.sleep(min(rest_us, SLEEP_US_MAX) / 1e6)
 
     def _start(self, orders: Orders) -> None:
         self.summation.open(orders)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import random
 from functools import partial
 from typing import Final
 
@@ -42,7 +43,9 @@ class RankService:
         self._context, self._me = context, context.me.node
         uses_gpus = context.worker_resources.device.partition(":")[0] in ALL_GPUS
         has_gpu = uses_gpus and bool(visible_gpus(os.environ))
-        self._node = RankNode(self._me, context.mesh.me.name, has_gpu=has_gpu)
+        self._node = RankNode(
+            self._me, context.mesh.me.name, random.SystemRandom(), has_gpu=has_gpu
+        )
         self.server: Final = SocketServer(context.state_dir, self._serve)
         self._supervisors: dict[JobId, tuple[Client, ContentDigest]] = {}
         self._launch: HostedLaunch | None = None
