@@ -13,7 +13,6 @@ import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.runs.directory import RunDirectory
-from tests.conftest import forking
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S
 from tests.shell.conftest import closing, greedw, start_greedw  # noqa: F401
 from tests.support.forked_process import ForkedPopen
@@ -26,10 +25,8 @@ DISK_BYTES = RESERVE_BYTES + 26 * STATE_BYTES
 
 
 @pytest.fixture(scope="module")
-def _fork():
+def _fork(fork_pytorch):
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-    with forking("torch._dynamo.config"):
-        yield
 
 
 @contextlib.contextmanager
@@ -50,7 +47,7 @@ def enlarge_disk(path):
 
 
 @pytest.fixture
-def home(_fork, tmp_path, monkeypatch, greedw, start_greedw):  # noqa: F811
+def home(_fork, fork_scripts, tmp_path, monkeypatch, greedw, start_greedw):  # noqa: F811
     """Yield a desktop, which breaks ties, and a laptop. Neither disk holds all states of a run."""
     for name in ("project", "gates"):
         (tmp_path / name).mkdir()

@@ -35,7 +35,7 @@ for step in greedw.train(model, loader, optimizer, loss, epochs=1, keep_every=10
 """
 
 
-@pytest.mark.usefixtures("project")
+@pytest.mark.usefixtures("fork_pytorch", "fork_scripts", "project")
 def test_compressed_run_keeps_the_loss_when_a_machine_dies(start_greedw, greedw):
     Path("wide.py").write_text(SCRIPT)
     reference, network = Reference.start("wide.py", "alone"), RelayNetwork("abc")

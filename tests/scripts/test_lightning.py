@@ -31,6 +31,7 @@ def _fork():
         yield
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_fit_validates_logs_saves_and_resumes_as_it_does_alone(greedw, pair):
     reference = Reference.start("lightning_mlp.py", "alone")
     command = "run", "--state-dir", pair.first.state_dir, "--together", "lightning_mlp.py"
@@ -58,6 +59,7 @@ def test_fit_validates_logs_saves_and_resumes_as_it_does_alone(greedw, pair):
     assert_same_values("resumed", "resumed-alone")
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_training_step_that_returns_none_skips_its_batch_as_it_does_alone(greedw, pair):
     reference = Reference.start("lightning_mlp.py", "alone", "--skip")
     words = "--together", "lightning_mlp.py", "out", "--skip", "--breakpoint"
@@ -114,6 +116,7 @@ for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).mean(), epo
 """
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_sample_that_raises_ends_the_script_at_its_step(greedw, pair):
     Path("script.py").write_text(DAMAGED_SAMPLE)
     done = greedw("run", "--state-dir", pair.first.state_dir, "script.py", limit_s=WAIT_S)
@@ -123,16 +126,19 @@ def test_sample_that_raises_ends_the_script_at_its_step(greedw, pair):
     assert "OSError: picture 301 is truncated" in done.err
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_further_job_takes_over_after_a_plateau_with_the_weight_average(greedw, pair):
     features = "plateau", "average", "normalization"
     assert_further_job_takes_over(greedw, pair, "lightning", *features)
 
 
 @pytest.mark.parametrize("seed", seeds("3:4"))
+@pytest.mark.usefixtures("fork_scripts")
 def test_composed_script_has_pythons_result(greedw, pair, seed):
     compare_composed(greedw, pair, "lightning", *composition(seed))
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_members_update_averages_and_accumulated_statistics_as_python_does(greedw, pair):
     features = ["accumulation", "cumulative-normalization"]
     if find_spec("lightning.pytorch.callbacks.weight_averaging"):  # it is new in 2.6

@@ -1,5 +1,6 @@
 """A worker runs a script once, and opens its job in one mode after another."""
 
+import gc
 import importlib
 import multiprocessing
 import subprocess
@@ -47,6 +48,7 @@ def reopen(path, request):
 
 
 def in_new_process(function, *arguments):
+    gc.freeze()  # or each collection in the fork would scan and copy the libraries
     with multiprocessing.get_context("fork").Pool(1) as pool:
         return pool.apply_async(function, arguments).get(WAIT_S)
 

@@ -26,7 +26,7 @@ for step in greedw.train(model, loader, optimizer, loss, epochs=1, keep_every=2)
 """
 
 
-@pytest.mark.usefixtures("project")
+@pytest.mark.usefixtures("fork_pytorch", "fork_scripts", "project")
 def test_script_reads_all_kept_states_before_the_followers_have_them(greedw):
     Path("wide.py").write_text(SCRIPT)
     network = RelayNetwork("abc")

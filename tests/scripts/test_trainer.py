@@ -57,6 +57,7 @@ def test_trainer_logs_saves_stops_early_and_resumes_as_it_does_alone(greedw, pai
     assert_same_output(*steps)
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_callback_that_changes_the_gradient_is_refused_unless_checks_are_ignored(greedw, pair):
     words = "trainer_lm.py", "out", "--change-gradient"
     done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
@@ -71,11 +72,13 @@ def test_callback_that_changes_the_gradient_is_refused_unless_checks_are_ignored
     assert "warning: greedw's first gradient differs" in done.err
 
 
+@pytest.mark.usefixtures("fork_scripts")
 def test_further_job_takes_over_a_training_that_a_callback_has_changed(greedw, pair):
     features = "accumulation", "unfreezing", "data-attribute", "moments-reset"
     assert_further_job_takes_over(greedw, pair, "trainer", *features)
 
 
 @pytest.mark.parametrize("seed", seeds("4:5"))
+@pytest.mark.usefixtures("fork_scripts")
 def test_composed_script_has_pythons_result(greedw, pair, seed):
     compare_composed(greedw, pair, "trainer", *composition(seed))

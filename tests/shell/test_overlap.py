@@ -1,6 +1,6 @@
 """Overlapped local SGD on real daemons."""
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -9,13 +9,12 @@ import pytest
 from greedw_daemon.events.spans import SpanKind
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.network.tracing import NodeTrace
-from tests.conftest import forking
 from tests.jobs.test_programs import packed_of, parts_of
 from tests.programs.optimizers import source_of
 from tests.support.training import Training
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_pytorch", "fork_scripts")]
 
 WAIT_S = 120.0
 ENVIRONMENT = {"GREEDW_PROGRAMS": "members", "GREEDW_THREADS": "1", "GREEDW_LOADERS": "0"}
@@ -29,12 +28,6 @@ def loss(model, batch):
     time.sleep(0.03 * model.training)
     return fast_loss(model, batch)
 """
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _fork_with_pytorch(_fork: None) -> Generator[None]:
-    with forking("torch._dynamo.config"):
-        yield
 
 
 def test_steps_survive_evaluations_and_replicas_match_after_a_node_dies(

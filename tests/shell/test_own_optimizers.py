@@ -1,6 +1,6 @@
 """Programs with their own optimizer on real daemons: crashes, unlike devices, and a lost device."""
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +8,6 @@ import pytest
 from safetensors.numpy import load_file
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.conftest import forking
 from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
 from tests.programs.optimizers import OPTIMIZERS, assert_same_bits, plain_loop, source_of
 from tests.programs.rounds import examine_program
@@ -17,7 +16,7 @@ from tests.support.training import Training
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 torch.set_num_threads(1)
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_pytorch", "fork_scripts")]
 
 WAIT_S = 120.0
 ENVIRONMENT = {"GREEDW_PROGRAMS": "members", "GREEDW_THREADS": "1", "GREEDW_LOADERS": "0"}
@@ -31,13 +30,6 @@ def loss(model, batch):
 
 Run = Callable[..., Any]
 Form = Callable[..., LocalCluster]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _fork_with_pytorch(_fork: None) -> Generator[None]:
-    """Fork workers from a process that has imported what optimizers need, which saves seconds."""
-    with forking("torch._dynamo.config"):
-        yield
 
 
 THREE_OPTIMIZERS = """

@@ -1,7 +1,7 @@
 """PyTorch programs on real daemons match a plain loop, and any ``state_dict`` is exported."""
 
 import runpy
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -9,14 +9,13 @@ import numpy as np
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.conftest import forking
 from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
 from tests.programs.features import plain_loop, source_of
 from tests.programs.rounds import examine_program
 from tests.programs.sources import HEAD
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_pytorch", "fork_scripts")]
 
 Run = Callable[..., Any]
 
@@ -51,12 +50,11 @@ def model():
 
 
 @pytest.fixture(scope="module")
-def cluster(_fork: None, networked: Callable[..., LocalCluster], greedw: Run) -> Generator[Any]:
-    with forking("torch.version"):
-        cluster = networked("a", "b")
-        for daemon in cluster.daemons.values():
-            assert greedw("join", "--programs", "--state-dir", daemon.state_dir).code == 0
-        yield cluster
+def cluster(fork_pytorch: None, networked: Callable[..., LocalCluster], greedw: Run) -> Any:
+    cluster = networked("a", "b")
+    for daemon in cluster.daemons.values():
+        assert greedw("join", "--programs", "--state-dir", daemon.state_dir).code == 0
+    return cluster
 
 
 @pytest.mark.parametrize(

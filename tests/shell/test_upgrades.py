@@ -54,6 +54,13 @@ def unpack(version, pytestconfig):
     return place
 
 
+def add_current_kernels(release):
+    """Spare an upgrade the compilation, which takes minutes beside a running job."""
+    (release / "kernels").mkdir(exist_ok=True)
+    for kernel in KERNELS.glob("*.nbc"):
+        shutil.copy(kernel, release / "kernels")
+
+
 @pytest.fixture(scope="module")
 def released(pytestconfig):
     place = unpack("0.1.0", pytestconfig)
@@ -202,6 +209,7 @@ def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
     (tmp_path / "new").mkdir()
     for package in PACKAGES:
         (tmp_path / "new" / package.name).symlink_to(package)
+    add_current_kernels(release)
     install(tmp_path / "new")
     greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()
     assert [daemon.status()["listening"] for daemon in (a, b)] == listening
@@ -225,9 +233,7 @@ def test_upgrade_from_0_3_0_keeps_a_running_script_and_its_job(
 ):
     release = unpack("0.3.0", pytestconfig)
     # Cached kernels are named by their source, so the release reuses those that have not changed.
-    (release / "kernels").mkdir(exist_ok=True)
-    for kernel in KERNELS.glob("*.nbc"):
-        shutil.copy(kernel, release / "kernels")
+    add_current_kernels(release)
     sample = archives.unpack(STORED / "runs" / "0.3.0.tar.xz", tmp_path / "sample")
     installed, pauses = tmp_path / "installed", tmp_path / "pauses"
     installed.symlink_to(release / "code")
@@ -256,6 +262,7 @@ def test_upgrade_from_0_3_0_keeps_a_running_script_and_its_job(
             installed.mkdir()
             for package in PACKAGES:
                 (installed / package.name).symlink_to(package)
+            add_current_kernels(release)
             target = greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()["target"]
             assert a.status()["build"] == target != old_build
             wait_for_round(cluster, a, job["id"], round_at(a, job["id"]) + 1)

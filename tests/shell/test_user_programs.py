@@ -4,7 +4,7 @@ import importlib.util
 import os
 import shutil
 import sys
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,6 @@ from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.ids import JobId
 from greedw_p2p.loading.main_file import load
 from greedw_p2p.loading.registry import open_data
-from tests.conftest import forking
 from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
 from tests.programs.rounds import Rounds
 from tests.programs.tiny import TINY
@@ -54,15 +53,7 @@ Run = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def _fork_with_pytorch(_fork: None) -> Generator[None]:
-    """Fork workers from a process that has imported PyTorch, which saves 2 s per worker."""
-    has_it = importlib.util.find_spec("torch") is not None
-    with forking(*["torch.version"] * has_it):
-        yield
-
-
-@pytest.fixture(scope="module")
-def cluster(_fork_with_pytorch: None, networked: Callable[..., LocalCluster]) -> LocalCluster:
+def cluster(fork_pytorch: None, networked: Callable[..., LocalCluster]) -> LocalCluster:
     """Return a cluster of three daemons, none of which allows other members' programs."""
     return networked("a", "b", "c", slowdown=SLOWDOWN)
 

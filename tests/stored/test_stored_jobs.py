@@ -21,6 +21,8 @@ SAMPLES = sorted((Path(__file__).parent / "jobs").glob("*.tar.xz"))
 NAME = "attic"
 COMMAND_S = 120.0
 
+pytestmark = pytest.mark.usefixtures("fork_scripts")
+
 _TORCH = [pytest.mark.slow, pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")]
 CASES = [
     pytest.param(f"{kind} {end}", marks=_TORCH if kind == "torch" else ())
@@ -41,7 +43,7 @@ def jobs(sample):
 
 
 @pytest.fixture(scope="module")
-def greedw(sample, fork):
+def greedw(sample, fork_pytorch):
     def run(state_dir, *arguments):
         command = [sys.executable, "-P", "-m", "greedw_cli", *arguments, "--state-dir", state_dir]
         piped = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}

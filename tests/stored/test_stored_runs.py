@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("torch"), reaso
 
 
 @pytest.fixture(scope="module", params=SAMPLES, ids=lambda path: path.name.removesuffix(".tar.xz"))
-def sample(request, tmp_path_factory, fork):
+def sample(request, tmp_path_factory, fork_pytorch):
     """Unpack a sample, and point its runs to the new location of their working directory."""
     directory = unpack(request.param, tmp_path_factory.mktemp("stored"))
     for record in (directory / NAME).glob("runs/*/record"):

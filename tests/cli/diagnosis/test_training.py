@@ -20,14 +20,14 @@ from tests.support.forked_process import ForkedPopen
 
 # ruff: noqa: F811 - imported fixtures
 
-pytestmark = pytest.mark.usefixtures("fork")
+pytestmark = pytest.mark.usefixtures("fork_pytorch")
 needs_torch = pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs PyTorch")
 
 UNDER_GREEDW = "'greedw_cli.scripts.process_hook' in sys.modules or 'GREEDW_MEMBER' in os.environ"
 
 
 @pytest.fixture(scope="module")
-def pair(fork):
+def pair(fork_pytorch):
     environment = {"GREEDW_PROGRAMS": "members", "GREEDW_THREADS": "1", "GREEDW_LOADERS": "0"}
     with closing(LocalCluster(["a", "b"], popen=ForkedPopen, environment=environment)) as cluster:
         cluster.start()
