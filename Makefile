@@ -49,6 +49,7 @@ simulation: mutants
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile deferred-repair
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile gpus
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile exclusions
+	$(PYTHON) -m greedw_cli simulate --seeds 0:10000 --profile ranks
 
 mutants:
 	$(PYTHON) -m greedw_cli simulate --mutants

@@ -71,11 +71,10 @@ def headline(word: str, sentence: str) -> Headline:
 def headline_of(node: NodeDetails) -> Headline:
     """Return the headline for a node's status."""
     health, job = health_of(node), newest_job(node)
-    if health in {"joining", "leaving", "left", "frozen"}:
-        return headline(health, _capitalize(dict(status_lines(node, None))[health]))
-    if health == "waiting":
+    if health in {"joining", "leaving", "left", "frozen", "waiting"}:
         reason = node.pause or (job.reason if job is not None else "")
-        return headline(health, _capitalize(reason or "waiting for a member to return"))
+        text = reason if health == "waiting" else dict(status_lines(node, None))[health]
+        return headline(health, _capitalize(text or "waiting for a member to return"))
     members, unavailable = len(node.members), len(unavailable_members(node.members))
     machines = formatting.plural(members, "machine")
     if (run := running_ranks(node)) and run.ranks:
