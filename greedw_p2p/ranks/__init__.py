@@ -7,6 +7,6 @@ the user's process and cannot be replaced, so its node coordinates without conse
 - ``coordinator``: the decisions of rank 0's node: the start, recovery, restarts and the end.
 - ``participant``: the sums of one node.
 - ``node``: both roles of one daemon, and the entry point.
-- ``agreement``, ``silence``: the detection of different collectives, and of dead nodes.
+- ``silence``: the detection of dead nodes.
 - ``trees``, ``pace``: the trees of a sum, and the slowest rank.
 """

@@ -11,7 +11,7 @@ Rules:
 4. A node whose ranks have finished is needed until all others have the last result.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from itertools import cycle, islice
 from typing import Final
 
@@ -21,9 +21,17 @@ from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.log.history import RankPace, RankStatus, RunState
 from greedw_p2p.ranks import effects as fx
-from greedw_p2p.ranks.agreement import disagreement
 from greedw_p2p.ranks.pace import pace_of
-from greedw_p2p.ranks.records import Dismissal, LaunchId, Links, Orders, RankFailure, Repair, Report
+from greedw_p2p.ranks.records import (
+    Dismissal,
+    LaunchId,
+    Orders,
+    RankFailure,
+    RankLinks,
+    RankState,
+    Repair,
+    Report,
+)
 from greedw_p2p.ranks.silence import (
     NOTICEABLE_S,
     REPLACEABLE_S,
@@ -39,6 +47,11 @@ FAILURES_MAX: Final = 5
 _NEW_LINKS_TICKS: Final = 10 * TICKS_PER_S
 _REVIEW_TICKS: Final = 10 * TICKS_PER_S
 """Interval at which the trees and the pace are examined."""
+
+_ORDER_HINT: Final = (
+    "all ranks must call the same collectives in the same order. Look for a collective under a "
+    "condition on the rank, and for ranks with different numbers of batches"
+)
 
 _NO_SUMS: Final = RankFailure(
     "the ranks have ended without any collective, so each has worked on its own copy",
@@ -253,18 +266,18 @@ class Coordinator:
 
     def _send_orders(self) -> None:
         """Send the orders. Nodes that have them or are silent get a short version 0 to answer."""
-        orders, short = self._orders, replace(self._orders, version=0, links=Links())
+        orders, short = self._orders, replace(self._orders, version=0, links=RankLinks())
         for node, silence in self.silences.items():
             needs_all = not orders.placement or (
                 self._reports[node].version < orders.version and not silence.exceeds(NOTICEABLE_S)
             )
-            self._out.append(fx.Send(node, self.launch, orders if needs_all else short))
+            self._out.append(fx.SendToNode(node, self.launch, orders if needs_all else short))
 
     def _dismiss(self, nodes: Collection[NodeId]) -> None:
         for node in nodes:
             del self.silences[node]
             self._reports.pop(node, None)
-            self._out.append(fx.Send(node, self.launch, Dismissal()))
+            self._out.append(fx.SendToNode(node, self.launch, Dismissal()))
 
     def _inform(self, news: str | RankStatus) -> None:
         self._out.append(fx.Inform(self.launch.run, news))
@@ -294,3 +307,27 @@ class Coordinator:
         if busy := [self._names[n] for n, report in self._reports.items() if not report.version]:
             return f"the end of another run on {', '.join(busy)}"
         return self._facts.progress and f"the members ({self._facts.progress})"
+
+
+def disagreement(states: Sequence[RankState], machines: Sequence[str]) -> RankFailure | None:
+    """Return the error if the ranks would wait for each other forever.
+
+    Sums of different sizes may use different trees, so neighbors cannot always notice. The checks
+    use only facts that stay true, and therefore also hold for reports of different ages.
+    """
+    ahead = max(states, key=lambda state: state.requests, default=None)
+    if ahead is None or ahead.sum is None:
+        return None
+    for state in states:
+        if state.has_finished and state.requests < ahead.requests:
+            action = "has exited"
+        elif state.sum and state.requests == ahead.requests and state.sum != ahead.sum:
+            action = f"calls {state.sum.label}"
+        else:
+            continue
+        text = (
+            f"rank {ahead.rank} on {machines[ahead.rank]} calls {ahead.sum.label}, but rank "
+            f"{state.rank} on {machines[state.rank]} {action}"
+        )
+        return RankFailure.of(text, _ORDER_HINT, is_final=True)
+    return None

@@ -6,7 +6,7 @@ import msgspec
 
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.log.history import RankStatus
-from greedw_p2p.ranks.records import LaunchId, Links, Orders, RankContent, RankFailure, Repair
+from greedw_p2p.ranks.records import LaunchId, Orders, RankContent, RankFailure, RankLinks, Repair
 from greedw_p2p.ranks.sums import Sum
 
 
@@ -22,12 +22,12 @@ class ClusterFacts(msgspec.Struct, frozen=True):
 
     members: Mapping[NodeId, str]
     turn: JobId | None = None
-    links: Links = Links()
+    links: RankLinks = RankLinks()
     has_new_links: bool = False
     progress: str = ""
 
 
-class Send(msgspec.Struct, frozen=True):
+class SendToNode(msgspec.Struct, frozen=True):
     """Send a message to a node, which may be this one."""
 
     to: NodeId
@@ -35,7 +35,7 @@ class Send(msgspec.Struct, frozen=True):
     content: RankContent
 
 
-class Prepare(msgspec.Struct, frozen=True):
+class PrepareRanks(msgspec.Struct, frozen=True):
     """Fetch the program, its data and its packages."""
 
     launch: LaunchId
@@ -87,4 +87,4 @@ class RunEnded(msgspec.Struct, frozen=True):
 
 
 HostEffect = StartRanks | BeginSum | AbortSum | Deliver
-RankEffect = Send | Prepare | HostEffect | Release | Inform | RunEnded
+RankEffect = SendToNode | PrepareRanks | HostEffect | Release | Inform | RunEnded

@@ -63,7 +63,8 @@ def _candidates(costs: StepCosts, steps: int) -> Iterator[Exchange]:
         for period in range(2, min(steps // ROUNDS_MIN, ROUND_STEPS_MAX) + 1):
             yield Exchange(is_int8=True, local_steps=period)
         return
-    factor_max = min(steps // STEPS_PER_COMPRESSION, COMPRESSION_MAX)
+    # With the limit of the next choice, the mean compression is within the limit at every step.
+    factor_max = min(2 * steps // STEPS_PER_COMPRESSION, COMPRESSION_MAX)
     for rank, values in sorted(costs.values.items(), reverse=True):
         if rank and costs.values[0] <= factor_max * values:
             yield Exchange(is_int8=True, rank=rank)

@@ -83,7 +83,7 @@ class RankNode:
                 if coordinator and coordinator.launch == launch and sender in coordinator.silences:
                     coordinator.on_report(sender, message)
                 else:
-                    self.effects.append(fx.Send(sender, launch, Dismissal()))
+                    self.effects.append(fx.SendToNode(sender, launch, Dismissal()))
             case Dismissal():
                 if participant is not None:
                     self._release()
@@ -92,9 +92,9 @@ class RankNode:
             case Orders() if participant and participant.can_follow(message):
                 participant.on_orders(message)
             case Orders():
-                self._on_other_launch(fx.Prepare(launch, sender, message))
+                self._on_other_launch(fx.PrepareRanks(launch, sender, message))
 
-    def _on_other_launch(self, start: fx.Prepare) -> None:
+    def _on_other_launch(self, start: fx.PrepareRanks) -> None:
         current, report = (
             self.participant,
             Report(has_gpu=self._has_gpu, instance=self._rng.getrandbits(60)),
@@ -110,7 +110,7 @@ class RankNode:
             self.participant = Participant(self._me, start, self.effects, report)
             self.participant.send_report()
             return
-        self.effects.append(fx.Send(start.origin, start.launch, report))
+        self.effects.append(fx.SendToNode(start.origin, start.launch, report))
 
     def _replaces(self, launch: LaunchId, current: Participant) -> bool:
         if launch.run == current.launch.run:

@@ -34,7 +34,7 @@ class Participant:
     """Follows the orders of ``origin``, and appends its effects to ``out``."""
 
     def __init__(
-        self, me: NodeId, start: fx.Prepare, out: list[fx.RankEffect], report: Report
+        self, me: NodeId, start: fx.PrepareRanks, out: list[fx.RankEffect], report: Report
     ) -> None:
         self.launch: Final[LaunchId] = start.launch
         self.origin: Final = start.origin
@@ -111,7 +111,7 @@ class Participant:
         report = replace(
             self._report, version=self.orders.version, ranks=tuple(self._ranks.values())
         )
-        self._out.append(fx.Send(self.origin, self.launch, report))
+        self._out.append(fx.SendToNode(self.origin, self.launch, report))
 
     def _change(self, **fields: object) -> None:
         self._report = replace(self._report, **fields)

@@ -41,7 +41,7 @@ class RankOptions(Record, frozen=True):
     is_fastest: bool = False
 
 
-class Links(Record, frozen=True):
+class RankLinks(Record, frozen=True):
     """The measurements from which all nodes derive the same trees, as in ``View``."""
 
     cells: Annotated[tuple[tuple[LinkCell, Counter], ...], _PER_LINK] = ()
@@ -80,7 +80,7 @@ class Orders(Record, frozen=True, tag=True):
     is_paused: bool = False
     repair: Repair | None = None
     lost: Ranks = ()
-    links: Links = Links()
+    links: RankLinks = RankLinks()
     instances: Annotated[tuple[Counter, ...], _PER_RANK] = ()
     """The ``instance`` of each report at the start. A restarted daemon has another one."""
 

@@ -7,7 +7,7 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.planner import TransferParameters, star_stripes, transfer_parameters_of
 from greedw_p2p.plan.stripe_selection import predict, select_for_network
-from greedw_p2p.ranks.records import Links, Orders
+from greedw_p2p.ranks.records import Orders, RankLinks
 from greedw_p2p.ranks.sums import SUM_BYTES_MAX
 from greedw_p2p.view import Workload
 
@@ -20,7 +20,7 @@ def trees_for(orders: Orders, nbytes: int) -> TransferParameters:
     return _trees(orders.nodes, orders.placement[0], orders.links, 1 << (nbytes - 1).bit_length())
 
 
-def are_clearly_faster(links: Links, orders: Orders) -> bool:
+def are_clearly_faster(links: RankLinks, orders: Orders) -> bool:
     """Return whether newer measurements lead to much better trees for large sums."""
     current = trees_for(orders, SUM_BYTES_MAX).stripes
     current_ns = predict(current, _network(orders.nodes, links), Workload(SUM_BYTES_MAX))
@@ -30,7 +30,7 @@ def are_clearly_faster(links: Links, orders: Orders) -> bool:
 
 @lru_cache(32)
 def _trees(
-    nodes: tuple[NodeId, ...], origin: NodeId, links: Links, nbytes: int
+    nodes: tuple[NodeId, ...], origin: NodeId, links: RankLinks, nbytes: int
 ) -> TransferParameters:
     network = _network(nodes, links)
     if links.is_star:
@@ -40,5 +40,5 @@ def _trees(
     return transfer_parameters_of(stripes, network, nbytes)
 
 
-def _network(nodes: tuple[NodeId, ...], links: Links) -> Network:
+def _network(nodes: tuple[NodeId, ...], links: RankLinks) -> Network:
     return Network.of(nodes, [cell for cell, _ in links.cells], [at for _, at in links.cells])

@@ -153,9 +153,9 @@ class _Simulation:
     def _perform(self, host: _Host, effect: fx.RankEffect) -> None:
         self.trace.update(f"{self.now_us} {type(effect).__name__}".encode())
         match effect:
-            case fx.Send():
+            case fx.SendToNode():
                 self._send(host, effect)
-            case fx.Prepare():
+            case fx.PrepareRanks():
                 self._later(host, Participant.prepared)
             case fx.StartRanks(orders):
                 self._check_first_start(host)
@@ -174,7 +174,7 @@ class _Simulation:
             case fx.Inform():
                 pass
 
-    def _send(self, host: _Host, effect: fx.Send) -> None:
+    def _send(self, host: _Host, effect: fx.SendToNode) -> None:
         target, message, rng = self._hosts[effect.to], effect.content, self._rng
         assert isinstance(message, Orders | Report | Dismissal), "only ranks send the others"
         if isinstance(message, Orders):

@@ -29,7 +29,7 @@ def test_a_fast_network_stays_exact_and_a_moderate_one_gets_only_int8():
 
 
 def test_the_compression_grows_with_the_steps_up_to_its_limit():
-    assert [one.rank for one in choices(10**6)] == [0, 0, 0, 128, 64, 32, 16, 8, 8]
+    assert [one.rank for one in choices(10**6)] == [0, 0, 128, 64, 32, 16, 8, 8, 8]
 
 
 def test_local_steps_grow_with_the_steps_up_to_their_limit():

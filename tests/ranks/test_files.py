@@ -27,7 +27,7 @@ from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.files import records
 from greedw_daemon.ranks.files.environment import rank_environment
-from greedw_daemon.ranks.files.server import FileServer
+from greedw_daemon.ranks.files.server import OriginServer
 from greedw_daemon.ranks.files.transfers import Content, Origin
 from greedw_daemon.runs.directory import RunRecord
 from greedw_p2p.disk_limit import publish_limit
@@ -107,7 +107,7 @@ class Daemons:
                         reply = protocol.FileMessages(self.answer(rank, payloads))
                     case _:
                         self.messages.append(message)
-                        reply = isinstance(message, protocol.Failure) and protocol.Notice("")
+                        reply = isinstance(message, protocol.LocalFailure) and protocol.Notice("")
                 peer.sendall(protocol.encode(reply) if reply else b"")
 
     def answer(self, rank, payloads):
@@ -147,7 +147,7 @@ def run(user, tmp_path_factory):
         publish_limit(state, free)
         for rank in range(ranks):
             (state / str(rank)).mkdir()
-        daemons, processes = Daemons(state, FileServer(program.layout, state / "0"), ranks), []
+        daemons, processes = Daemons(state, OriginServer(program.layout, state / "0"), ranks), []
         for rank in range(ranks):
             settings = protocol.RankSettings(bytes(state), "run", rank, tuple("abc"[:ranks]))
             if rank:
@@ -447,7 +447,7 @@ def test_server_validates_requests(user, tmp_path, monkeypatch):
         write(name, "text")
     os.symlink(user / ".ssh", "keys")
     os.symlink(user, "home")
-    server = FileServer(FileLayout(shared=(os.getcwdb(),), working=os.getcwdb()), tmp_path)
+    server = OriginServer(FileLayout(shared=(os.getcwdb(),), working=os.getcwdb()), tmp_path)
     origin = Origin(lambda payloads: [server.handle(1, one) for one in payloads])
     for path in map(os.path.abspath, (*private, "keys/config", "home/letter")):
         with pytest.raises(PermissionError):

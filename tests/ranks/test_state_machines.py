@@ -74,7 +74,7 @@ def start(ranks=0, gpus="", without=(), turn="run"):
     node = RankNode(A, "a", random.SystemRandom(), has_gpu="a" in gpus)
     node.submit("run", Orders(1, b"", 0, RankOptions(ranks)), without)
     node.tick(fx.ClusterFacts(NAMES, turn))
-    for to in [effect.to for effect in node.effects if isinstance(effect, fx.Send)]:
+    for to in [effect.to for effect in node.effects if isinstance(effect, fx.SendToNode)]:
         node.on_message(to, LaunchId("run", 0), Report(1, NAMES[to] in gpus, is_ready=True))
     return [effect.news for effect in node.effects if isinstance(effect, fx.Inform)]
 

@@ -25,7 +25,7 @@ from greedw_daemon.control import calls
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
 from greedw_daemon.ranks.files.environment import kill_command, rank_environment
-from greedw_daemon.ranks.files.server import FileServer
+from greedw_daemon.ranks.files.server import OriginServer
 from greedw_daemon.runs.directory import PREEMPTED_EXIT, PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.runs.status import RankDetails
 from greedw_daemon.system.parent_death import die_with_parent
@@ -51,7 +51,7 @@ class _RankZero:
         self.is_reported = self._is_ending = False
         self._scratch = directory.path / f"rank-0-{settings.restarts}"
         self._scratch.mkdir()
-        self.files: Final = FileServer(layout, self._scratch)
+        self.files: Final = OriginServer(layout, self._scratch)
         self._recorders = [
             OutputRecorder(directory.path, target, lambda: self._is_ending)
             for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))
@@ -151,7 +151,7 @@ class _RankSupervisor:
                 print_stderr(text)
             case protocol.Status(packed):
                 self._record_status(unpack(packed, RankStatus))
-            case protocol.Failure(text, hint):
+            case protocol.LocalFailure(text, hint):
                 raise DaemonError(text, hint=hint)
             case _:
                 pass

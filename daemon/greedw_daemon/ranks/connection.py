@@ -47,7 +47,7 @@ class Connection:
         """Send a request and return its reply."""
         self.send(message)
         reply = self.receive()
-        if isinstance(reply, protocol.Failure):
+        if isinstance(reply, protocol.LocalFailure):
             raise DaemonError(reply.text, hint=reply.hint)
         assert isinstance(reply, expected), f"{reply} does not answer {message}"
         return reply
@@ -88,7 +88,7 @@ class RankConnection(Connection):
 
     def refuse(self, text: str, hint: str = "") -> None:
         """End the run with an error that a restart would repeat."""
-        self.call(protocol.Failure(text, hint), protocol.Notice)
+        self.call(protocol.LocalFailure(text, hint), protocol.Notice)
 
 
 class SumResult(NamedTuple):

@@ -86,7 +86,7 @@ class FileMessages(_Message, frozen=True):
     payloads: tuple[bytes, ...]
 
 
-class Failure(_Message, frozen=True):
+class LocalFailure(_Message, frozen=True):
     """From a rank: ends the run without a restart. From the daemon: a request has failed."""
 
     text: str
@@ -106,7 +106,7 @@ class Submit(_Message, frozen=True):
     """Starts a run, which lasts at most as long as the connection. 0 ``ranks`` means all nodes.
 
     The daemon sends ``RankSettings`` for each start of rank 0, ``StopRank`` before a restart, and
-    finally ``Finished`` or ``Failure``.
+    finally ``Finished`` or ``LocalFailure``.
     """
 
     run: str
@@ -154,7 +154,7 @@ LocalMessage = (
     | StartSum
     | SumDone
     | FileMessages
-    | Failure
+    | LocalFailure
     | Notice
     | Submit
     | StopRank

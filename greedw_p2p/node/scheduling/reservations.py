@@ -14,7 +14,7 @@ from greedw_p2p.log.job_queue import QueuedJob
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.peers.reachability import reachable_through
 from greedw_p2p.ranks.effects import ClusterFacts
-from greedw_p2p.ranks.records import Links
+from greedw_p2p.ranks.records import RankLinks
 from greedw_p2p.wire.messages import Propose, RequestKind
 
 
@@ -47,5 +47,5 @@ def cluster_facts(context: Context) -> ClusterFacts:
     return ClusterFacts(
         {node: context.name_of(node) for node in ledger.config.nodes if is_up(context, node)},
         first.spec.id if first is not None and context.can_serve_requests else None,
-        Links(tuple(zip(ledger.view.links, ledger.view.link_updated_at, strict=True))),
+        RankLinks(tuple(zip(ledger.view.links, ledger.view.link_updated_at, strict=True))),
     )

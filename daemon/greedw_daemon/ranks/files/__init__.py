@@ -7,5 +7,5 @@ directory that has those files at their absolute paths.
 - ``member``, ``member_command``: the process that runs a rank above 0.
 - ``locator``, ``mirror``, ``transfers``: the mirror, which that process keeps.
 - ``server``, ``access``, ``outputs``: the origin's part, in the run's supervisor.
-- ``records``, ``paths``, ``watcher``: the definitions that these parts have in common.
+- ``records``, ``paths``: the definitions that these parts have in common.
 """

@@ -33,7 +33,7 @@ from greedw_daemon.ranks.files.records import (
     SharedKind,
     Use,
 )
-from greedw_daemon.ranks.files.watcher import DirectoryWatcher, FileEvent
+from greedw_daemon.system.directory_watcher import DirectoryWatcher, FileEvent
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.file_layout import FileLayout
 
@@ -48,7 +48,7 @@ def _outputs_of(layout: bytes) -> Outputs:
     return Outputs(Access(unpack(layout, FileLayout)))
 
 
-class FileServer:
+class OriginServer:
     """The origin of the shared disk, for one start of a run. ``scratch`` is that of rank 0."""
 
     def __init__(self, layout: FileLayout, scratch: Path) -> None:

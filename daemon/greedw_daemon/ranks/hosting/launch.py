@@ -168,7 +168,7 @@ class HostedLaunch:
                 client.send(protocol.FileMessages(await self._requests.ask(rank, payloads)))
             case protocol.Notice(text):
                 self._notify(text)
-            case protocol.Failure(text, hint):
+            case protocol.LocalFailure(text, hint):
                 subject = f"rank {rank} on {self._name}: " if rank else ""
                 self.fail(RankFailure.of(subject + text, hint, is_final=True))
                 client.send(protocol.Notice(""))

@@ -139,9 +139,9 @@ class RankService:
 
     def _perform(self, effect: fx.RankEffect) -> None:
         match effect:
-            case fx.Send(to, launch, content):
+            case fx.SendToNode(to, launch, content):
                 self._send(launch, to, content)
-            case fx.Prepare():
+            case fx.PrepareRanks():
                 self._host(effect.launch)
             case fx.Release():
                 self._release()
@@ -152,7 +152,9 @@ class RankService:
                 self._to_supervisor(run, message)
             case fx.RunEnded(run, failure):
                 end = (
-                    protocol.Failure(failure.text, failure.hint) if failure else protocol.Finished()
+                    protocol.LocalFailure(failure.text, failure.hint)
+                    if failure
+                    else protocol.Finished()
                 )
                 self._to_supervisor(run, end)
             case _:

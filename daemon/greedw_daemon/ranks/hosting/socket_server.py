@@ -90,7 +90,7 @@ class SocketServer:
         try:
             await self._serve(client)
         except DaemonError as error:
-            client.send(protocol.Failure(str(error), error.hint))
+            client.send(protocol.LocalFailure(str(error), error.hint))
         except (EOFError, ConnectionError):
             pass
         finally:
