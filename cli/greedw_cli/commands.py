@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from greedw_cli.console import prepare_streams, print_line, report_error
-from greedw_cli.lazy_commands import LazyCommand, lazy_group
+from greedw_cli.lazy_commands import LazyCommand, lazy_group, use_plain_labels
 from greedw_cli.state_dir_option import STATE_DIR_HELP, parse_state_dir
 from greedw_p2p.errors import ConfigError, DaemonError, DataSetError, Exit, GreedwError
 
@@ -25,16 +25,11 @@ _EXIT_CODE_MEANINGS: Final = (
 )
 
 EPILOG: Final = (
-    "Exit codes: "
-    + " · ".join(f"{code} {meaning}" for code, meaning in _EXIT_CODE_MEANINGS)
-    + (
-        ".\n\nGetting started: greedw demo trains on an emulated cluster on this machine. For a "
-        "real cluster, run greedw up USER@HOST ... to set up other machines through ssh; or run "
-        "greedw up, and paste the line that it prints on each other machine."
-    )
+    "Exit codes: " + " · ".join(f"{code} {meaning}" for code, meaning in _EXIT_CODE_MEANINGS) + "."
 )
 
 
+_MAIN: Final = "Main commands"
 _CLUSTER: Final = "Cluster"
 _JOBS: Final = "Jobs"
 _DIAGNOSIS: Final = "Monitoring and troubleshooting"
@@ -43,8 +38,11 @@ _EXPERIMENTS: Final = "Experiments"
 
 # ``greedw --help`` lists the commands in this order.
 _COMMANDS: Final = {
-    "up": LazyCommand("setup.up:up", _CLUSTER),
-    "down": LazyCommand("setup.down:down", _CLUSTER),
+    "up": LazyCommand("setup.up:up", _MAIN),
+    "run": LazyCommand("scripts.run:run", _MAIN),
+    "status": LazyCommand("observation.status:status", _MAIN),
+    "stop": LazyCommand("jobs.stop:stop", _MAIN),
+    "down": LazyCommand("setup.down:down", _MAIN),
     "init": LazyCommand("cluster.members:init", _CLUSTER),
     "invite": LazyCommand("cluster.members:invite", _CLUSTER),
     "invites": LazyCommand("cluster.members:invites", _CLUSTER),
@@ -54,16 +52,13 @@ _COMMANDS: Final = {
     "evict": LazyCommand("cluster.members:evict", _CLUSTER),
     "recover": LazyCommand("cluster.recover:recover", _CLUSTER),
     "upgrade": LazyCommand("cluster.upgrade:upgrade", _CLUSTER),
-    "run": LazyCommand("scripts.run:run", _JOBS),
     "train": LazyCommand("jobs.train:train", _JOBS),
     "check": LazyCommand("files.check:check", _JOBS),
     "pagerank": LazyCommand("jobs.pagerank:pagerank", _JOBS),
     "jobs": LazyCommand("jobs.jobs:group", _JOBS),
-    "stop": LazyCommand("jobs.stop:stop", _JOBS),
     "resume": LazyCommand("scripts.resume:resume", _JOBS),
     "export": LazyCommand("models.export:export", _JOBS),
     "predict": LazyCommand("models.predict:predict", _JOBS),
-    "status": LazyCommand("observation.status:status", _DIAGNOSIS),
     "top": LazyCommand("observation.top:top", _DIAGNOSIS),
     "web": LazyCommand("web.command:web", _DIAGNOSIS),
     "events": LazyCommand("observation.events:events", _DIAGNOSIS),
@@ -85,12 +80,14 @@ _COMMANDS: Final = {
     "simulate": LazyCommand("experiments.simulate:simulate", _EXPERIMENTS),
 }
 
+use_plain_labels()
 app = typer.Typer(
     cls=lazy_group(_COMMANDS),
     name="greedw",
     help=(
-        "Fault-tolerant, peer-to-peer, data-parallel training on machines of unequal speed and "
-        "bandwidth."
+        "Train a PyTorch script on several unequal machines, without a server.\n\n"
+        "Set up the machines with greedw up HOST..., then replace python with greedw run. "
+        "greedw demo shows an emulated cluster on this machine."
     ),
     epilog=EPILOG,
     no_args_is_help=True,

@@ -1,19 +1,22 @@
 """Lazily imported commands, so that ``greedw status`` does not load the JIT compiler."""
 
 import inspect
+import re
 from collections import UserDict
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import import_module
-from typing import Any
+from typing import Any, Final
 
 import typer
 import typer.main
-from typer.core import TyperGroup
+from typer.core import TyperArgument, TyperGroup, TyperOption
 
 from greedw_cli.loading import loading
 from greedw_daemon.system.terminal_text import escape_controls
+
+_PLACEHOLDERS: Final = {"int": "N", "float": "NUMBER", "str": "TEXT"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,3 +105,34 @@ def _escaping_usage_errors() -> Generator[None]:
 def lazy_group(commands: Mapping[str, LazyCommand]) -> type[LazyGroup]:
     """Return a group class with the given commands, listed in this order in its help."""
     return type("_Group", (LazyGroup,), {"lazy_commands": commands})
+
+
+def use_plain_labels() -> None:
+    """Show conventional placeholders in all help texts, where typer would print Python types.
+
+    typer has no setting for them, and creates the ``--help`` option itself, so its methods are
+    replaced. Older releases call none of these methods, and print such placeholders anyway.
+    """
+    for kind, name, method in (
+        (TyperOption, "display_type_rich", _value_label),
+        (TyperArgument, "display_type_rich", _value_label),
+        (TyperArgument, "_usage_display_name", _usage_label),
+    ):
+        setattr(kind, name, method)
+
+
+def _value_label(parameter: Any, ctx: object) -> str:  # noqa: ANN401
+    is_option = parameter.param_type_name == "option"
+    if is_option and (parameter.is_flag or parameter.metavar):
+        return parameter.metavar or ""
+    label = re.sub(r"list\[|[]<>]| range", "", parameter.display_type(ctx))
+    if "|" in label:  # the choices
+        return label
+    return _PLACEHOLDERS.get(label, label.upper()) if is_option else ""
+
+
+def _usage_label(argument: Any) -> str:  # noqa: ANN401
+    label: str = argument.metavar or argument.name.upper()
+    if argument.nargs != 1 and "..." not in label:
+        label += "..."
+    return label if argument.required or label.startswith("[") else f"[{label}]"

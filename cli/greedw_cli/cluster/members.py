@@ -81,9 +81,7 @@ def init(
     if client.is_running():
         response = client.send(calls.FoundCluster(name, programs))
         print_line(f'Created the cluster "{name}"; this daemon is its first member.')
-        print_stderr(
-            "Next: greedw invite, and greedw join TOKEN on another machine; or greedw train."
-        )
+        print_stderr("Next: greedw up HOST adds a machine, and greedw run SCRIPT trains.")
         warn_if_overridden(response, programs)
     else:
         prepare_init(directory, name, programs=programs)
@@ -112,7 +110,7 @@ def invite(
     print_stderr(
         f"Valid for {machines}, for {ttl}. Anyone with the token can join: share it carefully."
     )
-    print_stderr("On the other machine: greedw up TOKEN, or greedw join TOKEN")
+    print_stderr("On the other machine: greedw up TOKEN")
     token = response.token
     if all(is_loopback(address.host) for address in parse_token(token).addresses):
         print_stderr(LOOPBACK_WARNING)
@@ -173,7 +171,7 @@ def leave(context: typer.Context, *, state_dir: StateDir = None) -> None:
         print_line("This machine was the last member: the cluster no longer exists.")
     else:
         print_line("This machine left the cluster; the other members continue.")
-    print_line("Its daemon is waiting for greedw init or greedw join TOKEN.")
+    print_line("Its daemon still runs: greedw up TOKEN joins a cluster, and greedw down stops it.")
 
 
 def evict(

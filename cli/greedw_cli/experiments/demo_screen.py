@@ -157,7 +157,7 @@ def print_summary(console: Console, outcome: DemoOutcome, *, kept: Path | None) 
         else f"State and logs are kept in {kept}."
     )
     console.print(Text(cleanup), soft_wrap=True)
-    console.print(Text("Next: greedw up here, and the line that it prints on another machine."))
+    console.print(Text("Next: greedw up HOST... sets up real machines, greedw run SCRIPT trains."))
 
 
 def _duration(outcome: DemoOutcome) -> str:

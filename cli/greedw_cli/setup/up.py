@@ -350,7 +350,7 @@ def _print_next_step(node: NodeStatus, token: str | None) -> None:
         print_stderr("Next: greedw status")
         return
     if token is None:
-        print_stderr("Next: greedw run SCRIPT trains, and greedw invite adds a machine.")
+        print_stderr("Next: greedw run SCRIPT trains, and greedw status shows the cluster.")
         return
     host = parse_listen(node.address, "the address")[0]
     if is_loopback(host):

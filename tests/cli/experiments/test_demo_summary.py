@@ -77,7 +77,7 @@ Done in 30.0 s. The fastest machine alone would have taken 51.0 s.
 Each digit was counted once per epoch, and both replicas are identical.
 Accuracy 94.5 % on 2,000 held-out digits (not the official test set).
 State and logs are kept in /kept.
-Next: greedw up here, and the line that it prints on another machine."""
+Next: greedw up HOST... sets up real machines, greedw run SCRIPT trains."""
     )
 
 

@@ -1,0 +1,31 @@
+"""The help leads with the five main commands, and shows no Python types."""
+
+import re
+
+import typer.main
+
+from greedw_cli.commands import app
+
+
+def command_lines(command, *words):
+    yield words
+    for name, inner in getattr(command, "commands", {}).items():
+        yield from command_lines(inner, *words, name)
+
+
+def test_help_starts_with_the_five_main_commands(greedw):
+    first_panel = greedw("--help").out.split("╭")[2]
+    assert re.findall(r"(?m)^│ (\w+)", first_panel) == ["up", "run", "status", "stop", "down"]
+
+
+def test_no_help_shows_a_python_type(greedw):
+    for words in command_lines(typer.main.get_command(app)):
+        shown = greedw(*words, "--help")
+        assert shown.code == 0
+        assert re.findall(r"<[a-z]\S*|\.\.\.\]+\.\.\.", shown.out) == [], words
+
+
+def test_help_shows_the_value_of_an_option(greedw):
+    shown = greedw("train", "--help").out
+    assert re.search(r"--epochs +N ", shown)
+    assert "float32|" in shown
