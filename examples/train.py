@@ -1,0 +1,44 @@
+"""A small BERT learns the category of a noun from its definition: train.py [EPOCHS]."""
+
+import gzip
+import sys
+import zlib
+
+import transformers as hf
+
+with gzip.open("definitions.tsv.gz", "rt") as file:
+    rows = [line.split("\t") for line in file][1:]
+categories = sorted({row[0] for row in rows})
+
+
+def encode(category, _noun, text):
+    words = [1 + zlib.crc32(word.encode()) % 4095 for word in text.split()]
+    return {"input_ids": (words + [0] * 16)[:16], "labels": categories.index(category)}
+
+
+def accuracy(result):
+    return {"accuracy": (result.predictions.argmax(1) == result.label_ids).mean()}
+
+
+hf.set_seed(1)
+samples = [encode(*row) for row in rows]
+sizes = {"hidden_size": 64, "intermediate_size": 256, "num_attention_heads": 2}
+config = hf.BertConfig(vocab_size=4096, num_hidden_layers=2, num_labels=10, **sizes)
+trainer = hf.Trainer(
+    hf.BertForSequenceClassification(config),
+    hf.TrainingArguments(
+        "checkpoints",
+        num_train_epochs=float(sys.argv[1]) if sys.argv[1:] else 3,
+        per_device_train_batch_size=240,
+        learning_rate=3e-3,
+        logging_strategy="epoch",
+        dataloader_pin_memory=False,
+        disable_tqdm=True,
+    ),
+    train_dataset=samples[1200:],
+    eval_dataset=samples[:1200],
+    compute_metrics=accuracy,
+)
+trainer.train()
+print(f"accuracy: {trainer.evaluate()['eval_accuracy']:.3f}")
+trainer.save_model("model")
