@@ -18,7 +18,7 @@ from packaging.requirements import Requirement
 from greedw_cli.setup.build_wheel import Wheel, own_wheel
 from greedw_cli.setup.ssh_connection import check_hosts
 from greedw_p2p.errors import DaemonError, Exit
-from tests.support.ssh_hosts import ROOT, SYSTEM_PATH, Machine, ssh_machines, tutorial_commands
+from tests.support.ssh_hosts import ROOT, SYSTEM_PATH, Machine, documented_commands, ssh_machines
 
 MBIT: Final = 100.0
 """A typical home network. On faster links the tutorial's job would saturate the CPUs throughout."""
@@ -26,6 +26,7 @@ MBIT: Final = 100.0
 HOSTILE_HOME: Final = "/home/a b;$(touch injected)'q\"é#%41"
 ENVIRONMENT: Final = ".local/lib/greedw/environment"
 CONFIRM: Final = "[y/N]"
+LONG_JOB: Final = "greedw train mnist-2nn --together --epochs 1000 --detach"
 
 Machines = dict[str, Machine]
 
@@ -136,13 +137,12 @@ def test_upgrade_installs_the_local_build_on_a_host(machines: Machines) -> None:
 
 @pytest.mark.slow
 def test_tutorial_works_as_written(machines: Machines) -> None:
-    """``three_commands.py`` runs the installation and the script, which take minutes."""
-    commands = tutorial_commands()
-    assert {name for name, _ in commands} == set(machines)
-    for name, line in commands:
-        if "pip install" not in line and not line.startswith("greedw run"):
-            code, shown = machines[name].type(line, {CONFIRM: "y\n"})
-            sys.stdout.write(f"{name}$ {line}\n{shown}")
+    """A built-in model replaces the script, which ``three_commands.py`` installs and runs."""
+    for line in documented_commands("docs/tutorial.md"):
+        typed = re.sub("^greedw run --together .*", LONG_JOB, line)
+        if re.match("ssh |greedw (?!run)", typed):
+            code, shown = machines["attic"].type(typed, {CONFIRM: "y\n"})
+            sys.stdout.write(f"$ {typed}\n{shown}")
             assert code == 0
     for machine in machines.values():
         assert machine.run("greedw status").returncode == Exit.NOT_RUNNING

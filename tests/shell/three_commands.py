@@ -1,4 +1,4 @@
-"""The tutorial's first three commands, from three bare machines to a Trainer script on all of them.
+"""The README and the tutorial, typed line by line on three bare machines.
 
 The test takes minutes and 5 GB of disk, so pytest collects it only by name, as root and with
 PyTorch, transformers and accelerate installed::
@@ -8,7 +8,6 @@ PyTorch, transformers and accelerate installed::
 
 import contextlib
 import os
-import random
 import re
 import shutil
 import subprocess
@@ -24,50 +23,13 @@ import pytest
 from packaging.requirements import Requirement
 
 from greedw_daemon.system.cpu_group import CpuGroup
-from tests.support.ssh_hosts import ROOT, Machine, ssh_machines, tutorial_commands
+from greedw_p2p.errors import Exit
+from tests.support.ssh_hosts import ROOT, Machine, documented_commands, ssh_machines
 
 NAMES: Final = ("attic", "desk", "shed")
 STEP_S: Final = 900.0
-
-SCRIPT: Final = """
-from pathlib import Path
-
-import torch
-from transformers import BertConfig, BertForSequenceClassification, Trainer, TrainingArguments
-
-
-def load(split):
-    return [
-        {"input_ids": torch.tensor(list(line.encode())), "labels": int(file.stem == "positive")}
-        for file in sorted(Path("data", split).glob("*.txt"))
-        for line in file.read_text().splitlines()
-    ]
-
-
-def accuracy(result):
-    return {"accuracy": (result.predictions.argmax(-1) == result.label_ids).mean()}
-
-
-torch.manual_seed(0)
-sizes = {"hidden_size": 64, "intermediate_size": 256, "num_attention_heads": 2}
-trainer = Trainer(
-    BertForSequenceClassification(BertConfig(vocab_size=128, num_hidden_layers=2, **sizes)),
-    TrainingArguments(
-        "out",
-        num_train_epochs=4,
-        per_device_train_batch_size=96,
-        learning_rate=2e-3,
-        logging_steps=10,
-        disable_tqdm=True,
-    ),
-    train_dataset=load("train"),
-    eval_dataset=load("test"),
-    compute_metrics=accuracy,
-)
-trainer.train()
-print("accuracy:", trainer.evaluate()["eval_accuracy"])
-trainer.save_model("model")
-"""
+NO_CTRL_C: Final = ("env", "--ignore-signal=INT")
+"""Ctrl-C must end the typed command, but not the processes that enter the machine."""
 
 
 def download_wheels(directory: Path) -> None:
@@ -83,19 +45,25 @@ def download_wheels(directory: Path) -> None:
     directory.chmod(0o755)
 
 
-def write_project(machine: Machine) -> None:
-    """Write greedw's source, the script and its data into a machine's home directory."""
+def copy_source(machine: Machine) -> None:
+    """Copy greedw's source into a machine's home directory, and start its shell there."""
     ignored = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build", "tests")
     shutil.copytree(ROOT, machine.files / "greedw-p2p", symlinks=True, ignore=ignored)
-    project, generator = machine.files / "project", random.Random(0)  # noqa: S311
-    for split, count in (("train", 480), ("test", 50)):
-        (project / "data" / split).mkdir(parents=True)
-        for label, word in (("positive", "good"), ("negative", "poor")):
-            words = [word, "film", "plot", "cast", "very"]
-            lines = (" ".join(generator.choices(words, k=24)) for _ in range(count))
-            (project / "data" / split / f"{label}.txt").write_text("\n".join(lines))
-    (project / "train.py").write_text(SCRIPT)
+    (machine.files / ".shell").write_text("PWD=~/greedw-p2p\n")
     subprocess.run(["chown", "-R", str(machine.user_id), machine.files], check=True)
+
+
+def type_line(machine: Machine, line: str) -> str:
+    """Run a line with the directory and variables that the last one left; return its output."""
+    is_interrupted = line.startswith("greedw run --together")
+    answers = {"'epoch'": "\x03"} if is_interrupted else {"[y/N]": "y\n"}
+    started_s = time.monotonic()
+    typed = f"env --default-signal=INT {line}" if is_interrupted else line
+    script = f'. ~/.shell; cd "$PWD"; {typed} && export -p > ~/.shell'
+    code, shown = machine.type(script, answers, timeout_s=STEP_S)
+    sys.stdout.write(f"$ {line}\n{shown}[{time.monotonic() - started_s:.0f} s]\n")
+    assert code == (Exit.INTERRUPTED if is_interrupted else Exit.DONE)
+    return shown
 
 
 @pytest.fixture
@@ -114,28 +82,28 @@ def test_script_trains_on_three_bare_machines(tmp_path: Path, groups: dict[str, 
     # desk and shed are like Debian without the package python3-venv.
     missing = {"attic": [], "desk": ["ensurepip"], "shed": ["ensurepip"]}
     machines = [
-        Machine(name, missing_modules=missing[name], prefix=group.command_prefix())
+        Machine(name, missing_modules=missing[name], prefix=[*NO_CTRL_C, *group.command_prefix()])
         for name, group in groups.items()
     ]
-    attic, activate = machines[0], ". ~/venv/bin/activate"
+    attic, lines = machines[0], documented_commands("docs/tutorial.md")
+    attic.variables["PIP_NO_COMPILE"] = "false"  # pip's --no-compile, which saves minutes
+    demo, tests, *others = documented_commands("README.md")
+    assert tests.endswith("pytest")  # .ci/run follows this line
+    assert set(others) <= set(lines)
     download_wheels(tmp_path / "wheels")
     with ssh_machines(tmp_path, machines, tmp_path / "wheels"):
-        write_project(attic)
-        shown = ""
-        for name, line in tutorial_commands()[:3]:
-            assert name == attic.name
+        copy_source(attic)
+        assert "all 4 replicas are identical" in type_line(attic, demo)
+        shown = {}
+        for line in lines:
             if line.startswith("greedw run"):
                 for group in groups.values():
                     group.limit(min(1.0, len(os.sched_getaffinity(0)) / len(groups)))
-            typed = f"cd project; {activate}; {line}" if shown else line
-            started_s = time.monotonic()
-            code, shown = attic.type(typed, {"[y/N]": "y\n"}, timeout_s=STEP_S)
-            sys.stdout.write(f"{name}$ {line}\n{shown}[{time.monotonic() - started_s:.0f} s]\n")
-            assert code == 0
-        assert float(re.findall(r"^accuracy: (\S+)", shown, re.MULTILINE)[0]) > 0.9
-        assert (attic.files / "project" / "model" / "model.safetensors").exists()
-        audit = attic.output(f"{activate}; greedw jobs audit")
-        sys.stdout.write(audit)
-        assert set(re.findall(r"(\w+): [1-9][\d,]* \w+ \(", audit)) == set(NAMES)
+            shown[line] = type_line(attic, line)
+        assert float(re.findall(r"(?m)^accuracy: (\S+)", shown["greedw run train.py"])[0]) > 0.5
+        assert (attic.files / "nouns" / "model" / "model.safetensors").exists()
+        assert "2 of 3 members" in shown["greedw status"]
+        computed = re.findall(r"(\w+): [1-9][\d,]* \w+ \(", shown["greedw jobs audit"])
+        assert set(computed) == set(NAMES)
     for name in (*NAMES, "wheels"):
         shutil.rmtree(tmp_path / name)

@@ -129,10 +129,10 @@ class Machine:
         ]
 
 
-def tutorial_commands() -> list[tuple[str, str]]:
-    """Return the tutorial's commands, each after the name of its machine."""
-    text = (ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8")
-    return re.findall(r"^(\w+)\$ (.+)$", text, re.MULTILINE)
+def documented_commands(page: str) -> list[str]:
+    """Return the lines of a page's ``bash`` blocks."""
+    text = (ROOT / page).read_text(encoding="utf-8")
+    return "".join(re.findall(r"(?ms)^```bash\n(.*?)^```$", text)).splitlines()
 
 
 @contextlib.contextmanager
