@@ -14,6 +14,7 @@ from typing import Any, Final
 from greedw_p2p.adapters.debugging import without_breakpoints
 from greedw_p2p.adapters.hugging_face_restart import HuggingFaceTrainer, TrainerRestarts
 from greedw_p2p.adapters.loaders import Loader, check_loader
+from greedw_p2p.adapters.loss_scale import LossScale
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
     Loss,
@@ -28,6 +29,7 @@ from greedw_p2p.adapters.remote_training import RemoteTraining
 from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.side_effects import assigned, preserved, seeded
+from greedw_p2p.adapters.trainer_scaler import StoredScaler
 from greedw_p2p.adapters.trainer_values import TrainerValues
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
@@ -127,6 +129,7 @@ class _TrainerAdapter:
         self.replacements: Final = ExitStack()
         self._restarts: Final = TrainerRestarts(trainer, session.restart_checkpoint)
         self._has_begun = self._has_read_step = False
+        self._stored_scaler: Final = StoredScaler(trainer)
         self._scalers: list[tuple[Any, object]] = []
         self._batches_done = 0
         """The number of batches of the current step."""
@@ -137,6 +140,7 @@ class _TrainerAdapter:
         """Replace the trainer's methods until ``replacements`` is closed."""
         methods = assigned(self._trainer, training_step=self.training_step, log=self._values.log)
         self.replacements.enter_context(methods)
+        self.replacements.enter_context(self._stored_scaler.installed())
         self._restarts.prepare(self.replacements)
 
     def use_own_scalers(self, *, are_used: bool) -> None:
@@ -227,6 +231,7 @@ class _TrainerAdapter:
             values=self._values,
             owners=[trainer],
             script_schedulers=[trainer.lr_scheduler],
+            loss_scale=LossScale(self._stored_scaler.scale),
             clips_model_only=True,
             has_read_step=lambda: self._has_read_step,
             find_obstacle=lambda: (

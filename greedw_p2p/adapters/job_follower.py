@@ -27,7 +27,7 @@ from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.seeding import seed_of
-from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE
+from greedw_p2p.pytorch.state.paged_state import clear_moments, retained_moments
 from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
 from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
@@ -291,7 +291,7 @@ class JobFollower:
         self, state: KeptState, *, skipped: Container[int] = (), is_restart: bool = False
     ) -> list[Tensor]:
         loaded = state.load_tensors(skipped)
-        self._recipe.optimizer.state.clear()
+        clear_moments(self._recipe.optimizer)
         with same_groups(self._recipe.optimizer):
             load_optimizer(self._recipe.optimizer, state.optimizer, keeps_rates=True)
         for rule, stored in zip(self._recipe.average_rules, state.averages, strict=True):
@@ -322,14 +322,14 @@ class JobFollower:
 
     def _save_rollback(self) -> _Rollback:
         tensors = [one.detach().to("cpu", copy=True) for _, one in self._recipe.state_tensors()]
-        moments = dict(self._recipe.optimizer.state)
+        moments = retained_moments(self._recipe.optimizer)
         return _Rollback(self.loaded_step, tensors, moments, self._groups, self._updates)
 
     def _roll_back(self, saved: _Rollback) -> None:
         self.loaded_step, tensors, moments, self._groups, self._updates = saved
         for (_, target), values in zip(self._recipe.state_tensors(), tensors, strict=True):
             target.detach().copy_(values)
-        self._recipe.optimizer.state.clear()
+        clear_moments(self._recipe.optimizer)
         self._recipe.optimizer.state.update(moments)
         place_moments(self._recipe.optimizer)
 
@@ -365,7 +365,7 @@ class JobFollower:
                 stack.callback(parameter.requires_grad_, parameter.requires_grad)
                 parameter.requires_grad_(is_trainable)
             stack.callback(setattr, optimizer, "param_groups", optimizer.param_groups)
-            with assigned(recipe.loss_scale, scale=INITIAL_SCALE):
+            with assigned(recipe.loss_scale, scale=recipe.loss_scale.initial):
                 self._compute_steps()
             torch.clear_autocast_cache()
             if not keeps_gradients:

@@ -23,6 +23,7 @@ from greedw_p2p.adapters.lightning_restart import (
 )
 from greedw_p2p.adapters.lightning_values import LightningValues, loss_in
 from greedw_p2p.adapters.loaders import check_loader
+from greedw_p2p.adapters.loss_scale import LossScale
 from greedw_p2p.adapters.member_outputs import dummy_loggers, silence_lightning
 from greedw_p2p.adapters.none_returns import may_return_none
 from greedw_p2p.adapters.recipe import (
@@ -183,6 +184,7 @@ class _FitAdapter:
             is_ending=lambda: trainer.should_stop and not (trainer.min_epochs or trainer.min_steps),
             framework_averages=self._averaging_rules,
             values=self._values,
+            loss_scale=LossScale(self._scaler and self._scaler.state_dict().get("scale")),
             repeats_lists=True,
             script_schedulers=[config.scheduler for config in trainer.lr_scheduler_configs],
             find_obstacle=self._find_obstacle,

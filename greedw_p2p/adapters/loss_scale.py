@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE
+from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE, SCALE_MIN
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 _SCALES: Final = tuple(2.0**exponent for exponent in range(19, 0, -3))
@@ -18,8 +18,15 @@ _MARGIN: Final = 64
 class LossScale:
     """A constant scale. Parameters get unscaled gradients, so no other code needs to know it."""
 
-    def __init__(self) -> None:
+    def __init__(self, of_script: float | None = None) -> None:
         self.scale = 1.0
+        self.of_script = of_script
+        """The scale of the script's own scaler or of its checkpoint, if it has one."""
+
+    @property
+    def initial(self) -> float:
+        """The first scale of steps that are repeated after an overflow, as a member's are."""
+        return max(self.of_script or INITIAL_SCALE, SCALE_MIN)
 
     def calibrate(self, gradient_norm: Callable[[], float]) -> None:
         """Choose the scale with a function whose loss is passed to ``apply``."""

@@ -92,6 +92,7 @@ class ScriptProgram(Program):
         settings = self._recipe_summary.settings
         self.first_step = settings.first_step
         self.own_precision = recipe.settings.precision
+        self.initial_loss_scale = recipe.loss_scale.initial
         if not (recipe.is_movable and recipe.device.type == "cpu"):
             self.own_device = recipe.device
         self._is_verified = False

@@ -11,7 +11,7 @@ from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
-from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE, SCALE_MIN
+from greedw_p2p.pytorch.state.gradient_sums import SCALE_MIN
 from greedw_p2p.pytorch.tensors import torch
 
 
@@ -82,7 +82,7 @@ def compute_finite_gradient(recipe: Recipe, step: int, batches: Iterable[Batch])
         for name, tensor in recipe.state_tensors():
             if name in written:
                 tensor.detach().copy_(written[name])
-    recipe.loss_scale.scale = INITIAL_SCALE
+    recipe.loss_scale.scale = recipe.loss_scale.initial
     print_warning(f"step {step + 1:,} is skipped, because its gradient is not finite")
 
 

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Generator
 from contextlib import contextmanager
-from types import SimpleNamespace
 from typing import Any, Final
 
 from greedw_p2p.program_errors import ProgramError, UnsuitableDeviceError
@@ -39,9 +38,3 @@ def naming_unsuitable_device() -> Generator[None]:
         raise UnsuitableDeviceError(
             line, hint="let the script choose its device and precision by what the machine has"
         ) from error
-
-
-def share_cuda_graphs(module: Any) -> None:  # noqa: ANN401
-    """Let the worker's thread use the CUDA graphs of the script's; the two never run at once."""
-    if hasattr(module, "local"):
-        module.local = SimpleNamespace(**vars(module.local))

@@ -24,14 +24,13 @@ from greedw_p2p.adapters.recipe_summary import (
     ScriptLaunch,
 )
 from greedw_p2p.adapters.running import run_on_member
-from greedw_p2p.adapters.script_device import share_cuda_graphs
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.side_effects import assigned
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
-from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.seeding import seed_global_generators
+from greedw_p2p.pytorch.devices import disable_cuda_graphs
 from greedw_p2p.pytorch.tensors import torch
 
 
@@ -52,7 +51,7 @@ class ScriptThread:
         os.environ.update(MEMBER_VARIABLES)
         disable_interaction()
         disable_loader_workers()
-        after_import("torch._inductor.cudagraph_trees", share_cuda_graphs)
+        disable_cuda_graphs()  # the set-up may already call the model
         # A worker has a permanent overlay, but greedw export also runs scripts.
         with temporary_overlay(self._directory):
             threading.Thread(target=self._run, name="script", daemon=True).start()

@@ -12,7 +12,7 @@ from greedw_p2p.adapters.recipe import Optimizer, Recipe, named_tensors
 from greedw_p2p.adapters.script_changes import apply_changes
 from greedw_p2p.adapters.side_effects import same_groups
 from greedw_p2p.adapters.weight_averages import averages_of, load_average, tensors_of
-from greedw_p2p.pytorch.state.paged_state import clear_moments
+from greedw_p2p.pytorch.state.paged_state import clear_moments, is_paged, page_moments
 from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
 from greedw_p2p.pytorch.tensors import torch
 
@@ -48,13 +48,14 @@ def save_start(
     }
     encoded = torch.frombuffer(bytearray(changes), dtype=torch.uint8) if changes else None
     parts = {"tensors": tensors, "averages": averages, "changes": encoded}
-    torch.save(parts | optimizer_state_of(recipe), path)
+    torch.save(parts | optimizer_state_of(recipe) | {"scale": recipe.loss_scale.of_script}, path)
 
 
 def load_start(recipe: Recipe, path: Path, *, with_model: bool) -> None:
     """Load the file of ``save_start``."""
     state = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
     if with_model:
+        recipe.loss_scale.of_script = state.get("scale") or recipe.loss_scale.of_script
         if state.get("changes") is not None:
             apply_changes(recipe, state["changes"].numpy().tobytes())
         tensors = named_tensors(recipe.module)
@@ -69,5 +70,8 @@ def load_start(recipe: Recipe, path: Path, *, with_model: bool) -> None:
 
 def place_moments(optimizer: Optimizer) -> None:
     """Move an optimizer's state to the devices of its parameters."""
+    if is_paged(optimizer):
+        page_moments(optimizer)
+        return
     with same_groups(optimizer):
         optimizer.load_state_dict(optimizer.state_dict())

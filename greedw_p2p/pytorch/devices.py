@@ -10,6 +10,7 @@ from typing import Any, Final
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.program_errors import ProgramError, is_out_of_memory
 from greedw_p2p.programs.host import ProgramHost
+from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.seeding import add_device_generator, seed_device
 from greedw_p2p.pytorch.tensors import Tensor, torch
@@ -207,6 +208,29 @@ def request_determinism(device: Device) -> None:
     torch.set_float32_matmul_precision("highest")
     torch.backends.cudnn.allow_tf32 = torch.backends.cudnn.benchmark = False
     torch.use_deterministic_algorithms(mode=True, warn_only=True)
+
+
+def disable_cuda_graphs() -> None:
+    """Make ``torch.compile`` generate its kernels without CUDA graphs, in the whole process.
+
+    A graph overwrites its loss and its gradients in the next call, but a worker adds up those of
+    several micro-batches. It would also record a graph for each size of its share, and keep their
+    memory during a script's turn on the device.
+    """
+    after_import("torch._inductor.config", _disable_inductor_graphs)
+    after_import("torch._dynamo.backends.cudagraphs", _disable_graph_backend)
+
+
+def _disable_inductor_graphs(config: Any) -> None:  # noqa: ANN401
+    # Only a forced value takes precedence over a mode such as "reduce-overhead".
+    config._config["triton.cudagraphs"].env_value_force = False  # noqa: SLF001
+
+
+def _disable_graph_backend(backend: Any) -> None:  # noqa: ANN401
+    def unchanged(model: object, _inputs: object) -> object:
+        return model
+
+    backend.cudagraphs = unchanged
 
 
 def device_hint(error: BaseException, device: Device) -> str:

@@ -29,12 +29,13 @@ from greedw_p2p.programs.model_backend import BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.observations import LossCall, Observation, perturbed, subsample
 from greedw_p2p.programs.program import Batch, Program
-from greedw_p2p.pytorch.devices import is_lost
+from greedw_p2p.pytorch.devices import disable_cuda_graphs, is_lost
 from greedw_p2p.pytorch.export.saving import describe_model
 from greedw_p2p.pytorch.model.dry_run import ModelDryRun
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, uncompiled
 from greedw_p2p.pytorch.model.replicated_slots import is_of_batch_norm, is_statistic
 from greedw_p2p.pytorch.state.embedding_rows import EmbeddingRows
+from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE
 from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.state.program_optimizer import OptimizerProbe, ProgramOptimizer
 from greedw_p2p.pytorch.state.share_sums import BucketSink, ShareSums
@@ -74,6 +75,7 @@ class TorchBackend:
             ProgramError: the model cannot be trained as it is.
             DataSetError: this machine does not have the configured device.
         """
+        disable_cuda_graphs()
         dry_run = self._dry_run = ModelDryRun(
             program, module, samples, seed, host, precision, is_from_0_2
         )
@@ -100,6 +102,8 @@ class TorchBackend:
         flat = FlatLayout.from_arrays(self.buffers, self.trained)
         self.state: Final = ModelState(dry_run, flat, program.directory)
         self.sums: Final = ShareSums(self.state, keeps_bfloat16=program.own_precision is not None)
+        self._initial_scale: Final[float] = getattr(program, "initial_loss_scale", INITIAL_SCALE)
+        self.sums.gradients.reset_scale(self._initial_scale)
         self.rounds_done = 0
         """The value of the batch counters in a job of version 0.2.0."""
 
@@ -132,7 +136,7 @@ class TorchBackend:
         """Return to the state after the dry run, for another job."""
         self._loss.kind, self.rounds_done = LossKind.MEAN, 0
         self.sums.clear()
-        self.sums.gradients.reset_scale()
+        self.sums.gradients.reset_scale(self._initial_scale)
         self.state.restore_initial()
         self._reset()
 

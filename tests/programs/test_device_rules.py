@@ -1,9 +1,9 @@
 """Rules of GPUs and their libraries that a CPU can show."""
 
+import copy
 import importlib
 import subprocess
 import sys
-import threading
 from types import SimpleNamespace
 
 import pytest
@@ -13,10 +13,13 @@ from tests.support.device_runs import run_on_device
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from greedw_p2p.adapters.loss_scale import LossScale  # noqa: E402
-from greedw_p2p.adapters.script_device import share_cuda_graphs  # noqa: E402
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws  # noqa: E402
 from greedw_p2p.pytorch.state.gradient_sums import GradientSums  # noqa: E402
-from greedw_p2p.pytorch.state.paged_state import clear_moments, page_moments  # noqa: E402
+from greedw_p2p.pytorch.state.paged_state import (  # noqa: E402
+    clear_moments,
+    page_moments,
+    retained_moments,
+)
 
 
 def run_python(source):
@@ -32,6 +35,13 @@ def test_recurrent_layer_stays_in_training_mode_while_its_draws_are_fixed():
         assert layer.training
         assert torch.equal(layer(inputs)[0], layer(inputs)[0])
     assert layer.dropout == 0.5
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_scripted_recurrent_layer_without_dropout_stays_in_training_mode():
+    layer = torch.jit.script(torch.nn.GRU(2, 2))
+    with FixedDraws(layer, DrawRecording(), None).active():
+        assert layer.training
 
 
 def test_loss_scale_prevents_an_underflow_and_leaves_no_hook_after_a_failure():
@@ -55,40 +65,34 @@ def test_gradient_that_is_never_finite_leaves_the_loss_scale_as_it_was():
     assert sums.scale == before
 
 
-class PagedOptimizer(torch.optim.SGD):
-    """Like those of bitsandbytes, it never frees a buffer."""
+def test_paged_optimizers_reuse_their_buffers_for_new_and_loaded_states(monkeypatch):
+    """``tests/scripts/paged_optimizers.py`` uses the real bitsandbytes."""
 
-    is_paged, allocations = True, 0
-
-    def get_state_buffer(self, parameter, dtype=torch.float32):
-        self.allocations += 1
-        buffer = torch.zeros_like(parameter, dtype=dtype)
+    def get_paged(*shape, dtype):
+        allocated.append(buffer := torch.empty(shape, dtype=dtype))
         buffer.is_paged = True
         return buffer
 
+    allocated, functional = [], SimpleNamespace(get_paged=get_paged)
+    monkeypatch.setitem(sys.modules, "bitsandbytes.functional", functional)
 
-def test_paged_optimizer_reuses_its_buffers_for_new_and_loaded_states():
-    optimizer = PagedOptimizer([weight := torch.nn.Parameter(torch.ones(2))])
-    for _ in range(2):
-        buffer = optimizer.state[weight]["state1"] = optimizer.get_state_buffer(weight)
-        assert buffer.add_(1).tolist() == [1, 1]
-        clear_moments(optimizer)
-    optimizer.state[weight]["state1"] = torch.tensor([3.0, 4])
-    page_moments(optimizer)
+    class PagedOptimizer(torch.optim.SGD):
+        is_paged, page_mng = True, SimpleNamespace(paged_tensors=allocated)
 
-    assert optimizer.state[weight]["state1"] is buffer
-    assert (buffer.tolist(), optimizer.allocations) == ([3, 4], 1)
+        def get_state_buffer(self, parameter, dtype=torch.float32):
+            return functional.get_paged(*parameter.shape, dtype=dtype).zero_()
 
+    first, second = (PagedOptimizer([torch.nn.Parameter(torch.ones(2))]) for _ in range(2))
+    weight = first.param_groups[0]["params"][0]
+    buffer = first.state[weight]["state1"] = first.get_state_buffer(weight).add_(3)
+    retained, loaded = retained_moments(first), copy.deepcopy(buffer).add_(1)
+    clear_moments(first)
+    second.state[weight]["state1"] = loaded
+    page_moments(second)
 
-def test_cuda_graphs_of_the_scripts_thread_are_visible_in_the_workers():
-    def import_module():
-        module.local.tree_manager_containers = {0: "graphs"}
-        share_cuda_graphs(module)
-
-    module = SimpleNamespace(local=threading.local())
-    (thread := threading.Thread(target=import_module)).start()
-    thread.join()
-    assert module.local.tree_manager_containers == {0: "graphs"}
+    assert second.state[weight]["state1"] is buffer
+    assert (buffer.tolist(), len(allocated)) == ([4, 4], 1)
+    assert retained[weight]["state1"].tolist() == [3, 3]
 
 
 def test_script_cannot_move_a_worker_to_another_gpu():

@@ -82,6 +82,8 @@ class FixedDraws:
     def _must_disable(self, module: Module) -> bool:
         names = [k.__name__ for k in type(module).__mro__ if k.__module__.startswith("torch.nn.")]  # pyright: ignore[reportUnknownArgumentType]
         names.append(getattr(module, "original_name", ""))
+        if names[-1] in {"RNN", "LSTM", "GRU"} and not getattr(module, "dropout", True):
+            return False  # a scripted one could only be put into evaluation mode
         is_batch_norm = any("BatchNorm" in name for name in names)
         self.has_batch_norm |= is_batch_norm
         return is_batch_norm or any(word in name for name in names for word in _RANDOM_LAYERS)

@@ -41,11 +41,11 @@ class GradientSums:
         self._factors = [1.0] * len(parameters)
         """Each sum's pending scale factor, which is applied when the sum is copied out."""
 
-        self.reset_scale()
+        self.reset_scale(INITIAL_SCALE)
 
-    def reset_scale(self) -> None:
+    def reset_scale(self, initial: float) -> None:
         """Set the initial loss scale."""
-        self.scale = self._working_scale = INITIAL_SCALE
+        self.scale = self._working_scale = initial
         self._checks_passed = 0
 
     def clear(self) -> None:

@@ -1,9 +1,12 @@
 """The moments of bitsandbytes' paged optimizers, which live in CUDA's managed memory.
 
-bitsandbytes never frees such a buffer, and loads a state into ordinary memory. A worker discards
-and loads states repeatedly, so it gives each parameter the same buffers again.
+bitsandbytes never frees such a buffer, and loads a whole state into ordinary device memory, where
+it may not fit. greedw discards and loads states repeatedly, so it reuses the buffers, and fills
+them from the host.
 """
 
+import inspect
+import sys
 from collections import defaultdict
 from typing import Any, Final
 
@@ -13,37 +16,69 @@ _MOMENTS: Final = ("state1", "state2")
 
 
 class _BufferPool:
-    """Replaces an optimizer's ``get_state_buffer``."""
+    """Replaces ``get_paged``, whose callers zero the buffer. It outlives a discarded optimizer."""
 
-    def __init__(self, optimizer: Any) -> None:  # noqa: ANN401
-        self._allocate = optimizer.get_state_buffer
-        self.free: Final = defaultdict[tuple[int, object], list[Tensor]](list)
+    def __init__(self, allocate: Any) -> None:  # noqa: ANN401
+        self._allocate = allocate
+        self.free: Final = defaultdict[tuple[object, ...], list[Tensor]](list)
 
-    def __call__(self, parameter: Tensor, dtype: object = torch.float32) -> Tensor:
-        free = self.free[id(parameter), dtype]
-        return free.pop().zero_() if free else self._allocate(parameter, dtype)
+    def __call__(self, *shape: int, dtype: object = torch.float32, **more: object) -> Tensor:
+        free = self.free[dtype, *shape]
+        return free.pop() if free else self._allocate(*shape, dtype=dtype, **more)
+
+
+def is_paged(optimizer: object) -> bool:
+    """Return whether an optimizer is a paged one of bitsandbytes."""
+    return getattr(optimizer, "is_paged", False) and hasattr(optimizer, "page_mng")
 
 
 def clear_moments(optimizer: Any) -> None:  # noqa: ANN401
     """Discard the state of any optimizer."""
-    if getattr(optimizer, "is_paged", False):
-        if not isinstance(pool := optimizer.get_state_buffer, _BufferPool):
-            pool = optimizer.get_state_buffer = _BufferPool(optimizer)
-        for parameter, state in optimizer.state.items():
-            for buffer in filter(_is_paged, state.values()):
-                pool.free[id(parameter), buffer.dtype].append(buffer)
+    if buffers := _buffer_ids(optimizer):
+        functional: Any = sys.modules["bitsandbytes.functional"]
+        if not isinstance(pool := functional.get_paged, _BufferPool):
+            pool = functional.get_paged = _BufferPool(pool)
+        for value in (one for state in optimizer.state.values() for one in state.values()):
+            if id(value) in buffers:
+                pool.free[value.dtype, *value.shape].append(value)
     optimizer.state.clear()
 
 
+def retained_moments(optimizer: Any) -> dict[Tensor, Any]:  # noqa: ANN401
+    """Return any optimizer's state in a form that stays valid after ``clear_moments``."""
+    if not (buffers := _buffer_ids(optimizer)):
+        return dict(optimizer.state)
+    return {
+        parameter: {name: one.clone() if id(one) in buffers else one for name, one in state.items()}
+        for parameter, state in optimizer.state.items()
+    }
+
+
+def load_moments(optimizer: Any, state: dict[str, Any]) -> None:  # noqa: ANN401
+    """Load any optimizer's ``state_dict``. A paged one needs ``page_moments`` before a step."""
+    load = optimizer.load_state_dict
+    if is_paged(optimizer) and "move_to_device" in inspect.signature(load).parameters:
+        load(state, move_to_device=False)
+    else:
+        load(state)
+
+
 def page_moments(optimizer: Any) -> None:  # noqa: ANN401
-    """Move a paged optimizer's loaded moments into its own kind of buffers."""
-    for parameter, state in (
-        optimizer.state.items() if getattr(optimizer, "is_paged", False) else ()
-    ):
-        for name in _MOMENTS:
-            if name in state and not _is_paged(loaded := state[name]):
-                state[name] = optimizer.get_state_buffer(parameter, loaded.dtype).copy_(loaded)
+    """Move a paged optimizer's loaded state to where the optimizer would create it."""
+    buffers = _buffer_ids(optimizer)
+    for parameter, state in optimizer.state.items() if is_paged(optimizer) else ():
+        for name, value in state.items():
+            if id(value) in buffers or not torch.is_tensor(value):
+                continue
+            if name not in _MOMENTS:
+                state[name] = value.to(parameter.device)
+            elif value.shape == parameter.shape:
+                state[name] = optimizer.get_state_buffer(parameter, value.dtype).copy_(value)
+            else:  # AdEMAMix stacks two moments
+                buffer = optimizer._get_state_double_buffer(parameter, value.dtype)  # noqa: SLF001
+                state[name] = buffer.copy_(value)
 
 
-def _is_paged(value: Tensor) -> bool:
-    return getattr(value, "is_paged", False)
+def _buffer_ids(optimizer: Any) -> set[int]:  # noqa: ANN401
+    """Identify the paged buffers. Their attribute ``is_paged`` is also set on ordinary copies."""
+    return set(map(id, optimizer.page_mng.paged_tensors)) if is_paged(optimizer) else set()

@@ -24,7 +24,7 @@ from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 from greedw_p2p.pytorch.state.model_state import ModelState
-from greedw_p2p.pytorch.state.paged_state import clear_moments, page_moments
+from greedw_p2p.pytorch.state.paged_state import clear_moments, load_moments, page_moments
 from greedw_p2p.pytorch.state.state_tree import decode_tree, encode_tree
 from greedw_p2p.pytorch.tensor_io import Placement, array_of, pieces_of, read_tensor
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
@@ -405,7 +405,7 @@ def load_optimizer(optimizer: Any, state: dict[str, Any], *, keeps_rates: bool) 
         kept = own.keys() & (_MACHINE_OPTIONS | (_SCHEDULED_OPTIONS if keeps_rates else set()))
         groups.append(own | stored | {name: own[name] for name in kept})
     numbers = [number for group in groups for number in group["params"]]
-    optimizer.load_state_dict(state | {"param_groups": groups})
+    load_moments(optimizer, state | {"param_groups": groups})
     for number, parameter in zip(numbers, _parameters_of(optimizer), strict=True):
         if number in state["state"]:
             _undo_casts(optimizer.state[parameter], state["state"][number])
