@@ -18,7 +18,7 @@ from .rounds import Rounds, examine_program, no_step
 from .test_own_optimizer import train_with_takeovers
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_pytorch", "fork_scripts")]
 
 BUILT_IN = source_of("pass").partition("def optimizer")[0]
 SAMPLE_BYTES = 6 * 4 + 8

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from greedw_daemon.configuration.sources import ROLE_VARIABLE
+from greedw_daemon.control.calls import FoundCluster
 from greedw_daemon.harness.cluster import LocalCluster
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S, closing
 from tests.support.device_runs import DEVICE_VARIABLE, ON_SCRIPT_DEVICE, peak_bytes
@@ -24,12 +26,17 @@ class DeviceCluster:
     def device_of(self, name):
         return self.cluster.daemons[name].state_dir / "test-device"
 
+    def variables_of(self, name):
+        own = {DEVICE_VARIABLE: str(self.device_of(name))} if "gpu" in name else {}
+        own |= {"PYTEST_DEVICE_LACKS_BFLOAT16": "1"} if "old" in name else {}
+        return own | ({"PYTEST_DEVICE_COUNT": "2", ROLE_VARIABLE: ""} if "two" in name else {})
+
     @contextmanager
     def shell_of(self, name):
         """Yield the start of a ``greedw run`` command, in a machine's environment."""
         with pytest.MonkeyPatch.context() as patch:
-            if "gpu" in name:
-                patch.setenv(DEVICE_VARIABLE, str(self.device_of(name)))
+            for variable, value in self.variables_of(name).items():
+                patch.setenv(variable, value)
             yield "run", "--state-dir", self.cluster.daemons[name].state_dir
 
     def run(self, name, *words, code=0):
@@ -41,6 +48,10 @@ class DeviceCluster:
 
     def peak_bytes(self, name):
         return peak_bytes(self.device_of(name))
+
+    def assert_memory_like_python(self, name, alone_bytes):
+        print(f"peak memory relative to python: {self.peak_bytes(name) / alone_bytes:.3f}")  # noqa: T201
+        assert 0.5 < self.peak_bytes(name) / alone_bytes <= 1.15
 
     def python(self, *words):
         """Run a script alone on a device, and return its peak memory."""
@@ -63,12 +74,13 @@ def device_cluster(greedw, *names, limit_s=2 * WAIT_S):
     cluster = LocalCluster(list(names), popen=ForkedPopen, environment=ENVIRONMENT)
     machines = DeviceCluster(cluster, greedw, limit_s)
     for name, daemon in cluster.daemons.items():
-        own = {DEVICE_VARIABLE: str(machines.device_of(name))} if "gpu" in name else {}
-        own |= {"PYTEST_DEVICE_LACKS_BFLOAT16": "1"} if "old" in name else {}
-        daemon.environment = {**daemon.environment, **own}
+        daemon.environment |= machines.variables_of(name)
     with closing(cluster):
         cluster.start()
-        cluster.form()
+        if len(names) > 1:
+            cluster.form()
+        else:  # form() would not expect a secondary node
+            cluster.first.send(FoundCluster("local"), WAIT_S)
         yield machines
 
 
@@ -78,7 +90,10 @@ def with_device(script):
     return name
 
 
+def log_of(directory):
+    return json.loads(Path(directory, "log.json").read_text())
+
+
 def assert_same_log(found, expected, tolerance):
-    logs = [json.loads(Path(directory, "log.json").read_text()) for directory in (found, expected)]
-    assert logs[1]
-    assert logs[0] == pytest.approx(logs[1], rel=tolerance)
+    assert log_of(expected)
+    assert log_of(found) == pytest.approx(log_of(expected), rel=tolerance)

@@ -1,12 +1,13 @@
 """Plain loops and Lightning on a GPU that scripts and workers share."""
 
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from tests.conftest import forking
 from tests.scripts.conftest import WAIT_S, newest_job
-from tests.scripts.device_cluster import assert_same_log, device_cluster, with_device
+from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = pytest.mark.slow
@@ -14,7 +15,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def machines(greedw):
-    with forking("torch._dynamo.config"), device_cluster(greedw, "gpu") as found:
+    libraries = ["lightning.pytorch.trainer.trainer"] if find_spec("lightning") else []
+    with forking("torch._dynamo.config", *libraries), device_cluster(greedw, "gpu") as found:
         yield found
 
 
@@ -29,16 +31,33 @@ def test_unseeded_script_with_a_default_device_and_unordered_sums_is_followed(ma
     assert newest_job(machines.cluster.first)["steps_done"] == 12
 
 
-def test_lightning_changes_a_float16_training_and_saves_its_scaler(machines, script):
-    pytest.importorskip("lightning", reason="pip install lightning")
-    machines.python(script, "alone", "lightning", "change")
-    done = machines.run("gpu", "--together", script, "out", "lightning", "change")
+@pytest.mark.usefixtures("fork_scripts")
+@pytest.mark.skipif(not find_spec("lightning"), reason="pip install lightning")
+def test_lightning_changes_saves_and_resumes_an_lstm_in_float16(machines, script):
+    options = "lightning", "recurrent", "change"
+    machines.python(script, "alone", *options)
+    done = machines.run("gpu", "--together", script, "out", *options)
 
     assert done.err.count("do not repeat") == done.err.count("The job continues the training") == 1
+    assert "stay whole" not in done.err
     assert_same_log("out", "alone", 0.01)
-    assert torch.load("out/last.ckpt")["MixedPrecision"]["scale"] > 1
+    checkpoint = torch.load("out/epoch=1.ckpt")
+    assert checkpoint.pop("MixedPrecision")["scale"] > 1
+
+    torch.save(checkpoint, "start.ckpt")  # version 0.3.0 saved no scaler
+    machines.run("gpu", script, "resumed", *options, "resume")
+    assert log_of("resumed")["held-out 3"] == pytest.approx(log_of("alone")["held-out 3"], rel=0.01)
 
 
+@pytest.mark.usefixtures("fork_scripts")
+def test_parts_of_a_batch_add_up_although_the_script_asks_for_cuda_graphs(machines, script):
+    machines.python(script, "alone", "cuda-graphs")
+    done = machines.run("gpu", "--micro-batch=2", script, "out", "cuda-graphs")
+    assert "do not repeat" not in done.err
+    assert_same_log("out", "alone", 1e-3)
+
+
+@pytest.mark.usefixtures("fork_scripts")
 def test_waiting_run_and_further_job_need_little_more_memory_than_python(
     machines, script, greedw, start_greedw
 ):
@@ -60,8 +79,7 @@ def test_waiting_run_and_further_job_need_little_more_memory_than_python(
     assert greedw("stop", running, "--state-dir", daemon.state_dir, limit_s=WAIT_S).code == 0
     errors = second.communicate(timeout=WAIT_S)[1]
 
-    print(f"peak memory relative to python: {machines.peak_bytes('gpu') / alone_bytes:.3f}")  # noqa: T201
     assert second.returncode == 0, errors
     assert "The job continues the training" in errors, errors
     assert_same_log("out", "alone", 1e-3)
-    assert 0.5 < machines.peak_bytes("gpu") / alone_bytes <= 1.15
+    machines.assert_memory_like_python("gpu", alone_bytes)

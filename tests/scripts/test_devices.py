@@ -1,17 +1,29 @@
 """``Trainer`` in each precision, on machines with and without a GPU, compared with python."""
 
+import re
 import shutil
+from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
+from greedw_daemon.cluster.state_dir import secondary_directory
+from greedw_daemon.harness.cluster import alive_members
 from tests.conftest import forking
-from tests.scripts.device_cluster import assert_same_log, device_cluster, with_device
+from tests.scripts.conftest import WAIT_S
+from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
+from tests.support.device_runs import peak_bytes
 
-pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-pytest.importorskip("peft", reason="pip install transformers accelerate peft")
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(1200),
+    pytest.mark.skipif(not find_spec("peft"), reason="pip install transformers accelerate peft"),
+    pytest.mark.usefixtures("fork_scripts"),
+]
 
 TOLERANCES = {"float32": 1e-3, "float16": 0.01, "bfloat16": 0.03}
+ONLY_GPUS = "--without", "cpu", "--without", "other-cpu"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -31,34 +43,79 @@ def script(project):
     return with_device("fine_tune.py")
 
 
+def compare_on_all(machines, submitter, script, directory, precision, *options):
+    done = machines.run(submitter, "--together", script, directory, precision, *options)
+    assert "Machines: cpu, gpu, other-cpu and other-gpu. Mode: all-reduce" in done.err
+    assert "stay whole" not in done.err
+    assert "do not repeat" not in done.err
+    assert_same_log(directory, "alone", TOLERANCES[precision])
+
+
+def copy_checkpoint(source, target):
+    """Prepare a directory for the option ``resume``, and return the path of its scaler."""
+    return Path(shutil.copytree(f"{source}/checkpoint-2", f"{target}/checkpoint-2"), "scaler.pt")
+
+
 @pytest.mark.parametrize("precision", TOLERANCES)
-def test_any_machine_submits_to_all_others_and_a_gpu_resumes(machines, script, precision):
+def test_cpu_and_gpu_resume_each_others_checkpoints_on_all_machines(machines, script, precision):
     machines.python(script, "alone", precision)
+    compare_on_all(machines, "cpu", script, "first", precision)
 
-    def compare(submitter, directory, *options):
-        done = machines.run(submitter, "--together", script, directory, precision, *options)
-        assert "Machines: cpu, gpu, other-cpu and other-gpu. Mode: all-reduce" in done.err
-        assert "stay whole" not in done.err
+    scaler = copy_checkpoint("first", "on-gpu")
+    if precision == "float16":
+        torch.save({}, scaler)  # as version 0.3.0 did on a GPU
+    compare_on_all(machines, "gpu", script, "on-gpu", precision, "resume")
+
+    assert copy_checkpoint("alone", "on-cpu").exists() == (precision == "float16")
+    compare_on_all(machines, "cpu", script, "on-cpu", precision, "resume")
+
+
+def test_resumed_float16_training_uses_and_saves_the_stored_scale(machines, script):
+    def resume(submitter, scale):
+        scaler = copy_checkpoint("first", submitter)
+        torch.save(torch.load(scaler) | {"scale": scale}, scaler)
+        machines.run(submitter, *ONLY_GPUS, script, submitter, "float16", "resume")
+        assert torch.load(f"{submitter}/checkpoint-4/scaler.pt")["scale"] == scale
+
+    machines.python(script, "alone", "float16")
+    compare_on_all(machines, "gpu", script, "first", "float16")
+    resume("gpu", 2.0**20)
+    assert_same_log("gpu", "alone", TOLERANCES["float16"])
+    resume("cpu", 2.0**-8)  # it shows on the members as an underflow
+    assert log_of("cpu")["grad_norm 3"] < log_of("alone")["grad_norm 3"] / 2
+
+
+def test_both_gpus_of_a_machine_train_like_one_under_python(greedw, script, tmp_path, monkeypatch):
+    """Members ignore the script's choice of the first GPU."""
+    choice = "import os\nif 'GREEDW_MEMBER' in os.environ: os.environ['CUDA_VISIBLE_DEVICES'] = '0'"
+    Path(script).write_text(f"{choice}\n{Path(script).read_text()}")
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\nprintf 'GPU-%s\\n' a b")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    with device_cluster(greedw, "two-gpus") as host:
+        alone_bytes, daemon = host.python(script, "alone", "float16"), host.cluster.first
+        host.cluster.wait_for(lambda: len(alive_members(daemon.status())) == 2, WAIT_S, "GPU 1")
+        done = host.run("two-gpus", "--together", script, "out", "float16", "count-gpus")
+
+        assert "the script sees one of 2 GPUs" in done.err
+        assert "Machines: two-gpus and two-gpus:gpu1. Mode: all-reduce" in done.err
         assert "do not repeat" not in done.err
-        assert_same_log(directory, "alone", TOLERANCES[precision])
-
-    compare("cpu", last := "from-cpu")
-    if precision == "float16":  # only a GPU's checkpoint has the state of a scaler
-        compare("gpu", last := "from-gpu")
-    shutil.copytree(f"{last}/checkpoint-2", "resumed/checkpoint-2")
-    compare("gpu", "resumed", "resume")
+        assert all(member["sent_bytes"] for member in daemon.status()["members"])
+        assert re.search(r'shares="\S+ [1-9]\d*, \S+ [1-9]\d*"', daemon.log_tail(1000))
+        for directory in (daemon.state_dir, secondary_directory(daemon.state_dir, 1)):
+            assert peak_bytes(directory / "test-device") > alone_bytes / 2
+    assert_same_log("out", "alone", TOLERANCES["float16"])
 
 
 @pytest.mark.parametrize("options", [["float16"], ["bfloat16-weights"], ["lora"]], ids=str)
 def test_script_and_worker_together_need_little_more_memory_than_python(machines, script, options):
     alone_bytes = machines.python(script, "alone", "wide", *options)
-    others = "--without", "cpu", "--without", "other-cpu"
-    done = machines.run("gpu", "--together", *others, script, "out", "wide", *options)
+    done = machines.run("gpu", "--together", *ONLY_GPUS, script, "out", "wide", *options)
 
-    print(f"peak memory relative to python: {machines.peak_bytes('gpu') / alone_bytes:.3f}")  # noqa: T201
     assert "do not repeat" not in done.err
     assert_same_log("out", "alone", 0.03)
-    assert 0.5 < machines.peak_bytes("gpu") / alone_bytes <= 1.15
+    machines.assert_memory_like_python("gpu", alone_bytes)
 
 
 def test_members_use_the_compiled_model_and_the_scripts_device(machines, script):
@@ -71,8 +128,7 @@ def test_members_use_the_compiled_model_and_the_scripts_device(machines, script)
 
 def test_script_that_catches_up_in_float16_scales_its_loss(machines, script):
     machines.python(script, "alone", "float16", "late-change")
-    others = "--without", "cpu", "--without", "other-cpu"
-    done = machines.run("gpu", *others, script, "out", "float16", "late-change")
+    done = machines.run("gpu", *ONLY_GPUS, script, "out", "float16", "late-change")
     assert "after step 1 the script has used the gradients" in done.err
     assert_same_log("out", "alone", TOLERANCES["float16"])
 

@@ -20,7 +20,7 @@ DEVICE_VARIABLE = "PYTEST_DEVICE"
 
 _SOURCES = {
     name: Path(__file__).with_name(f"{name}.py").read_bytes().hex()
-    for name in ("strict_device", "script_device")
+    for name in ("strict_device", "script_device", "gpu_libraries")
 }
 
 ON_SCRIPT_DEVICE = f"""

@@ -2,6 +2,10 @@
 
 ``PYTEST_DEVICE`` names a file that stands for one machine's GPU. Its processes record their
 reserved memory there, and ``device_runs.peak_bytes`` reads the peak of their sum.
+
+With ``PYTEST_DEVICE_COUNT``, the machine has several GPUs. A process counts those in
+``CUDA_VISIBLE_DEVICES`` and uses the first. The file of a further GPU is in the state directory of
+its node, because a worker cannot write elsewhere.
 """
 
 import fcntl
@@ -10,6 +14,8 @@ import inspect
 import mmap
 import os
 import secrets
+from pathlib import Path
+from types import SimpleNamespace
 
 import torch
 from torch.utils._pytree import tree_map_only
@@ -21,7 +27,14 @@ strict_device = importlib.import_module("tests.support.strict_device")
 _SLOTS = 64
 """The file has the peak, and then one number per process, which locks the byte of that index."""
 
-_FILE = os.open(os.environ["PYTEST_DEVICE"], os.O_RDWR | os.O_CREAT)
+_INSTALLED = list(map(str, range(int(os.environ.get("PYTEST_DEVICE_COUNT", "0")))))
+_LISTED = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(_INSTALLED)).split(",")
+_VISIBLE = [gpu for gpu in _LISTED if gpu in _INSTALLED]
+_PATH = Path(os.environ["PYTEST_DEVICE"])
+if _INSTALLED and _VISIBLE[0] != "0":
+    _PATH = _PATH.parent / "gpus" / _VISIBLE[0] / _PATH.name
+
+_FILE = os.open(_PATH, os.O_RDWR | os.O_CREAT)
 os.ftruncate(_FILE, 8 * _SLOTS)
 _SIZES = memoryview(mmap.mmap(_FILE, 8 * _SLOTS)).cast("q")
 
@@ -53,6 +66,10 @@ def _save(value, *args, _own=torch.save, **kwargs):
 
 def _load(file, map_location=None, _own=torch.load, **kwargs):
     return _own(file, "cpu", **kwargs)
+
+
+def _properties(_device=None, _own=torch.strict.get_device_properties):
+    return SimpleNamespace(**vars(_own()), uuid=_PATH)
 
 
 def _initial_seed():
@@ -87,6 +104,7 @@ after_import("transformers.training_args", _honor_use_cpu)
 strict_device.STATE.on_reserve = _record
 strict_device._GENERATOR.manual_seed(_initial_seed())
 torch.save, torch.load = _save, _load
+torch.cuda.device_count, torch.strict.get_device_properties = lambda: len(_VISIBLE), _properties
 torch.accelerator.empty_cache = torch.strict.empty_cache
 torch.Tensor.pin_memory = lambda tensor, *_: tensor
 os.environ["ACCELERATE_TORCH_DEVICE"] = str(strict_device.DEVICE)

@@ -10,8 +10,8 @@ Its tensors live in ordinary memory, and CPU kernels compute them. Like a GPU, i
 - raises ``torch.OutOfMemoryError`` above ``STATE.limit_bytes``;
 - keeps freed memory reserved until ``empty_cache()``, and fails on a storage that was resized to 0.
 
-It does not imitate speed, streams, pinned memory, a GPU's other rounding, sparse tensors, recurrent
-layers or ``torch.compile``.
+It does not imitate speed, streams, pinned memory, a GPU's other rounding or sparse tensors.
+``gpu_libraries`` adds LSTMs and ``torch.compile``.
 
 Usage: the device cannot be unregistered, and must be registered before the first ``backward()``,
 so never import this module in pytest's process. ``device_runs`` has both alternatives:
@@ -32,13 +32,13 @@ import random
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
+from itertools import compress
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch.utils import backend_registration
-from torch.utils._pytree import tree_map
 
 NAME = "strict"
 
@@ -160,6 +160,21 @@ def _host_view(tensor: Any) -> Any:
 # -- kernels ---------------------------------------------------------------------------------------
 
 
+def _map(convert: Callable[[Any], Any], value: Any) -> Any:
+    """Convert the leaves of nested arguments. PyTorch's ``tree_map`` doubles a kernel's time."""
+    kind = type(value)
+    if kind is tuple or kind is list:
+        return kind([_map(convert, one) for one in value])
+    if kind is dict:
+        return {name: _map(convert, one) for name, one in value.items()}
+    return convert(value)
+
+
+@cache
+def _tensor_arguments(operation: Any) -> list[bool]:
+    return [isinstance(one.type, torch.TensorType) for one in operation._schema.arguments]
+
+
 def _run(operation: Any, *args: Any, **kwargs: Any) -> Any:
     """Run an operation's CPU kernel on the memory of the device's tensors."""
     _check_usable()
@@ -197,19 +212,18 @@ def _run(operation: Any, *args: Any, **kwargs: Any) -> Any:
                 return tensor
         return _attach(torch._C._acc.create_empty_tensor((0,), value.dtype), value)
 
-    result = _run_on_host(operation, *tree_map(to_host, (args, kwargs)))
+    result = _run_on_host(operation, *_map(to_host, (args, kwargs)))
     for tensor, view, before in views:
         if (view.data_ptr(), view.shape) != before:  # the kernel resized its output
             _attach(tensor, view)
-    return args[0] if name == "copy_" else tree_map(to_device, result)
+    return args[0] if name == "copy_" else _map(to_device, result)
 
 
 def _run_on_host(operation: Any, args: Any, kwargs: Any) -> Any:
     is_random = torch.Tag.nondeterministic_seeded in operation.tags
     # PyTorch unwraps scalar tensors for a Python kernel, so these need the scalar overload.
     has_unwrapped = any(
-        isinstance(value, int | float) and isinstance(declared.type, torch.TensorType)
-        for value, declared in zip(args, operation._schema.arguments, strict=False)
+        isinstance(value, int | float) for value in compress(args, _tensor_arguments(operation))
     )
     if operation is _ATEN.index_add_.default and args[0].element_size() == 2:
         total, dimension, indices, values = args
@@ -248,7 +262,7 @@ def _run_autocast(operation: Any, dtype: Any, *args: Any, **kwargs: Any) -> Any:
 
     keys = torch._C.DispatchKeySet(torch._C.DispatchKey.AutocastPrivateUse1)
     with torch._C._ExcludeDispatchKeyGuard(keys):
-        return operation(*tree_map(cast, args), **tree_map(cast, kwargs))
+        return operation(*_map(cast, args), **_map(cast, kwargs))
 
 
 def _register_kernels() -> list[Any]:

@@ -1,10 +1,12 @@
 """fine_tune.py DIRECTORY OPTION...: a language model with Trainer, on the machine's own device."""
 
 import json
+import os
 import sys
 from pathlib import Path
 
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from transformers import (
     AttentionInterface,
     AttentionMaskInterface,
@@ -84,11 +86,26 @@ class Hooks(TrainerCallback):
             for parameter in [one for one in model.parameters() if one.grad is not None][::3]:
                 parameter.grad *= 0.5
 
+    def on_step_begin(self, _arguments, state, *_, **__):
+        if "late-decay" in OPTIONS and state.global_step == 3:
+            model.lm_head.weight.data.mul_(0.5)
+
+
+def check_paging(optimizer, *_):
+    """Check that the large moments are paged, and that no other paged buffers exist."""
+    if "GREEDW_MEMBER" in os.environ:
+        large = [state for one, state in optimizer.state.items() if one.numel() >= 1e5]
+        moments = {state[name] for state in large for name in ("state1", "state2")}
+        assert moments
+        assert moments == set(optimizer.page_mng.paged_tensors)
+
 
 is_pretrained = "pretrained" in OPTIONS
 batch, accumulate = (1, 4) if is_pretrained else (2, 2) if "wide" in OPTIONS else (8, 2)
 if "kernels" in OPTIONS:
     batch, accumulate = 4, 1
+if paged := next((one for one in OPTIONS if one.startswith("paged_")), None):
+    register_optimizer_step_post_hook(check_paging)
 period = 1 if is_pretrained else 2
 arguments = TrainingArguments(
     str(OUT),
@@ -97,6 +114,7 @@ arguments = TrainingArguments(
     per_device_eval_batch_size=1,
     gradient_accumulation_steps=accumulate,
     learning_rate=1e-3 if OPTIONS & {"pretrained", "wide"} else 1e-2,
+    optim=paged or TrainingArguments.optim,
     fp16="float16" in OPTIONS,
     bf16="bfloat16" in OPTIONS,
     use_cpu="use-cpu" in OPTIONS,
@@ -108,6 +126,7 @@ arguments = TrainingArguments(
     disable_tqdm=True,
     report_to="none",
 )
+assert arguments.n_gpu == 1 or "count-gpus" not in OPTIONS
 kind = Trainer if is_pretrained else SmallLossTrainer
 trainer = kind(model, arguments, collate, data[2:], data[:2], callbacks=[Hooks()])
 trainer.train(resume_from_checkpoint=str(OUT / "checkpoint-2") if "resume" in OPTIONS else None)

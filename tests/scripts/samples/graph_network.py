@@ -23,8 +23,19 @@ if "unseeded" not in OPTIONS:
     torch.manual_seed(0)
 if "default-device" in OPTIONS:
     torch.set_default_device(DEVICE)
+
+
+class Recurrent(nn.LSTM):
+    def forward(self, nodes):
+        return super().forward(nodes)[0]
+
+
 layers = [nn.Linear(4, WIDTH), *(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))]
+if "recurrent" in OPTIONS:
+    layers.insert(1, Recurrent(WIDTH, WIDTH, batch_first=True))
 model = nn.Sequential(*layers).to(DEVICE)
+if "cuda-graphs" in OPTIONS:
+    model = torch.compile(model, mode="reduce-overhead")
 while "hold" in OPTIONS and "GREEDW_MEMBER" not in os.environ and not os.path.exists("released"):
     time.sleep(0.1)
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3 if "wide" in OPTIONS else 0.02)
@@ -53,7 +64,9 @@ def plain_loop():
         return loss_of(model, batch)
 
     epochs = 10_000 if "endless" in OPTIONS else 3
-    for step in greedw.train(model, loader, optimizer, paced_loss, epochs=epochs, accumulate=2):
+    batches = 1 if "cuda-graphs" in OPTIONS else 2  # CUDA graphs allow no accumulation
+    parts = model, loader, optimizer, paced_loss
+    for step in greedw.train(*parts, epochs=epochs, accumulate=batches):
         if step.ends_epoch:
             evaluate(step.epoch)
             (OUT / "has-evaluated").touch()
@@ -85,10 +98,10 @@ def lightning_fit():
         strategy=pl.strategies.SingleDeviceStrategy(DEVICE, Accelerator(), None, precision),
         max_epochs=3,
         accumulate_grad_batches=2,
-        callbacks=[pl.callbacks.ModelCheckpoint(OUT, "last")],
+        callbacks=[pl.callbacks.ModelCheckpoint(OUT, "{epoch}", save_top_k=-1)],
         logger=False,
         enable_progress_bar=False,
-    ).fit(Task(), loader)
+    ).fit(Task(), loader, ckpt_path="start.ckpt" if "resume" in OPTIONS else None)
 
 
 lightning_fit() if "lightning" in OPTIONS else plain_loop()
