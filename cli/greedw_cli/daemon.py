@@ -83,7 +83,7 @@ def member_status(client: ControlClient) -> NodeDetails:
     if not status.has_cluster:
         raise DaemonError(
             "this node is not in a cluster yet",
-            hint="greedw init creates a cluster, greedw join TOKEN joins one",
+            hint="greedw up creates a cluster, greedw up TOKEN joins one",
             exit_code=Exit.INCOMPATIBLE,
         )
     return status

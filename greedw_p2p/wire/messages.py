@@ -99,7 +99,7 @@ class Hello(Record, frozen=True):
     channel: Channel
     cluster: ClusterIdField
     member: Member
-    stripe: Annotated[int, msgspec.Meta(ge=0, lt=2 * STRIPES_MAX)]
+    stripe: Annotated[int, msgspec.Meta(ge=0, le=2 * STRIPES_MAX - 1)]
     process: ProcessId
 
 

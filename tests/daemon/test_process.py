@@ -142,7 +142,7 @@ def test_call_that_needs_a_cluster_explains_how_to_create_one(
     with pytest.raises(DaemonError, match="not in a cluster yet") as caught:
         unprepared.call(call, **({"kind": "mnist-2nn"} if call == "train" else {}))
     assert caught.value.exit_code == 6
-    assert "greedw init" in caught.value.hint
+    assert "greedw up" in caught.value.hint
 
 
 def test_ipv6_works_from_end_to_end(tmp_path: Path, start: Start) -> None:

@@ -39,7 +39,7 @@ from tests.support.specs import changed_spec
 
 from .conftest import HOLDER, FakeNode, run
 
-COMMAND = "greedw join --programs"
+COMMAND = "greedw up --programs"
 
 
 def packed_of(source: str) -> bytes:

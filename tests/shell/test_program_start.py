@@ -171,6 +171,6 @@ def test_export_needs_no_program_permission_because_it_runs_no_program(
     on("b", "join", "--no-programs")
     try:
         on("b", "export", "-o", tmp_path / "model.npz")
-        assert "greedw join --programs" in on("b", "predict", code=6).err
+        assert "greedw up --programs" in on("b", "predict", code=6).err
     finally:
         on("b", "join", "--programs")

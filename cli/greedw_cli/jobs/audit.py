@@ -64,7 +64,7 @@ def _select_job(jobs: Sequence[JobDetails], given: str | None) -> JobDetails:
             hint=f"greedw jobs lists the known jobs; or {_other_member_hint(given)}",
         )
     if not jobs:
-        raise DaemonError("no job has been started here", hint="greedw train mnist-2nn starts one")
+        raise DaemonError("no job has been started here", hint="greedw run SCRIPT starts one")
     return jobs[-1] if given is None else choose_job(jobs, given)
 
 

@@ -147,7 +147,7 @@ def jobs(
         for line in job_lines(listed, runs):
             print_line(line)
     else:
-        print_line("No job has been started here. Next: greedw train mnist-2nn")
+        print_line("No job has been started here. Next: greedw run SCRIPT")
 
 
 def reattach(client: ControlClient, job: JobDetails, *, as_json: bool) -> None:

@@ -135,7 +135,7 @@ def _print_status(
                 print_line(labelled(label, text))
             next_steps = [
                 *remedies(warnings),
-                "greedw init creates a cluster, greedw join TOKEN joins one",
+                "greedw up creates a cluster, greedw up TOKEN joins one",
             ]
             print_line(labelled("next", "\n".join(next_steps)))
         return "unprepared"

@@ -48,8 +48,8 @@ def _job_advice(node: NodeDetails) -> str:
         # A job that completed no round has nothing to resume from.
         return f"greedw resume {job.id} continues the job, {start_new}" if job.round else start_new
     if len(node.members) == 1:
-        return "greedw invite adds a machine, greedw train mnist-2nn trains on this one"
-    return "greedw train mnist-2nn"
+        return "greedw up HOST adds a machine, greedw run SCRIPT trains on this one"
+    return "greedw run SCRIPT starts a run"
 
 
 def remedies(warnings: Sequence[HealthWarning]) -> list[str]:

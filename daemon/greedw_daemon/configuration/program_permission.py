@@ -86,6 +86,6 @@ def _read(path: Path) -> _StoredPermission:
         log.warning(
             "consent lost, so no other member's programs run here",
             reason=f"{path} is damaged: {error}",
-            hint="grant the permission again: greedw join --programs",
+            hint="grant the permission again: greedw up --programs",
         )
     return _StoredPermission(SCHEMA)

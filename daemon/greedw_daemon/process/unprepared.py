@@ -8,7 +8,7 @@ from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import NodeState, TopologyStatus
 
-HINT: Final = "greedw init creates a cluster, greedw join TOKEN joins one"
+HINT: Final = "greedw up creates a cluster, greedw up TOKEN joins one"
 
 
 def unprepared_error() -> DaemonError:
