@@ -65,6 +65,9 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
     def setGroupDesc(self, description: str) -> None:
         self._description = description
 
+    def _has_hooks(self) -> bool:
+        return False  # PyTorch 2.6 asks this before it destroys an NCCL group
+
     def set_timeout(self, timeout: timedelta) -> None:
         self._timeout = timeout
 
