@@ -6,7 +6,7 @@ from typing import Annotated, Final, NamedTuple
 import typer
 
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.launchers import parse_launcher
+from greedw_daemon.ranks.distributed.launch_commands import parse_launcher
 from greedw_p2p.ranks.records import WORLD_SIZE_MAX, RankOptions
 
 _ALL: Final = "all"
