@@ -63,7 +63,7 @@ fuzz:
 oldest:
 	$(PYTHON) -m uv run --isolated --no-project --with-editable '.[test]' --with torch==2.6.0 \
 		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate --with trl \
-		python -m pytest -m "slow or not slow" tests/scripts --ignore-glob '*/test_device*'
+		python -m pytest -m "slow or not slow" tests/scripts tests/ranks --ignore-glob '*/test_device*'
 
 # Half precision on the test device, with a model of 135 million parameters, which it downloads.
 pretrained:

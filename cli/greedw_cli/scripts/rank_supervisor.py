@@ -175,7 +175,7 @@ def _start_text(settings: protocol.RankSettings) -> str:
     text = f"Run {settings.run}: {placement_text(settings.machines)}."
     if (size := settings.world_size) == 1:
         return text
-    return f"{text} The global batch is {size} times the batch of one rank, as under torchrun."
+    return f"{text} The global batch is {size} times the batch of one rank, and LOCAL_RANK is 0."
 
 
 def supervise_ranks(directory: RunDirectory) -> int:

@@ -108,6 +108,17 @@ def optimized_inputs():
     fit(noise.add, 30, torch.optim.SGD([noise], 0.1))
 
 
+def equal_samples():
+    fit(DistributedDataParallel(torch.nn.Linear(8, 500)), 2)
+
+
+def sampler_with_local_rank():
+    hooks.install(RankSettings(b"", "run", 1, ("a", "b")), print, print)
+    torch.utils.data.DistributedSampler(range(8), 2, 1)
+    report("accepted")
+    torch.utils.data.DistributedSampler(range(8), 2, 0)
+
+
 def spawned():
     dist.init_process_group("gloo", rank=0, world_size=4)
 

@@ -94,10 +94,13 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         if name not in {"sum", "avg"} and any(one.is_sparse for one in tensors):
             raise UnsupportedCallError(f"all_reduce({name}) of sparse tensors")
         aliases = [one if one.is_sparse else _aliases([one])[0] for one in tensors]
+        checks = [self._guard.gradient_check(one, name) for one in aliases if len(self._ranks) > 1]
 
         def run(collective: Collective) -> None:
             for one in aliases:
                 collective.all_reduce(one if factor is None else one.mul_(factor), name)
+            for check in checks:
+                check()
 
         return self._start(f"all_reduce({name})", run, tensors, tensors, opts)
 

@@ -30,6 +30,10 @@ _LOCAL_STEPS_MAX: Final = 1000
 
 _METRIC_VALUES_MAX: Final = 1024
 
+_EQUAL_GRADIENTS: Final = 0.004
+"""The relative rounding error of bfloat16."""
+
+_LOCAL_RANK_HINT: Final = "LOCAL_RANK is 0 on every rank: divide the data and the seeds by RANK"
 _SEPARATE_HINT: Final = (
     "call init_process_group, and compute the loss through DistributedDataParallel, as "
     "examples/ddp.py does"
@@ -49,7 +53,7 @@ class TrainingGuard:
     """Watches the optimizers and collectives of a process, and sets ``SumChannel.is_sharded``."""
 
     def __init__(self, channel: SumChannel) -> None:
-        self.has_group = False
+        self.has_group = self._has_compared = False
         self._channel = channel
         self._optimizers = WeakKeyDictionary[Any, _Progress]()
         self._models = WeakSet[Any]()
@@ -62,6 +66,7 @@ class TrainingGuard:
             optimizers.register_optimizer_step_pre_hook(self._before_step)
             optimizers.register_optimizer_step_post_hook(self._after_step)
             self._watch_ddp()
+            self._watch_samplers()
             channel.on_lost = self._check_survival
             atexit.register(self._check_at_exit)
 
@@ -74,6 +79,37 @@ class TrainingGuard:
             self._exchanged_values_max = max(self._exchanged_values_max, values)
         if name == "reduce_scatter" or (name == "all_gather" and self._has_parameter(outputs)):
             self._channel.is_sharded = True
+
+    def gradient_check(self, tensor: Tensor, op: str) -> Callable[[], None]:
+        """Return a check for after an all-reduce: equal first gradients reveal equal samples."""
+        is_gradient = torch._C._current_graph_task_id() != -1 and not tensor.is_sparse
+        if self._has_compared or not is_gradient or tensor.numel() <= _METRIC_VALUES_MAX:
+            return lambda: None
+        self._has_compared, stride = True, tensor.numel() // _METRIC_VALUES_MAX
+        factor = self._channel.settings.world_size if op == "sum" else 1
+        expected = tensor.flatten()[::stride].float() * factor
+
+        def check() -> None:
+            difference = tensor.flatten()[::stride].float() - expected
+            if difference.norm() < _EQUAL_GRADIENTS * expected.norm():
+                self._channel.notify(
+                    "warning: all ranks have computed the same gradient, so they probably train on "
+                    f"the same samples. {_LOCAL_RANK_HINT}"
+                )
+
+        return check
+
+    def _watch_samplers(self) -> None:
+        construct, settings = torch.utils.data.DistributedSampler.__init__, self._channel.settings
+
+        @wraps(construct)
+        def construct_checked(sampler: Any, *args: object, **kwargs: object) -> None:
+            construct(sampler, *args, **kwargs)
+            if settings.rank and (sampler.num_replicas, sampler.rank) == (settings.world_size, 0):
+                text = "its DistributedSampler has rank=0, so it would repeat the samples of rank 0"
+                self._channel.refuse(text, _LOCAL_RANK_HINT)
+
+        torch.utils.data.DistributedSampler.__init__ = construct_checked
 
     def _watch_ddp(self) -> None:
         construct = torch.nn.parallel.DistributedDataParallel.__init__
