@@ -53,8 +53,11 @@ def run(nodes: int, path: str, rounds: int) -> Run:
         cluster.form()
         first = cluster.first
         order = {"data_dir": path, "damping": DAMPING, "tolerance": 0.0, "rounds": rounds}
+        order["together"] = True  # otherwise, one daemon would rank a small graph alone
         job = Training(cluster, str(first.call("pagerank", timeout_s=END_S, **order)["job"]))
         ended = job.wait_for_end(cluster.daemons.values(), END_S)
+        if (status := ended[first.name])["state"] != "finished":
+            sys.exit(f"the job is {status['state']}: {status['reason']}")
         measured: list[dict[str, Any]] = first.call("measurements", job=job.id)["rounds"]
         store = CheckpointStore(first.state_dir)
         stored = cluster.wait_for(
