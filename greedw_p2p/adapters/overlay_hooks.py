@@ -343,6 +343,10 @@ def _replace_imported(hooks: dict[object, object]) -> None:
     for variables in _libraries():
         for name in [n for n, v in tuple(variables.items()) if type(v) is BuiltinFunctionType]:
             variables[name] = hooks.get(variables[name], variables[name])
+    # A named temporary file is deleted through a default argument that holds os.unlink.
+    for method in vars(getattr(tempfile, "_TemporaryFileCloser", object)).values():
+        if defaults := getattr(method, "__defaults__", None):
+            method.__defaults__ = tuple(hooks.get(one, one) for one in defaults)
 
 
 def _wrap_native(to_open: Callable[[str, int], str], module: ModuleType) -> None:

@@ -157,6 +157,21 @@ def test_member_reads_back_what_libraries_and_commands_write(run, out):
         time.sleep(0.02)
 
 
+@pytest.mark.parametrize("start", [MEMBER, RESTART], ids=["member", "restart"])
+def test_temporary_files_and_a_scripts_own_opener_work(run, out, start):
+    code = """
+        import os, sys, tempfile
+        for directory in None, sys.argv[1]:
+            tempfile.TemporaryFile(dir=directory).close()
+            with tempfile.NamedTemporaryFile(dir=directory, buffering=0) as file:
+                file.write(b"text")
+                for opener in None, os.open:
+                    print(open(file=file.name, opener=opener).read())
+    """
+
+    assert run(start, code, out).stdout == "text\n" * 4
+
+
 def test_kernel_denies_a_members_other_writes(run, out):
     probe = "from greedw_daemon.system.write_limits import limit_writes; print(limit_writes([]))"
     if run("", probe).stdout != "True\n":
