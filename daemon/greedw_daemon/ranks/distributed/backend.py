@@ -96,6 +96,8 @@ class _Backend:
         timeout_s = (arguments.get("timeout") or timedelta()).total_seconds()
         start = Collective(self._channel, "init_process_group", max(timeout_s, DEFAULT_TIMEOUT_S))
         self._channel.submit(start.barrier).wait()
+        # A command such as trl gets here by parsing its arguments, and then trains in a child.
+        self._channel.disconnect()
 
     def create_group(self, original: _Function, arguments: dict[str, Any]) -> object:
         ranks = arguments["global_ranks_in_group"] or range(self._channel.settings.world_size)
