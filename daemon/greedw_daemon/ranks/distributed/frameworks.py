@@ -6,6 +6,7 @@ Fabric and Lightning do so on any machine, unless the script states the number o
 
 # ruff: noqa: ANN401, FBT002, SLF001
 
+import os
 import re
 from collections.abc import Callable
 from functools import partial, wraps
@@ -28,6 +29,7 @@ def adapt_frameworks(world_size: int, notify: Callable[[str], None]) -> None:
         after_import(name, partial(_adapt_lightning, world_size, notify))
     for package in "lightning.fabric", "lightning_fabric":
         after_import(f"{package}.utilities.distributed", _use_one_backend_name)
+        after_import(f"{package}.cli", _start_one_process)
 
 
 def _adapt_accelerate(module: Any) -> None:
@@ -51,10 +53,16 @@ def _adapt_lightning(world_size: int, notify: Callable[[str], None], module: Any
     connector = getattr(module, _CONNECTORS[module.__name__])
     construct = connector.__init__
     has_asked_for_several = False
+    from_launcher: dict[str, str] = {}
 
     @wraps(construct)
     def construct_as_rank(self: object, **options: Any) -> None:
         nonlocal has_asked_for_several
+        if "fabric" in module.__name__:  # the variables of `fabric run` override the arguments
+            for name in "devices", "num_nodes", "strategy":
+                if value := os.environ.pop(f"LT_{name.upper()}", ""):
+                    from_launcher[name] = value
+        options |= from_launcher
         strategy = options.get("strategy", "auto")
         asked = _device_count(options.get("devices")) * int(options.get("num_nodes", 1))
         if asked == 1 and strategy == "auto" and has_asked_for_several:
@@ -80,6 +88,15 @@ def _device_count(devices: object) -> int:
     """Return the number of devices in a count or a list of indices, or 0 for all devices."""
     text = str(devices).strip()
     return int(text) if text.isdecimal() else len(re.findall(r"(?<!-)\d+", text))
+
+
+def _start_one_process(module: Any) -> None:
+    """``fabric run --devices 4`` would otherwise look for four GPUs on this machine."""
+
+    def process_count(*_: object) -> int:
+        return 1
+
+    module._get_num_processes = process_count
 
 
 def _use_one_backend_name(module: Any) -> None:
