@@ -139,7 +139,11 @@ class _Hook:
     def __call__(self, *args: object, **options: object) -> Any:
         if not self._is_active():
             return self._function(*args, **options)
-        return self._call(self._function, *args, **options)
+        try:
+            return self._call(self._function, *args, **options)
+        except OSError as error:
+            error.__traceback__ = None  # the traceback ends in the script, as without the hook
+            raise
 
     def __reduce__(self) -> str:
         return self._function.__name__

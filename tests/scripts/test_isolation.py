@@ -172,6 +172,18 @@ def test_temporary_files_and_a_scripts_own_opener_work(run, out, start):
     assert run(start, code, out).stdout == "text\n" * 4
 
 
+def test_traceback_of_a_file_error_ends_in_the_script(run):
+    code = """
+        import traceback
+        try:
+            open("missing")
+        except FileNotFoundError as error:
+            print(*(frame.line for frame in traceback.extract_tb(error.__traceback__)))
+    """
+
+    assert run(MEMBER, code).stdout == 'open("missing")\n'
+
+
 def test_kernel_denies_a_members_other_writes(run, out):
     probe = "from greedw_daemon.system.write_limits import limit_writes; print(limit_writes([]))"
     if run("", probe).stdout != "True\n":
