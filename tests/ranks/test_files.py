@@ -321,11 +321,13 @@ def test_refused_paths_give_errors_with_a_remedy(run, user):
         if rank:
             assert "--with" in error_of(read, ".env") and "--with" in error_of(read, "secrets.json")
             assert "ranks share only" in error_of(read, "{user}/other/file")
+            assert "ranks share only" in error_of(read, "{user}/other/second")
             assert "ranks share only" in error_of(write, "../new", "")
             write(".envrc", "text")
         barrier()
     """
-    (notice,) = run(source, extra=(b".sent",)).messages
+    refusal, notice = run(source, extra=(b".sent",)).messages
+    assert refusal.text.startswith(f"warning: rank 1 cannot read {user}/other/file: ranks share")
     assert ".envrc" in notice.text
     assert not os.path.exists(".envrc")
 
@@ -492,4 +494,5 @@ def test_home_directory_is_shared_only_as_far_as_rank_0_uses_it(run, monkeypatch
         barrier()
     """
     home = Path.cwd().parent
-    assert run(source, prefix=(*HIDING, home, "env", f"HOME={home}")).messages == []
+    (refusal,) = run(source, prefix=(*HIDING, home, "env", f"HOME={home}")).messages
+    assert refusal.text.startswith(f"warning: rank 1 cannot read {Path.cwd()}/letter.txt")

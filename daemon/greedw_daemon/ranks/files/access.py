@@ -27,9 +27,9 @@ PRIVATE: Final = (
     "greedw does not share hidden files and possible credentials among ranks. Send such a file "
     "with --with, or its values with --env"
 )
-_OUTSIDE: Final = (
-    "ranks share only the project, the paths in the command and those that rank 0 uses. Name this "
-    "path's directory in an argument or in --env, or link to it from the project"
+OUTSIDE: Final = (
+    "ranks share only the project, the paths in the command and those that rank 0 uses. Add this "
+    "path's directory with --with, or name it in an argument or in --env"
 )
 _SHARD_INDEX: Final = ".metadata"
 """The index of a ``torch.distributed.checkpoint``. Each rank reads other files beside it."""
@@ -103,7 +103,7 @@ class Access:
     def refusal(self, path: str) -> str:
         """Return the reason why a path is not shared, if there is one."""
         if not (path in self._used or is_below(path, self._trees)):
-            return _OUTSIDE
+            return OUTSIDE
         return PRIVATE if self._is_private(path) else ""
 
     def is_used(self, path: str) -> bool:
@@ -128,7 +128,7 @@ class Access:
         if not (
             path in self._visible or dirname(path) in self._writable or is_below(path, self._trees)
         ):
-            raise OSError(errno.EACCES, _OUTSIDE)
+            raise OSError(errno.EACCES, OUTSIDE)
         if self._is_private(path) or is_credential(path, self._paths.inner(path), MIB):
             raise OSError(errno.EACCES, PRIVATE)
 

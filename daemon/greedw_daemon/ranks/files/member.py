@@ -20,12 +20,12 @@ from typing import Final
 import msgspec
 
 from greedw_daemon.ranks.connection import RankConnection
-from greedw_daemon.ranks.files.access import PRIVATE
+from greedw_daemon.ranks.files.access import OUTSIDE, PRIVATE
 from greedw_daemon.ranks.files.environment import kill_command
 from greedw_daemon.ranks.files.locator import Locator
 from greedw_daemon.ranks.files.member_command import MemberCommand
 from greedw_daemon.ranks.files.mirror import Mirror
-from greedw_daemon.ranks.files.paths import socket_path
+from greedw_daemon.ranks.files.paths import original, socket_path
 from greedw_daemon.ranks.files.records import Location, Use, receive_frame, send_frame
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.ranks.protocol import RankSettings
@@ -48,6 +48,7 @@ class _Member:
         self._command = MemberCommand(directory, scratch)
         self._mirror = Mirror(scratch, Origin(daemon.ask_origin))
         self._locator = Locator(self._mirror, self._command.shared, self._command.home)
+        self._has_reported_refusal = False
 
     def run(self) -> int:
         """Return the command's status, after delivering its files."""
@@ -88,7 +89,7 @@ class _Member:
         try:
             with self._locator.lock:
                 if request:
-                    return self._locator.locate(os.fsdecode(request[1:]), Use(request[0]))
+                    return self._locate(os.fsdecode(request[1:]), Use(request[0]))
                 self._deliver()
         except OSError as error:
             return Location(
@@ -97,6 +98,17 @@ class _Member:
         except GreedwError as error:
             return Location(errno=errno.ENOTCONN, problem=os.fsencode(str(error)))
         return Location()
+
+    def _locate(self, path: str, use: Use) -> Location:
+        try:
+            return self._locator.locate(path, use)
+        except OSError as error:
+            # Many data sets skip an unreadable sample, and the user sees only rank 0's output.
+            if use is Use.READ and error.strerror == OUTSIDE and not self._has_reported_refusal:
+                self._has_reported_refusal = True
+                text = f"warning: rank {self._settings.rank} cannot read {original(path)}"
+                self._daemon.notify(_printable(f"{text}: {OUTSIDE}"))
+            raise
 
     def _exchange(self) -> None:
         while True:
