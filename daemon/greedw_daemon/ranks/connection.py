@@ -14,6 +14,9 @@ from greedw_p2p.ranks.sums import ALIGNMENT_BYTES, LABEL_CHARS_MAX, SUM_BYTES_MA
 
 _Reply = TypeVar("_Reply")
 
+_TIMEOUT_S_MAX: Final = 2**31 // 1000
+"""poll takes 32 bits of milliseconds, so a longer timeout can wrap around to a short one."""
+
 
 class Connection:
     """Sends and receives messages. All methods raise DaemonError if the daemon is gone."""
@@ -113,7 +116,7 @@ class SumConnection(RankConnection):
         self.input[nbytes:padded] = bytes(padded - nbytes)
         request = protocol.StartSum(Sum(kind, padded, label[:LABEL_CHARS_MAX]))
         try:
-            self.socket.settimeout(timeout_s)
+            self.socket.settimeout(timeout_s and min(timeout_s, _TIMEOUT_S_MAX))
             done = self.call(request, protocol.SumDone)
         except TimeoutError:
             self.socket.shutdown(socket.SHUT_RDWR)  # the late reply would answer the next sum

@@ -7,6 +7,7 @@ The methods' names and arguments are PyTorch's, and some names differ between it
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from greedw_daemon.ranks.distributed.channel import (
@@ -80,13 +81,13 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         gpus = [torch.device("cuda")] if torch.cuda.is_available() else []
         return gpus if gpus and self._backend == "nccl" else [torch.device("cpu"), *gpus]
 
-    def barrier(self, opts: Any = None) -> CollectiveWork:
+    def barrier(self, opts: Any = None, timeout: timedelta | None = None) -> CollectiveWork:
+        if own := opts if isinstance(opts, timedelta) else timeout:
+            opts = SimpleNamespace(timeout=own)
         return self._start("barrier", Collective.barrier, [], [], opts)
 
-    def monitored_barrier(self, timeout: timedelta, **_: object) -> None:
-        options = torch.distributed.distributed_c10d.BarrierOptions()
-        options.timeout = timeout
-        self.barrier(options).wait()
+    def monitored_barrier(self, timeout: timedelta | None = None, *_: object, **__: object) -> None:
+        self.barrier(timeout).wait()
 
     def allreduce(self, tensors: Any, opts: Any = None, op: Any = None) -> CollectiveWork:
         tensors = [tensors] if torch.is_tensor(tensors) else tensors
