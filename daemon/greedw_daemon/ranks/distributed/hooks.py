@@ -101,7 +101,9 @@ def _replace_agent(api: Any) -> None:
         if not isinstance(entry, str):
             return {rank: entry(*arguments)}
         words = [str(word).replace("${local_rank}", "0") for word in arguments]
-        subprocess.run([entry, *words], check=True)  # noqa: S603
+        if status := subprocess.call([entry, *words]):  # noqa: S603
+            # The launcher's traceback would displace the script's from the rank's last output.
+            sys.exit(128 - status if status < 0 else status)
         return {rank: None}
 
     api.launch_agent = run_as_rank
@@ -109,7 +111,7 @@ def _replace_agent(api: Any) -> None:
 
 def _notify(settings: RankSettings, text: str) -> None:
     with closing(RankConnection(settings)) as connection:
-        connection.notify(text)
+        connection.notify(f"note: {text}")
 
 
 def _exit(settings: RankSettings, text: str, hint: str = "") -> NoReturn:

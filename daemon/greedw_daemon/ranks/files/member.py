@@ -132,8 +132,8 @@ class _Member:
         if names := sorted({*private, *filter(os.path.exists, self._locator.local_outputs)}):
             self._daemon.notify(
                 _printable(
-                    "the other ranks' hidden files, credentials, symbolic links and temporary "
-                    f"files are not collected: {format_names(names)}"
+                    "note: the other ranks' hidden files, credentials, symbolic links and "
+                    f"temporary files are not collected: {format_names(names)}"
                 )
             )
 
@@ -163,7 +163,7 @@ def main() -> None:
         daemon = RankConnection(settings)
         try:
             if differences := check_installed(directory):
-                daemon.notify(f"{machine} {differences}")
+                daemon.notify(f"warning: {machine} {differences}")
             status = _Member(directory, scratch, settings, daemon).run()
         except (OSError, GreedwError) as error:
             if isinstance(error, DaemonError):
