@@ -150,6 +150,8 @@ def _split(
             options[name] = value if has_value else words.pop(0)
     if not words:
         raise ValueError(f"name a script after the options of {launcher}")
+    if words[1:2] == ["--"]:  # the launcher's argparse consumes it
+        del words[1]
     return options, words
 
 
