@@ -311,7 +311,7 @@ def test_sent_samples_and_idle_steps_need_no_round_trips(run, user):
 
 
 def test_refused_paths_give_errors_with_a_remedy(run, user):
-    for name in (".env", "secrets.json", ".sent/file", user / "other/file"):
+    for name in (".env", "secrets.json", ".sent/file", user / "other/file", user / "added/file"):
         write(name, "private")
     source = f"""
         if rank == 0:
@@ -320,13 +320,14 @@ def test_refused_paths_give_errors_with_a_remedy(run, user):
         assert read(".sent/file") == "private"
         if rank:
             assert "--with" in error_of(read, ".env") and "--with" in error_of(read, "secrets.json")
+            assert read("{user}/added/file") == "private"
             assert "ranks share only" in error_of(read, "{user}/other/file")
             assert "ranks share only" in error_of(read, "{user}/other/second")
             assert "ranks share only" in error_of(write, "../new", "")
             write(".envrc", "text")
         barrier()
     """
-    refusal, notice = run(source, extra=(b".sent",)).messages
+    refusal, notice = run(source, extra=(b".sent", bytes(user / "added"))).messages
     assert refusal.text.startswith(f"warning: rank 1 cannot read {user}/other/file: ranks share")
     assert ".envrc" in notice.text
     assert not os.path.exists(".envrc")

@@ -47,10 +47,12 @@ def pack_command(record: RunRecord) -> PackedProgram:
     code = CommandImports(words, search_path)
     main = next((one for one in code.scripts if one.suffix == ".py"), None)
     extra = [Path(os.path.abspath(os.fsdecode(path))) for path in record.extra]
+    outside = list(filter(_is_outside_directory, extra))
+    given = [path for path in extra if path not in outside]
     found = [(name, file) for file, name in code.files.items()]
     files = select_script_files(
         ScriptUse(
-            main, working, search_path, (), FileAccesses(), code.modules, extra, found_files=found
+            main, working, search_path, (), FileAccesses(), code.modules, given, found_files=found
         )
     )
     root = Path(files.layout.path_of(os.curdir))
@@ -61,7 +63,8 @@ def pack_command(record: RunRecord) -> PackedProgram:
     except ValueError as error:
         raise DaemonError(f"--env: {error}") from error
     values = (os.fsdecode(v) for n, v in launch.variables.items() if n not in launch.credentials)
-    layout, sizes = _with_data(files, named_paths([*code.words, *values]), extra)
+    named = named_paths([*code.words, *values, *map(str, outside)])
+    layout, sizes = _with_data(files, named, extra)
     bundle, data = bundle_small_files(files.bundle, replace(files.data, sizes=sizes), layout)
     sent = _paths_of(layout, [*bundle.files, *data.sizes])
     if code.scripts and str(first := code.scripts[0]) not in sent and first != main:
@@ -79,6 +82,12 @@ def pack_command(record: RunRecord) -> PackedProgram:
     )
     packages = _packages(files, code, main or working / "__main__.py")
     return PackedProgram(bundle, launch, data, packages, layout, script=pack(script))
+
+
+def _is_outside_directory(path: Path) -> bool:
+    """Return whether a path of ``--with`` is shared like a data directory in the command."""
+    is_outside = path.is_dir() and not path.is_relative_to(Path.cwd())
+    return is_outside and str(path) in named_paths([str(path)])
 
 
 def _with_data(
