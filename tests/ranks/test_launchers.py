@@ -46,6 +46,7 @@ def test_other_command_is_no_launcher(command):
         ("python3 bin/torchrun --nproc 2 --no-python ./a.sh", "./a.sh", 2),
         ("python -W ignore -um torch.distributed.run --nproc-per-node gpu a", "python a", 0),
         ("torchrun --nnodes 1:4 -- a.py", "python a.py", 0),
+        ("torchrun -m a -- --logs b -- c", "python -m a --logs b -- c", 0),
         ("-m torch.distributed.launch a.py x", "python a.py --local-rank=0 x", 0),
         ("-m torch.distributed.launch --use_env a.py", "python a.py", 0),
         ("accelerate launch --multi_gpu --num-processes 4 --num_machines 2 a", "python a", 4),

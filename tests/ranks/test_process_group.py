@@ -56,6 +56,7 @@ def test_collectives_and_training_loops_equal_gloo(run):
     assert ours[-1] > 95
     names = "nccl", "cpu:gloo,cuda:nccl", "mpi"
     assert recorded("backends") == 3 * [[[name, 3, 0] for name in names]]
+    assert recorded("child") == [0, 0, 0]
     shared = [3, 1.5, 3, 1, 3, 1, 1, 2, 2]
     assert recorded("nccl_features") == [shared, [*shared, 3], [*shared, 6, 6]]
     errors = recorded("refusals")[0]

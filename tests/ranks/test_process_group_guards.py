@@ -27,6 +27,7 @@ OUTCOMES = {
     "unsupported_call": ["raised: * support send and isend", "refused: * support send and isend"],
     "unknown_release": ["refused: * PyTorch 2.* on a, which lacks *._new_process_group_helper"],
     "launcher_as_library": ["started"],
+    "failure_under_a_launcher": ["exit 7"],
     "lost_with_ddp": ["?6.0, 3.0, 8.0?", "raised: rank 1 on b is lost, * broadcast(src=1) *"],
     "lost_without_ddp": [LOST + "the script has no DistributedDataParallel model*"],
     "lost_with_zero": [LOST + "it held a shard*"],

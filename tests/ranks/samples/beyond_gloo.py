@@ -1,5 +1,6 @@
 """Runs the named cases of own_loops.py, the example, and checks that gloo would not pass."""
 
+import multiprocessing
 import runpy
 import sys
 
@@ -31,6 +32,13 @@ def backends():
         sockets = len(psutil.Process().net_connections("inet"))
         yield dist.get_backend(), count.item(), sockets
         dist.destroy_process_group()
+
+
+def collective_in_a_child():
+    """trl joins the group while it parses its arguments, and then trains in another process."""
+    (child := multiprocessing.get_context("fork").Process(target=dist.barrier)).start()
+    child.join()
+    return child.exitcode
 
 
 def nccl_features():
@@ -67,6 +75,7 @@ own_loops.main(names)
 reported = list(backends())
 dist.init_device_mesh("cpu", (int(reported[0][1]),))
 rank, size = dist.get_rank(), dist.get_world_size()
+record("child", collective_in_a_child())
 record("backends", reported)
 record("nccl_features", nccl_features())
 record("refusals", refusals())

@@ -5,8 +5,10 @@
 
 import os
 import sys
+from unittest import mock
 
 import lightning
+import lightning.fabric.cli
 import torch
 import torch.distributed as dist
 from accelerate import Accelerator
@@ -72,6 +74,15 @@ def fabric():
     return *model.parameters(), fabric.all_reduce(loss.detach())
 
 
+def fabric_run():
+    """The script gets the variables of the command, which asks for GPUs that are elsewhere."""
+    assert lightning.fabric.cli._get_num_processes("cuda", "4") == 1
+    with mock.patch.dict(os.environ, LT_CLI_USED="1", LT_DEVICES="4", LT_NUM_NODES="1"):
+        fabric = lightning.Fabric()
+    with fabric.rank_zero_first():
+        return fabric.global_rank, fabric.world_size
+
+
 def lightning_defaults(**options):
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     trainer = lightning.Trainer(max_epochs=1, **quiet, **options | nodes)
@@ -90,3 +101,5 @@ for case in accelerate, trainer, fabric, lightning_defaults, lightning_for_one_h
     record(case.__name__, numbers(case()))
     if not nodes:  # gloo cannot reuse its store
         dist.destroy_process_group()
+if not nodes:
+    record("fabric_run", fabric_run())

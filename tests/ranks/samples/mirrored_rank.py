@@ -138,6 +138,13 @@ def launcher_as_library():
     )
 
 
+def failure_under_a_launcher():
+    try:
+        importlib.import_module("torch.distributed.run").main(["--no-python", "sh", "-c", "exit 7"])
+    except SystemExit as error:
+        report(f"exit {error.code}")
+
+
 def lost_with_ddp():
     fit(model := DistributedDataParallel(network()), 2)
     Mirror.lost = (1,)

@@ -92,6 +92,7 @@ def groups():
         dist.all_reduce(values := torch.randn(3), group=group)
         dist.all_gather(parts := list(torch.empty(group.size(), 3)), values, group=group)
         dist.barrier(group)
+        group.monitored_barrier()
         yield from parts
 
 
