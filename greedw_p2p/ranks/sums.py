@@ -34,5 +34,7 @@ class Sum(Record, frozen=True):
     """A sum that all ranks must request identically. ``label`` describes it in errors."""
 
     kind: SumKind
-    nbytes: Annotated[int, msgspec.Meta(gt=0, le=SUM_BYTES_MAX, multiple_of=ALIGNMENT_BYTES)]
+    nbytes: Annotated[
+        int, msgspec.Meta(ge=ALIGNMENT_BYTES, le=SUM_BYTES_MAX, multiple_of=ALIGNMENT_BYTES)
+    ]
     label: Annotated[str, msgspec.Meta(max_length=LABEL_CHARS_MAX)]

@@ -243,4 +243,5 @@ def test_error_that_hydra_would_print_is_short_and_has_its_hint():
     write("hydra/__init__.py", "")
     write("hydra/core/utils.py", HYDRA_RESULT)
     write("train.py", CATCHING)
-    assert run("train.py") == (1, "error: refused\nthe hint\n")
+    ranks = "If it runs under torchrun: greedw run --ranks all train.py"
+    assert run("train.py") == (1, f"error: refused\nthe hint\n{ranks}\n")

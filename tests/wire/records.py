@@ -47,7 +47,8 @@ def _scalar(info: types.Type) -> st.SearchStrategy[Any]:  # noqa: PLR0911 - one 
     match info:
         case types.IntType():
             maximum = info.lt - 1 if info.lt is not None else info.le
-            return st.integers(info.ge, maximum)
+            step = info.multiple_of or 1
+            return st.integers(info.ge, maximum).map(lambda number: number - number % step)
         case types.FloatType():
             minimum = info.gt if info.gt is not None else info.ge
             return st.floats(

@@ -323,8 +323,8 @@ def test_verdict_is_one_word(changes: dict[str, Any], verdict: str) -> None:
     assert status_lines(node(**changes), None)[0][0] == verdict
 
 
-def test_only_member_is_advised_to_invite() -> None:
-    assert "greedw invite" in text_of(node(members=(member("attic"),)))["next"]
+def test_only_member_is_advised_to_add_a_machine() -> None:
+    assert "greedw up HOST" in text_of(node(members=(member("attic"),)))["next"]
 
 
 def test_diverged_histories_are_reported_and_are_not_healthy() -> None:
