@@ -39,6 +39,7 @@ from greedw_p2p.ranks.silence import (
     TICKS_PER_S,
     Silence,
 )
+from greedw_p2p.ranks.sums import SCALED_LABEL
 from greedw_p2p.ranks.trees import are_clearly_faster
 
 FAILURES_MAX: Final = 5
@@ -51,6 +52,11 @@ _REVIEW_TICKS: Final = 10 * TICKS_PER_S
 _ORDER_HINT: Final = (
     "all ranks must call the same collectives in the same order. Look for a collective under a "
     "condition on the rank, and for ranks with different numbers of batches"
+)
+
+_SCALING_HINT: Final = (
+    "PyTorch and its frameworks scale a float16 loss only on a GPU. Start the run on a machine "
+    "with a GPU, or train in bfloat16 or float32"
 )
 
 _NO_SUMS: Final = RankFailure(
@@ -322,6 +328,14 @@ def disagreement(states: Sequence[RankState], machines: Sequence[str]) -> RankFa
         if state.has_finished and state.requests < ahead.requests:
             action = "has exited"
         elif state.sum and state.requests == ahead.requests and state.sum != ahead.sum:
+            is_scaled = state.sum.label.startswith(SCALED_LABEL)
+            if is_scaled != ahead.sum.label.startswith(SCALED_LABEL):
+                one, other = (state.rank, ahead.rank) if is_scaled else (ahead.rank, state.rank)
+                text = (
+                    f"rank {one} on {machines[one]} scales its loss, but rank {other} on "
+                    f"{machines[other]} does not, so their gradients cannot be averaged"
+                )
+                return RankFailure.of(text, _SCALING_HINT, is_final=True)
             action = f"calls {state.sum.label}"
         else:
             continue

@@ -14,6 +14,9 @@ SUM_BYTES_MAX: Final = 32 * MIB
 ALIGNMENT_BYTES: Final = 64
 LABEL_CHARS_MAX: Final = 300
 
+SCALED_LABEL: Final = "scaled "
+"""Starts the label of a rank's first gradient if that rank scales its loss."""
+
 FILE_MESSAGE_BYTES_MAX: Final = 72 * KIB
 """A file request or reply fits 64 KiB and a path. It shares a connection with the heartbeats."""
 

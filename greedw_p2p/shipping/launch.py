@@ -97,10 +97,10 @@ class LaunchSettings(Record, frozen=True):
             ValueError: a variable is not set in this process, or a job cannot set it.
         """
         given = dict(map(_parse_variable, variables))
-        referenced_variables = tuple(sorted(set(_referenced_variables(bundle)) - set(given)))
+        referenced = tuple(sorted(set(referenced_variables(bundle)) - set(given)))
         names = tuple(n for n, value in given.items() if is_secret_variable(n, os.fsdecode(value)))
         encoded, nonce = tuple(map(os.fsencode, arguments)), secrets.token_bytes(16 if names else 0)
-        return cls(encoded, given, os.fsencode(origin), referenced_variables, names, nonce)
+        return cls(encoded, given, os.fsencode(origin), referenced, names, nonce)
 
     @property
     def credentials(self) -> dict[str, bytes]:
@@ -207,7 +207,7 @@ def _translated(text: bytes) -> str:
     return relocation.translate(os.fsdecode(text))
 
 
-def _referenced_variables(bundle: Bundle) -> Iterator[str]:
+def referenced_variables(bundle: Bundle) -> Iterator[str]:
     """Yield the string literals that may name a variable, in files that read the environment."""
     for name, source in bundle.files.items():
         if not name.endswith(".py") or not re.search(rb"environ|getenv|expandvars", source):

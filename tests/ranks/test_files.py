@@ -22,11 +22,10 @@ import msgspec
 import psutil
 import pytest
 
-from greedw_cli.scripts.rank_program import pack_command
+from greedw_cli.scripts.rank_program import credentials_note, pack_command, rank_0_environment
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.files import records
-from greedw_daemon.ranks.files.environment import rank_environment
 from greedw_daemon.ranks.files.server import OriginServer
 from greedw_daemon.ranks.files.transfers import Content, Origin
 from greedw_daemon.runs.directory import RunRecord
@@ -137,7 +136,10 @@ def user(tmp_path, monkeypatch):
 
 @pytest.fixture
 def run(user, tmp_path_factory):
+    daemon_variables = os.environ | {"PYTHONPATH": ""}
+
     def start(source, *words, ranks=2, statuses=None, prefix=(*HIDING, user), free=0, **fields):
+        member_variables = fields.pop("member_variables", {})
         write("train.py", PRELUDE + textwrap.dedent(source))
         words, state = words or ("train.py",), tmp_path_factory.mktemp("s")
         program, directory = packed(*words, **fields), state / "files"
@@ -153,10 +155,10 @@ def run(user, tmp_path_factory):
             if rank:
                 member = [sys.executable, "-P", "-m", "greedw_daemon.ranks.files.member"]
                 command = [*prefix, *member, directory, state / str(rank)]
-                options = {"cwd": state, "env": os.environ | {"PYTHONPATH": ""}}
+                options = {"cwd": state, "env": daemon_variables | member_variables}
             else:
                 command = UserCommand.resolve(words, sys.executable).argv(sys.executable)
-                options = {"env": rank_environment(settings, os.environ, state / "0")}
+                options = {"env": rank_0_environment(program, settings, os.environ, state / "0")}
             processes.append(
                 subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True, **options)
             )
@@ -164,6 +166,7 @@ def run(user, tmp_path_factory):
                 stdin.write(msgspec.msgpack.encode(settings))
         try:
             while None in (found := [one.poll() for one in processes]):
+                daemons.server.has_rank_0_exited = found[0] is not None
                 if any(found):
                     daemons.barrier.abort()
                 time.sleep(0.02)
@@ -350,6 +353,65 @@ def test_shell_script_starts_modules_and_console_scripts(run, user, monkeypatch)
     source = "write(f'{sys.argv[1]}{rank}', os.environ.get('GIVEN', '')); barrier()"
     run(source, "./go.sh", variables=(b"GIVEN=value",))
     assert Path("a1").read_text() == Path("b1").read_text() == "value"
+
+
+def test_launcher_in_a_shell_script_gives_all_ranks_the_users_settings(
+    run, user, tmp_path, monkeypatch
+):
+    for home, precision in (user, "bf16"), (tmp_path, "fp16"):
+        write(home / "accelerate/default_config.yaml", f"mixed_precision: {precision}")
+    write(user / "bin/accelerate", f"#!{sys.executable}\nraise SystemExit('not replaced')")
+    os.chmod(user / "bin/accelerate", 0o700)
+    write("config.yaml", "decay: ${oc.env:DECAY}")
+    write(
+        "go.sh",
+        "export PYTHONPATH=$PWD CUDA_VISIBLE_DEVICES=2,3 WORLD_SIZE=4\n"
+        "accelerate launch --num_cpu_threads_per_process 8 train.py ${RATE:-default}",
+    )
+    shared = {"RATE": "3", "DECAY": "4", "WARM_UP": "5", "PL_GLOBAL_SEED": "6"}
+    own = {"HF_HOME": str(user), "CUDA_VISIBLE_DEVICES": "0", "PATH": f"{user}/bin:{os.defpath}"}
+    for name, value in (shared | own | {"UNREAD": "7", "HF_TOKEN": "hf_" + 30 * "x"}).items():
+        monkeypatch.setenv(name, value)
+    source = """
+        names = "ACCELERATE_MIXED_PRECISION WORLD_SIZE DECAY PL_GLOBAL_SEED CUDA_VISIBLE_DEVICES"
+        found = sys.argv[1], os.environ["WARM_UP"], *map(os.getenv, names.split())
+        assert found == ("3", "5", "bf16", "2", "4", "6", str(rank)), found
+        assert ("HF_TOKEN" in os.environ) == ("UN" + "".join("READ") in os.environ) == (rank == 0)
+    """
+    member = {"HF_HOME": str(tmp_path), "CUDA_VISIBLE_DEVICES": "1"}
+    run(source, "sh", "go.sh", member_variables=member)
+    assert credentials_note(packed("sh", "go.sh")).startswith("only rank 0 gets HF_TOKEN from")
+
+
+def test_slow_rank_0_and_the_others_find_the_same_checkpoint(run, user):
+    write(user / "elsewhere/last.pt")
+    write(user / "labels/1")
+    source = f"""
+        if rank:
+            assert not os.path.exists("{user}/missing")  # uses up the time for optional waits
+            write("ready", "")
+        while not os.path.exists("ready"):
+            time.sleep(0.05)
+        time.sleep(0 if rank else 0.5)
+        barrier(os.path.exists("{user}/elsewhere/last.pt"))
+        assert not rank or not os.path.exists("{user}/labels/1")
+    """
+    (warning,) = run(source).messages
+    assert warning.text.startswith(f"warning: rank 1 cannot read {user}/labels/1: ranks share")
+
+
+def test_ranks_replace_their_parts_of_a_checkpoint_from_torchrun(run):
+    for rank in range(2):
+        write(f"last/__{rank}_0.distcp", "old")
+    source = """
+        for step in range(2):
+            barrier()
+            write(f"last/__{rank}_0.distcp", f"new {step}")
+    """
+    (note,) = run(source).notes
+    found = {path.name: path.read_text() for path in Path("last").iterdir()}
+    assert found == {"__0_0.distcp": "new 1", "__1_0.distcp": "new 1", "__1_0.distcp.old": "old"}
+    assert note.endswith("last/__1_0.distcp.old")
 
 
 def test_modules_and_data_beside_the_project_are_shared_once_rank_0_uses_them(run, user):

@@ -26,7 +26,9 @@ restarts, other = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), 1 - rank
 
 def save(step):
     value, path = torch.full([50_000], 10 * step + rank), f"{out}/{rank}"
-    dcp.save({str(rank): value}, checkpoint_id=out + "/shards")
+    write_shards = dcp.async_save if restarts else dcp.save
+    saved = write_shards({str(rank): value}, checkpoint_id=out + "/shards")
+    assert not restarts or saved.done()
     torch.save(value, path + ".pt")
     save_file({"value": value}, path + ".safetensors")
     table = pa.table({"value": value.numpy()})

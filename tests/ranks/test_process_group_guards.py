@@ -22,6 +22,7 @@ OUTCOMES = {
     "own_local_sgd": [NO_EXCHANGE],
     "optimized_inputs": [],
     "equal_samples": ["note: warning: all ranks have computed the same gradient*"],
+    "scaled_loss": ["scaled all_reduce, all_reduce"],
     "sampler_with_local_rank": ["accepted", "refused: its DistributedSampler has rank=0*"],
     "spawned": ["refused: * with world_size=4, but runs as rank 0 of 2"],
     "unsupported_call": ["raised: * support send and isend", "refused: * support send and isend"],

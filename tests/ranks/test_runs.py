@@ -117,6 +117,23 @@ def test_a_faulty_rank_ends_the_run_with_its_cause(run, trio, fault, message):
     wait_until(lambda: not rank_processes(trio))
 
 
+def test_rank_0_can_save_after_sigterm_also_below_a_shell(run, trio):
+    handler = """
+import signal, sys, time
+def save(*_):
+    time.sleep(4)
+    sys.exit(open("last.pt", "w").close())
+signal.signal(signal.SIGTERM, save if __import__("os").environ["RANK"] == "0" else signal.SIG_DFL)
+"""
+    Path("saving.py").write_text(handler + Path(SCRIPT).read_text())
+
+    done = run(trio, "--ranks", 2, "sh", "-c", "python saving.py 6 crash; exit $?")
+
+    assert done.code == 1, done
+    assert "for rank 0 to exit" in done.err
+    assert Path("last.pt").exists()
+
+
 def test_a_run_restarts_only_as_often_as_allowed(run, trio):
     once = run(trio, "--ranks", 2, "--max-restarts", 2, SCRIPT, 4, "crash-once")
     always = run(trio, "--ranks", 2, "--max-restarts", 1, SCRIPT, 4, "crash")

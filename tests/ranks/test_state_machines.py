@@ -12,8 +12,9 @@ from greedw_p2p.ranks.coordinator import Coordinator
 from greedw_p2p.ranks.node import RankNode
 from greedw_p2p.ranks.pace import pace_of
 from greedw_p2p.ranks.participant import Participant
-from greedw_p2p.ranks.records import LaunchId, Orders, RankOptions, Report
+from greedw_p2p.ranks.records import LaunchId, Orders, RankOptions, RankState, Report
 from greedw_p2p.ranks.silence import Silence
+from greedw_p2p.ranks.sums import SCALED_LABEL, Sum, SumKind
 from greedw_p2p.testing.campaign import CampaignSpec, run_seed
 from greedw_p2p.testing.ranks import run_ranks
 
@@ -117,3 +118,13 @@ def test_the_pace_advises_leaving_out_machines_only_for_a_higher_throughput(summ
     reports = (Report(elapsed_us=100, summing_us=one) for one in summing)
 
     assert pace_of(orders, dict(zip(NAMES, reports, strict=True))) == expected
+
+
+def test_ranks_that_disagree_on_loss_scaling_get_its_remedy():
+    labels = "all_reduce(sum)", f"{SCALED_LABEL}all_reduce(sum)"
+    states = [RankState(n, 1, Sum(SumKind.FLOAT32, 64, label)) for n, label in enumerate(labels)]
+
+    failure = coordinator.disagreement(states, ("laptop", "desk"))
+
+    assert failure.text.startswith("rank 1 on desk scales its loss, but rank 0 on laptop does not")
+    assert "bfloat16" in failure.hint

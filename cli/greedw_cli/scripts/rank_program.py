@@ -1,18 +1,25 @@
 """Packs the command of ``greedw run --ranks``, before any rank has started."""
 
 import os
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
+
+import msgspec
 
 from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files
 from greedw_cli.scripts.user_command import UserCommand
+from greedw_daemon.ranks.distributed.launch_commands import accelerate_defaults_path
+from greedw_daemon.ranks.files.environment import rank_environment
 from greedw_daemon.ranks.files.paths import SharedPaths, version_of
 from greedw_daemon.ranks.files.records import RankCommand
+from greedw_daemon.ranks.protocol import RankSettings
 from greedw_daemon.runs.directory import RunRecord
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.record import pack
+from greedw_p2p.program_errors import ProgramError, format_names
+from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.bundle import is_valid_name
 from greedw_p2p.shipping.command_data import named_paths, select_data
 from greedw_p2p.shipping.command_imports import CommandImports, optional_modules
@@ -28,10 +35,21 @@ from greedw_p2p.shipping.file_layout import (
     is_within,
     replace_prefix,
 )
-from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.launch import (
+    LaunchSettings,
+    is_secret_variable,
+    portable_variables,
+    referenced_variables,
+)
 from greedw_p2p.shipping.package_listing import list_packages, third_party_imports
 from greedw_p2p.shipping.packages import PackageList
 from greedw_p2p.shipping.script_files import ScriptSelection, ScriptUse, select_script_files
+
+_SUBSTITUTION: Final = re.compile(r"\$\{?(?:oc\.env:)?(\w+)")
+"""A variable in a shell script, or in a configuration file of Hydra."""
+
+_FRAMEWORKS: Final = ("ACCELERATE_", "FSDP_", "LT_", "PL_")
+"""The prefixes of the variables that configure Accelerate, Fabric and Lightning."""
 
 
 def pack_command(record: RunRecord) -> PackedProgram:
@@ -56,12 +74,15 @@ def pack_command(record: RunRecord) -> PackedProgram:
         )
     )
     root = Path(files.layout.path_of(os.curdir))
+    referenced = _referenced_variables(files, code, words)
+    inherited = portable_variables({name: os.environ[name] for name in referenced})
     try:
-        launch = LaunchSettings.create(
-            files.imported, root, words, map(os.fsdecode, record.variables)
-        )
+        variables = *inherited, *map(os.fsdecode, record.variables)
+        launch = LaunchSettings.create(files.imported, root, words, variables)
     except ValueError as error:
         raise DaemonError(f"--env: {error}") from error
+    withheld = tuple(name for name in referenced if name not in launch.variables)
+    launch = msgspec.structs.replace(launch, referenced_variables=withheld)
     values = (os.fsdecode(v) for n, v in launch.variables.items() if n not in launch.credentials)
     named = named_paths([*code.words, *values, *map(str, outside)])
     layout, sizes = _with_data(files, named, extra)
@@ -79,9 +100,50 @@ def pack_command(record: RunRecord) -> PackedProgram:
         shell_scripts=tuple(os.fsencode(one) for one in code.scripts if one.suffix != ".py"),
         home=os.fsencode(os.path.expanduser("~")),
         versions=b"".join(version_of(path, os.stat(path)) for path in sent),
+        accelerate_defaults=_accelerate_defaults(),
     )
     packages = _packages(files, code, main or working / "__main__.py")
     return PackedProgram(bundle, launch, data, packages, layout, script=pack(script))
+
+
+def credentials_note(program: PackedProgram) -> str:
+    """Return a note on this shell's credentials that the command reads, if there are any."""
+    referenced = program.launch.inherited_variables(os.environ)
+    if not (names := [name for name in referenced if is_secret_variable(name, os.environ[name])]):
+        return ""
+    return (
+        f"only rank 0 gets {format_names(names)} from this shell. To pass a credential to all "
+        f"ranks: --env {names[0]}"
+    )
+
+
+def rank_0_environment(
+    program: PackedProgram, settings: RankSettings, environment: Mapping[str, str], scratch: Path
+) -> dict[str, str]:
+    """Return the variables of rank 0."""
+    names = map(os.fsdecode, unpack(program.script, RankCommand).console_scripts)
+    return rank_environment(settings, environment, scratch, console_scripts=names)
+
+
+def _referenced_variables(
+    files: ScriptSelection, code: CommandImports, words: Sequence[str]
+) -> list[str]:
+    """Return this shell's variables that the command may read. Ranks must not differ in them."""
+    shell_scripts = (one.read_bytes() for one in code.scripts if one.suffix != ".py")
+    configurations = (
+        text for n, text in files.bundle.files.items() if n.endswith((".yaml", ".yml"))
+    )
+    texts = *words, *map(os.fsdecode, (*shell_scripts, *configurations))
+    names = {name for text in texts for name in _SUBSTITUTION.findall(text)}
+    names.update(referenced_variables(files.imported))
+    return sorted(name for name in os.environ if name in names or name.startswith(_FRAMEWORKS))
+
+
+def _accelerate_defaults() -> bytes:
+    try:
+        return Path(accelerate_defaults_path()).read_bytes()
+    except OSError:
+        return b""
 
 
 def _is_outside_directory(path: Path) -> bool:

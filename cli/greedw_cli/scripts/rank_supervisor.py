@@ -13,31 +13,32 @@ from typing import Final
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr, report_error
-from greedw_cli.isolation import daemon_environment
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S
-from greedw_cli.jobs.program_start import upload_program
+from greedw_cli.jobs.program_start import PackedProgram, upload_program
 from greedw_cli.jobs.rank_text import placement_text, rank_lines
 from greedw_cli.scripts.output_recorder import OutputRecorder
-from greedw_cli.scripts.rank_program import pack_command
+from greedw_cli.scripts.rank_program import credentials_note, pack_command, rank_0_environment
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.control import calls
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
-from greedw_daemon.ranks.files.environment import kill_command, rank_environment
+from greedw_daemon.ranks.files.environment import command_processes, kill_command
 from greedw_daemon.ranks.files.server import OriginServer
-from greedw_daemon.runs.directory import PREEMPTED_EXIT, PREEMPTION_SIGNALS, RunDirectory
+from greedw_daemon.runs.directory import (
+    PREEMPTED_EXIT,
+    PREEMPTION_SIGNALS,
+    RANK_EXIT_S,
+    RunDirectory,
+)
 from greedw_daemon.runs.status import RankDetails
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
 from greedw_p2p.log.history import RankStatus
 from greedw_p2p.record import unpack
-from greedw_p2p.shipping.file_layout import FileLayout
 
 _POLL_S: Final = 0.05
-_TERMINATE_S: Final = 3.0
-"""Less than ``greedw stop`` waits, so that the supervisor can still record the output."""
-
+_EXIT_NOTE_S: Final = 3.0
 _WAIT_NOTE_S: Final = 10.0
 
 
@@ -45,13 +46,13 @@ class _RankZero:
     """One start of the user's command, in the user's directory."""
 
     def __init__(
-        self, directory: RunDirectory, settings: protocol.RankSettings, layout: FileLayout
+        self, directory: RunDirectory, settings: protocol.RankSettings, program: PackedProgram
     ) -> None:
         self.restarts: Final = settings.restarts
-        self.is_reported = self._is_ending = False
+        self._is_ending = False
         self._scratch = directory.path / f"rank-0-{settings.restarts}"
         self._scratch.mkdir()
-        self.files: Final = OriginServer(layout, self._scratch)
+        self.files: Final = OriginServer(program.layout, self._scratch)
         self._recorders = [
             OutputRecorder(directory.path, target, lambda: self._is_ending)
             for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))
@@ -59,7 +60,7 @@ class _RankZero:
         environment = {"OMP_NUM_THREADS": str(settings.threads), **os.environ}
         self.process: Final = subprocess.Popen(  # noqa: S603 - the user's own command
             UserCommand.of(directory.read()).argv(sys.executable),
-            env=rank_environment(settings, environment, self._scratch),
+            env=rank_0_environment(program, settings, environment, self._scratch),
             stdout=self._recorders[0].pipe,
             stderr=self._recorders[-1].pipe,
             preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
@@ -71,9 +72,13 @@ class _RankZero:
         """End all processes of a command that has not succeeded, and complete its output."""
         if self.process.poll() != 0:
             self._is_ending = True
-            self.process.terminate()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self.process.wait(_TERMINATE_S)
+            for process in self._processes():  # a shell would not pass the signal on
+                with contextlib.suppress(OSError):
+                    os.kill(process, signal.SIGTERM)
+            if not self._exits_within(_EXIT_NOTE_S):
+                print_stderr(f"Waiting up to {RANK_EXIT_S:.0f} s for rank 0 to exit ...")
+                self._exits_within(RANK_EXIT_S - _EXIT_NOTE_S)
+            self.process.kill()
             kill_command(self._scratch)
         for recorder in self._recorders:
             recorder.finish()
@@ -82,6 +87,16 @@ class _RankZero:
         for note in self.files.finish():
             print_stderr(f"note: {note}")
         shutil.rmtree(self._scratch, ignore_errors=True)
+
+    def _processes(self) -> set[int]:
+        own = [self.process.pid] if self.process.poll() is None else []
+        return command_processes(self._scratch).union(own)
+
+    def _exits_within(self, seconds: float) -> bool:
+        deadline_s = time.monotonic() + seconds
+        while (left := self._processes()) and time.monotonic() < deadline_s:
+            time.sleep(_POLL_S)
+        return not left
 
 
 class _RankSupervisor:
@@ -96,10 +111,10 @@ class _RankSupervisor:
 
     def run(self) -> None:
         """Follow the run to its end; raises GreedwError and OSError."""
-        daemon, layout = self._submit()
+        daemon, program = self._submit()
         try:
             while not isinstance(message := self._receive(daemon), protocol.Finished):
-                self._handle(message, daemon, layout)
+                self._handle(message, daemon, program)
         finally:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
             self._end_rank()
@@ -110,38 +125,42 @@ class _RankSupervisor:
         for line in pace:
             print_stderr(f"{line[0].upper()}{line[1:]}.")
 
-    def _submit(self) -> tuple[Connection, FileLayout]:
+    def _submit(self) -> tuple[Connection, PackedProgram]:
         record, state_dir = self._record, self._directory.state_dir
         assert record.ranks is not None, "the run has ranks"
         client = WaitingClient(state_dir, PREPARE_TIMEOUT_S)
         client.send(calls.OpenRankSocket())
         program = pack_command(record)
         digest = bytes.fromhex(upload_program(client, program)["program"])
-        if note := program.shell_note(daemon_environment(state_dir)):
+        if note := credentials_note(program):
             print_stderr(f"note: {note}")
         options, without = record.ranks, tuple(record.job_options.get("without", ()))
         counts = options.ranks, options.ranks_min, options.restarts_max
         daemon = Connection(os.fsencode(state_dir))
         daemon.send(protocol.Submit(record.id, digest, *counts, options.is_fastest, without))
-        return daemon, program.layout
+        return daemon, program
 
     def _receive(self, daemon: Connection) -> protocol.LocalMessage:
         """Wait for the daemon's next message, and meanwhile report the exit of rank 0."""
         while True:
             rank = self._rank
-            if rank and not rank.is_reported and (status := rank.process.poll()) is not None:
-                rank.is_reported, self.rank_status = True, status
+            if (
+                rank
+                and not rank.files.has_rank_0_exited
+                and (status := rank.process.poll()) is not None
+            ):
+                rank.files.has_rank_0_exited, self.rank_status = True, status
                 daemon.send(protocol.Exited(rank.restarts, status))
             if select.select([daemon.socket], [], [], _POLL_S)[0]:
                 return daemon.receive()
 
     def _handle(
-        self, message: protocol.LocalMessage, daemon: Connection, layout: FileLayout
+        self, message: protocol.LocalMessage, daemon: Connection, program: PackedProgram
     ) -> None:
         match message:
             case protocol.RankSettings():
                 print_stderr(_start_text(message))
-                self._rank, self.rank_status = _RankZero(self._directory, message, layout), 0
+                self._rank, self.rank_status = _RankZero(self._directory, message, program), 0
             case protocol.StopRank():
                 self._end_rank()
             case protocol.FileCall(number, rank, payload) if self._rank is not None:

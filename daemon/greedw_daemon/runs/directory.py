@@ -51,6 +51,9 @@ _LOCK_WAIT_S: Final = 0.5
 _TERMINATE_S: Final = 5.0
 """Time that a script gets to exit after each signal."""
 
+RANK_EXIT_S: Final = 20.0
+"""Further time for rank 0, whose handler for SIGTERM may save a checkpoint."""
+
 _START_S_MAX: Final = 60.0
 """Age below which a run is not deleted: its command may not have taken the lock yet."""
 
@@ -320,6 +323,8 @@ class RunDirectory:
         with contextlib.suppress(OSError):  # the run then counts as interrupted
             self.set_stopped(is_stopped=True)
         process, started_s = 0, time.monotonic()
+        with contextlib.suppress(OSError, MalformedMessageError):
+            started_s += RANK_EXIT_S if self.read().ranks else 0
         while self.is_running():
             elapsed_s = time.monotonic() - started_s
             with contextlib.suppress(OSError, ValueError):  # the process is starting or exiting

@@ -8,7 +8,7 @@ import os
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
 from pathlib import Path
 from typing import Any, Final
@@ -31,24 +31,32 @@ export PYTHONPATH={startup}"${{PYTHONPATH:+:$PYTHONPATH}}"
 set -f; IFS=:; _rest=
 for _entry in $PATH; do [ "$_entry" -ef {wrappers} ] || _rest=${{_rest:+$_rest:}}$_entry; done
 _found=$(PATH=$_rest; command -v {name})
-if [ -z "$_found" ] || [ "${{_found%/*}}" -ef {base} ]; then exec {python} "$@"; fi
+if [ -z "$_found" ] || [ "${{_found%/*}}" -ef {base} ]; then exec {own} "$@"; fi
 PATH=$_rest exec "$_found" "$@"
 """
-"""Looks Python up at each call, because a shell script may have activated another environment."""
+"""Looks its program up at each call, because a shell script may activate another environment."""
 
 
-def path_with_wrappers(execution: Path, environment: Mapping[str, str] | None = None) -> str:
-    """Return a ``PATH`` whose ``python`` has the hook even after ``PYTHONPATH=. python``."""
+def path_with_wrappers(
+    execution: Path,
+    environment: Mapping[str, str] | None = None,
+    console_scripts: Iterable[str] = (),
+) -> str:
+    """Return a ``PATH`` whose ``python`` has the hook even after ``PYTHONPATH=. python``.
+
+    The named console scripts need their own wrappers, because they start Python by its path.
+    """
     (wrappers := execution / "bin").mkdir(exist_ok=True)
     base_file = Path(sys.prefix, BASE_FILE)  # a job environment replaces its base
     base = os.fsdecode(base_file.read_bytes()) if base_file.is_file() else sys.executable
-    for name in ("python", "python3"):
+    programs = {name: [str(Path(base).with_name(name))] for name in console_scripts}
+    for name, script in {**programs, "python": [], "python3": []}.items():
         source = _WRAPPER.format(
-            name=name,
+            name=shlex.quote(name),
             startup=shlex.quote(_STARTUP_DIRECTORY),
             wrappers=shlex.quote(str(wrappers)),
             base=shlex.quote(os.path.dirname(base)),
-            python=shlex.quote(sys.executable),
+            own=shlex.join([sys.executable, *script]),
         )
         (wrappers / name).write_bytes(os.fsencode(source))
         (wrappers / name).chmod(0o700)

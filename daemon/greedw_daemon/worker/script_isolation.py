@@ -11,6 +11,7 @@ import shutil
 import site
 import sys
 import tempfile
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -69,15 +70,24 @@ def isolate_script(directory: Path) -> None:
     overlay_hooks.activate(overlay)
 
 
-def keep_own_gpu() -> None:
-    """Ignore a script's choice among the GPUs of another machine, unless it hides them all."""
+def gpu_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that select a GPU."""
+    return {name: environment[name] for name in _GPU_VARIABLES if name in environment}
+
+
+def keep_own_gpu(given: Mapping[str, str] = os.environ) -> None:
+    """Ignore a script's choice among the GPUs of another machine, unless it hides them all.
+
+    ``given`` has the variables with which the daemon has started the script's command.
+    """
     own: Any = type(os.environ)
-    kept = {name: os.environ.get(name, default) for name, default in _GPU_VARIABLES.items()}
+    kept = _GPU_VARIABLES | gpu_variables(given)
 
     def set_variable(variables: object, name: str, value: str) -> None:
         own.__setitem__(variables, name, value if value in {"", "-1"} else kept.get(name, value))
 
     os.environ.__class__ = type(own.__name__, (own,), {"__setitem__": set_variable})
+    os.environ.update(gpu_variables(given) | gpu_variables(os.environ))  # a shell's choice
 
 
 def _caches(origin: str) -> list[str]:

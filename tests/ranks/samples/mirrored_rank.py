@@ -112,6 +112,13 @@ def equal_samples():
     fit(DistributedDataParallel(torch.nn.Linear(8, 500)), 2)
 
 
+def scaled_loss():
+    model, scaler = DistributedDataParallel(network()), torch.amp.GradScaler("cpu")
+    for _ in range(2):
+        scaler.scale(model(torch.ones(8)).sum()).backward()
+    report(", ".join(one.partition("(")[0] for one in events if "all_reduce" in one))
+
+
 def sampler_with_local_rank():
     hooks.install(RankSettings(b"", "run", 1, ("a", "b")), print, print)
     torch.utils.data.DistributedSampler(range(8), 2, 1)

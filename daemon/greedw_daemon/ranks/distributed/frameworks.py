@@ -22,9 +22,16 @@ _CONNECTORS: Final = {
 }
 
 
-def adapt_frameworks(world_size: int, notify: Callable[[str], None]) -> None:
+def adapt_frameworks(
+    world_size: int, notify: Callable[[str], None], accelerate_defaults: str
+) -> None:
     """Change each framework when the script imports it."""
     after_import("accelerate.state", _adapt_accelerate)
+    if accelerate_defaults:  # for a program that calls the launcher as a library, as trl does
+        after_import(
+            "accelerate.commands.config.config_args",
+            lambda module: setattr(module, "default_config_file", accelerate_defaults),
+        )
     for name in _CONNECTORS:
         after_import(name, partial(_adapt_lightning, world_size, notify))
     for package in "lightning.fabric", "lightning_fabric":

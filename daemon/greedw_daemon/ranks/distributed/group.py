@@ -226,11 +226,13 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
             raise UnsupportedCallError(f"{name} in a group of only the ranks {list(self._ranks)}")
         if any(one.is_meta for one in inputs):
             return self._channel.submit(lambda: None)
+        label = self._guard.label_prefix() + name
         if len(self._ranks) > 1:
             self._guard.observe(name.partition("(")[0], outputs, inputs)
             for callback in self._channel.before_script_collective:
                 callback()
-        label = name if self._description == "default_pg" else f"{name} in group {self._name}"
+        if self._description != "default_pg":
+            label += f" in group {self._name}"
         if inputs:
             label += f" of {_describe(inputs)}"
         own_timeout = getattr(opts, "timeout", self._timeout)  # negative if it is not set

@@ -21,6 +21,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from greedw_daemon.ranks.distributed.channel import SumChannel, Tensor, torch
+from greedw_p2p.ranks.sums import SCALED_LABEL
 
 _WARM_UP_STEPS: Final = 20
 """An optimizer may take these steps without a process group, as in a search for the batch size."""
@@ -53,7 +54,7 @@ class TrainingGuard:
     """Watches the optimizers and collectives of a process, and sets ``SumChannel.is_sharded``."""
 
     def __init__(self, channel: SumChannel) -> None:
-        self.has_group = self._has_compared = False
+        self.has_group = self._has_compared = self._scales_loss = False
         self._channel = channel
         self._optimizers = WeakKeyDictionary[Any, _Progress]()
         self._models = WeakSet[Any]()
@@ -67,8 +68,17 @@ class TrainingGuard:
             optimizers.register_optimizer_step_post_hook(self._after_step)
             self._watch_ddp()
             self._watch_samplers()
+            self._watch_scalers()
             channel.on_lost = self._check_survival
             atexit.register(self._check_at_exit)
+
+    def label_prefix(self) -> str:
+        """Return the start of the next collective's label. Ranks must agree on loss scaling.
+
+        Only the first gradient has one, because ``join`` later sends zeros outside a backward pass.
+        """
+        is_first = not self._has_exchanged_in_backward and torch._C._current_graph_task_id() != -1
+        return SCALED_LABEL if is_first and self._scales_loss else ""
 
     def observe(self, name: str, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
         """Record a collective of the script among all ranks."""
@@ -110,6 +120,17 @@ class TrainingGuard:
                 self._channel.refuse(text, _LOCAL_RANK_HINT)
 
         torch.utils.data.DistributedSampler.__init__ = construct_checked
+
+    def _watch_scalers(self) -> None:
+        # Each enabled scaler calls this, whereas subclasses replace ``scale``.
+        initialize = torch.amp.GradScaler._lazy_init_scale_growth_tracker
+
+        @wraps(initialize)
+        def initialize_watched(*args: object) -> None:
+            self._scales_loss = True
+            initialize(*args)
+
+        torch.amp.GradScaler._lazy_init_scale_growth_tracker = initialize_watched
 
     def _watch_ddp(self) -> None:
         construct = torch.nn.parallel.DistributedDataParallel.__init__

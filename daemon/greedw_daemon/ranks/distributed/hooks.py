@@ -6,12 +6,13 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from functools import partial
+from functools import partial, wraps
 from typing import Any, NoReturn
 
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.distributed.frameworks import adapt_frameworks
 from greedw_daemon.ranks.distributed.launch_commands import PYTHON, parse_launcher
+from greedw_daemon.ranks.distributed.variables import rank_variables
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_p2p.errors import Exit
 from greedw_p2p.programs.import_hooks import after_import
@@ -21,10 +22,12 @@ def install(
     settings: RankSettings,
     before_collective: Callable[[], None],
     after_collective: Callable[[], None],
+    accelerate_defaults: str = "",
 ) -> None:
     """Make ``torch.distributed`` use the daemon. A launcher's process is replaced by its script.
 
     The collective thread calls the two functions around the sums of each collective.
+    ``accelerate_defaults`` replaces this machine's default configuration of Accelerate.
     """
 
     def adapt_torch(torch: Any) -> None:
@@ -44,16 +47,18 @@ def install(
 
             ddp_hook.install(sums)
 
-    _replace_launcher(settings)
+    _replace_launcher(settings, accelerate_defaults)
     after_import("torch", adapt_torch)
-    after_import("torch.distributed.launcher.api", _replace_agent)
-    adapt_frameworks(settings.world_size, partial(_notify, settings))
+    after_import("torch.distributed.launcher.api", partial(_replace_agent, settings))
+    after_import("torch.distributed.checkpoint.state_dict_saver", _save_synchronously)
+    adapt_frameworks(settings.world_size, partial(_notify, settings), accelerate_defaults)
 
 
 def _missing_part(torch: Any) -> str:
     """Return the name of a required part that this release of PyTorch lacks, or ""."""
     for path in (
         "accelerator",
+        "amp.GradScaler._lazy_init_scale_growth_tracker",
         "_C._current_graph_task_id",
         "distributed.distributed_c10d._new_process_group_helper",
         "distributed.distributed_c10d._world.pg_map",
@@ -66,14 +71,14 @@ def _missing_part(torch: Any) -> str:
     return ""
 
 
-def _replace_launcher(settings: RankSettings) -> None:
+def _replace_launcher(settings: RankSettings, accelerate_defaults: str) -> None:
     """Run a launcher's script as this one rank, since every rank starts the launcher."""
     try:
-        if (launch := parse_launcher([PYTHON, *sys.orig_argv[1:]])) is None:
+        if (launch := parse_launcher([PYTHON, *sys.orig_argv[1:]], accelerate_defaults)) is None:
             return
     except ValueError as error:
         _exit(settings, str(error))
-    for note in launch.notes:
+    for note in () if settings.rank else launch.notes:
         _notify(settings, note)
     if launch.ranks not in {0, settings.world_size}:
         _notify(
@@ -84,29 +89,44 @@ def _replace_launcher(settings: RankSettings) -> None:
     if launch.restarts_max > settings.restarts_max:
         _notify(settings, "the command's launcher restarts nothing; use greedw run --max-restarts")
     program = sys.executable if launch.words[0] == PYTHON else launch.words[0]
+    variables = os.environ | rank_variables(settings) | launch.variables
     try:
-        os.execvpe(program, [program, *launch.words[1:]], os.environ | launch.variables)  # noqa: S606
+        os.execvpe(program, [program, *launch.words[1:]], variables)  # noqa: S606
     except OSError as error:
         _exit(settings, f"rank {settings.rank} cannot start {program}: {error.strerror}")
 
 
-def _replace_agent(api: Any) -> None:
+def _replace_agent(settings: RankSettings, api: Any) -> None:
     """Do the same for a program that calls torchrun as a library."""
     import subprocess  # noqa: PLC0415 - most processes do not need it
 
     def run_as_rank(
         _config: object, entry: Callable[..., object] | str, arguments: Sequence[Any], **_: object
     ) -> dict[int, object]:
-        rank = int(os.environ["RANK"])
+        os.environ.update(rank_variables(settings))
         if not isinstance(entry, str):
-            return {rank: entry(*arguments)}
+            return {settings.rank: entry(*arguments)}
         words = [str(word).replace("${local_rank}", "0") for word in arguments]
         if status := subprocess.call([entry, *words]):  # noqa: S603
             # The launcher's traceback would displace the script's from the rank's last output.
             sys.exit(128 - status if status < 0 else status)
-        return {rank: None}
+        return {settings.rank: None}
 
     api.launch_agent = run_as_rank
+
+
+def _save_synchronously(saver: Any) -> None:
+    """Collectives have one order, in which the ranks would place a background save differently."""
+    start = saver.async_save
+
+    @wraps(start)
+    def save(*args: object, **options: object) -> object:
+        options.pop("async_checkpointer_type", None)  # a further process would need a rendezvous
+        started = start(*args, **options)
+        getattr(started, "upload_completion", started).exception()
+        return started
+
+    saver.async_save = save
 
 
 def _notify(settings: RankSettings, text: str) -> None:

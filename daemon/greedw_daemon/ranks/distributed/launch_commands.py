@@ -51,7 +51,6 @@ _OPTION_VARIABLES: Final = {
     "dynamo_mode": "ACCELERATE_DYNAMO_MODE",
     "fsdp_transformer_layer_cls_to_wrap": "FSDP_TRANSFORMER_CLS_TO_WRAP",
     "mixed_precision": "ACCELERATE_MIXED_PRECISION",
-    "num_cpu_threads_per_process": "OMP_NUM_THREADS",
 }
 _FSDP_DEFAULTS: Final = {
     "fsdp_activation_checkpointing": "false",
@@ -73,9 +72,10 @@ _FSDP_DEFAULTS: Final = {
 """The launcher's defaults, which differ from the library's. Each variable has its option's name."""
 
 _DEEPSPEED_ONLY: Final = ("gradient_accumulation_steps", "gradient_clipping")
+_THREADS: Final = ("num_cpu_threads_per_process",)
 _ACCELERATE_OPTIONS: Final = (
-    *_SHARED_OPTIONS, *_OPTION_VARIABLES, *_FSDP_DEFAULTS, *_DEEPSPEED_ONLY, "config_file",
-    "main_training_function", "num_processes",
+    *_SHARED_OPTIONS, *_OPTION_VARIABLES, *_FSDP_DEFAULTS, *_DEEPSPEED_ONLY, *_THREADS,
+    "config_file", "main_training_function", "num_processes",
 )  # fmt: skip
 _ACCELERATE_FLAGS: Final = (
     *_FLAG_VARIABLES, "downcast_bf16", "module", "multi_gpu", "no_python", "quiet", "same_network",
@@ -99,7 +99,14 @@ class Launch(NamedTuple):
     notes: tuple[str, ...]
 
 
-def parse_launcher(words: Sequence[str]) -> Launch | None:
+def accelerate_defaults_path() -> str:
+    """Return the file that ``accelerate config`` writes for this user."""
+    cache = os.path.join(os.environ.get("XDG_CACHE_HOME", "~/.cache"), "huggingface")
+    home = os.path.expanduser(os.environ.get("HF_HOME", cache))
+    return os.path.join(home, "accelerate", "default_config.yaml")
+
+
+def parse_launcher(words: Sequence[str], accelerate_defaults: str = "") -> Launch | None:
     """Interpret a command line, or return None if it starts no launcher.
 
     Raises:
@@ -108,10 +115,11 @@ def parse_launcher(words: Sequence[str]) -> Launch | None:
     program, rest = _program_of(list(words))
     if program in _TORCHRUN:
         return _parse_torchrun(program, rest)
+    default = accelerate_defaults or accelerate_defaults_path()
     if program in _ACCELERATE and rest[:1] == ["launch"]:
-        return _parse_accelerate(rest[1:])
+        return _parse_accelerate(rest[1:], default)
     if program in _ACCELERATE_LAUNCH:
-        return _parse_accelerate(rest)
+        return _parse_accelerate(rest, default)
     if program == "deepspeed":
         raise ValueError("greedw does not support the deepspeed launcher. Use torchrun with DDP")
     return None
@@ -173,6 +181,7 @@ def _notes(options: dict[str, str]) -> Iterator[str]:
     for names, reason in (
         (_PLACEMENT, "one greedw run places, starts and connects all ranks"),
         (_OUTPUT, "greedw records the ranks' output"),
+        (_THREADS, "each daemon sets the threads of its ranks"),
         (_DEEPSPEED_ONLY, "accelerate launch passes that only to DeepSpeed"),
     ):
         if given := [f"--{name}" for name in names if name in options]:
@@ -202,12 +211,9 @@ def _parse_torchrun(launcher: str, words: list[str]) -> Launch:
     return Launch(_command(options, script), ranks, restarts, {}, tuple(notes))
 
 
-def _parse_accelerate(words: list[str]) -> Launch:
+def _parse_accelerate(words: list[str], default: str) -> Launch:
     options, script = _split("accelerate launch", words, _ACCELERATE_OPTIONS, _ACCELERATE_FLAGS)
     notes = list(_notes(options))
-    cache = os.path.join(os.environ.get("XDG_CACHE_HOME", "~/.cache"), "huggingface")
-    home = os.path.expanduser(os.environ.get("HF_HOME", cache))
-    default = os.path.join(home, "accelerate", "default_config.yaml")
     if "config_file" in options:
         options = _configured_options(options["config_file"], options) | options
     elif os.path.isfile(default) and "cpu" not in options:

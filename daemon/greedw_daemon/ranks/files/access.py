@@ -106,6 +106,12 @@ class Access:
             return OUTSIDE
         return PRIVATE if self._is_private(path) else ""
 
+    def is_sharable(self, path: str) -> bool:
+        """Return whether a path exists, and is neither hidden nor a possible credential."""
+        if not os.path.exists(path) or is_general_directory(Path(path)):
+            return False
+        return not (self._is_private(path) or is_credential(path, self._paths.inner(path), MIB))
+
     def is_used(self, path: str) -> bool:
         """Return whether waiting for rank 0 would not change the access to a path."""
         return path in self._used

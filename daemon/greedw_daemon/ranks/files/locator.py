@@ -21,6 +21,9 @@ from greedw_p2p.shipping.file_layout import is_below, is_within, replace_prefix
 _WAIT_S: Final = 30.0
 """Time for rank 0 to use a path too, before an operation is refused."""
 
+_EXISTING_WAIT_S: Final = 600.0
+"""The same for a path that only the user's machine has, so that the result would differ."""
+
 _OPTIONAL_WAITS_S: Final = 10.0
 """Total time of such waits for the operations that can use this machine's own files instead."""
 
@@ -35,6 +38,9 @@ class Locator:
         self.lock: Final = threading.Condition()
         self.local_outputs: Final[set[str]] = set()
         """The paths in the temporary directory that only this rank has written."""
+
+        self.withheld = ""
+        """The last path that this rank could not find, although the user's machine has it."""
 
         self._mirror, self._shared, self._temporary = mirror, set(shared), set[str]()
         self._homes = {os.path.expanduser("~"): home} | {one: one for one in (home, *self._shared)}
@@ -96,18 +102,23 @@ class Locator:
 
     def _admit(self, given: str, path: str, use: Use) -> bool:
         """Return whether rank 0 uses a path too. If not, this machine's own file must suffice."""
-        if use is Use.IMPORT or is_below(given, self.local_outputs):
-            return False
         is_in_mirror = given != original(given)
         is_temporary = is_below(given, self._temporary_roots) and not is_in_mirror
         is_present = not is_in_mirror and os.path.exists(given)
+        is_discarded = is_temporary and is_present and use in {Use.REMOVE, Use.MOVE}
+        if use is Use.IMPORT or is_discarded or is_below(given, self.local_outputs):
+            return False
+        if use in {Use.TEST, *_READS} and not is_present and self._mirror.refresh(path).is_withheld:
+            if problem := self._wait(path, use, _EXISTING_WAIT_S):
+                self.withheld = path
+                if use is not Use.TEST:
+                    raise OSError(errno.ENOENT, problem)
+            return not problem
         if use is Use.TEST or (is_present and use in {*_READS, Use.MAKE_DIRECTORY}):
             started_s = time.monotonic()
             is_shared = self._optional_s > 0 and not self._wait(path, use, self._optional_s)
             self._optional_s -= 0 if is_shared else time.monotonic() - started_s
             return is_shared
-        if is_temporary and is_present and use in {Use.REMOVE, Use.MOVE}:
-            return False
         if not (problem := self._wait(path, use, _WAIT_S)):
             self._shared.update([path] * (use >= Use.UPDATE))
             return True

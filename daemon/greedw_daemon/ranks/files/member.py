@@ -25,7 +25,7 @@ from greedw_daemon.ranks.files.environment import kill_command
 from greedw_daemon.ranks.files.locator import Locator
 from greedw_daemon.ranks.files.member_command import MemberCommand
 from greedw_daemon.ranks.files.mirror import Mirror
-from greedw_daemon.ranks.files.paths import original, socket_path
+from greedw_daemon.ranks.files.paths import socket_path
 from greedw_daemon.ranks.files.records import Location, Use, receive_frame, send_frame
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.ranks.protocol import RankSettings
@@ -102,13 +102,12 @@ class _Member:
     def _locate(self, path: str, use: Use) -> Location:
         try:
             return self._locator.locate(path, use)
-        except OSError as error:
-            # Many data sets skip an unreadable sample, and the user sees only rank 0's output.
-            if use is Use.READ and error.strerror == OUTSIDE and not self._has_reported_refusal:
+        finally:
+            # Many data sets skip a missing sample, and the user sees only rank 0's output.
+            if self._locator.withheld and not self._has_reported_refusal:
                 self._has_reported_refusal = True
-                text = f"warning: rank {self._settings.rank} cannot read {original(path)}"
+                text = f"warning: rank {self._settings.rank} cannot read {self._locator.withheld}"
                 self._daemon.notify(_printable(f"{text}: {OUTSIDE}"))
-            raise
 
     def _exchange(self) -> None:
         while True:

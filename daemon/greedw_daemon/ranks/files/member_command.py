@@ -99,7 +99,10 @@ class MemberCommand:
         layout = self._layout
         modules = {module: self._place(name) for module, name in layout.modules.items()}
         import_path = tuple(map(self._place, (*layout.import_path, METADATA_DIRECTORY.encode())))
-        hook = HookSettings(settings, layout.shared, modules, import_path)
+        defaults = self._scratch / "default_config.yaml"
+        if self._command.accelerate_defaults:
+            defaults.write_bytes(self._command.accelerate_defaults)
+        hook = HookSettings(settings, layout.shared, modules, import_path, bytes(defaults))
         variables = rank_environment(settings, variables, self._scratch, hook)
         for name, source in self._command.console_scripts.items():
             self._console_script(name).write_bytes(b"#!/usr/bin/env python\n" + source)

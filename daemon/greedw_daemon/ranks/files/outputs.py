@@ -2,16 +2,22 @@
 
 A rank's file has a *mark*: the fraction of its modification time is a hash of the rank, the size
 and the seconds. The mark survives renaming and later runs, and any other writer destroys it.
+
+An unmarked file whose name contains a rank's number is that rank's part of an older checkpoint, as
+torchrun has written it. The rank replaces it, because rank 0 replaces the other parts. The older
+version stays under another name.
 """
 
 import errno
 import filecmp
 import itertools
 import os
+import re
 import secrets
 import shutil
 import time
 import zlib
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -33,6 +39,7 @@ class Outputs:
         self.copies: Final[dict[str, set[str]]] = {}
         """The files with a rank in their name, by the path that the ranks have written."""
 
+        self._backups: list[str] = []
         self._scratch = Path()
         self._received: dict[int, tuple[str, int]] = {}
         self._owners: dict[str, int] = {}
@@ -77,13 +84,19 @@ class Outputs:
                     if target != path:
                         Path(target).unlink(missing_ok=True)
                     return OriginReply(is_current=True)
-        present = status_of(target)
+        is_older_part = is_later and target != path and self._is_part_of(rank, path)
+        present = None if is_older_part else status_of(target)
         kept = request.kept if present and present.st_size == request.kept else 0
         self.write(rank, path, WriteChunk(b"", 0, b""))
         if kept + (received := self._received[rank][1]) + len(request.tail) != request.size:
             return OriginReply(has_more=True, size=kept)
         self.write(rank, path, WriteChunk(b"", received, request.tail))
         self.make_directory(rank, os.path.dirname(path))
+        if is_older_part:
+            self._backups.append(
+                next(n for n in _numbered(f"{path}.old") if not os.path.lexists(n))
+            )
+            os.rename(target := path, self._backups[-1])
         if kept:
             with open(target, "ab") as file, self._staged(rank).open("rb") as added:
                 shutil.copyfileobj(added, file)
@@ -125,22 +138,30 @@ class Outputs:
                     os.unlink(copy)
 
     def notes(self) -> list[str]:
-        """Return a note on the files that have a rank in their name."""
+        """Return notes on the files that have been stored under another name."""
         kept = sorted(filter(os.path.exists, itertools.chain(*self.copies.values())))
         text = (
             "other ranks have written to files that belong to rank 0, to another rank or to you. "
             "Those files lack their changes, which are in "
         )
-        return [text + format_names(kept)] if kept else []
+        backups = list(filter(os.path.exists, self._backups))
+        replaced = (
+            "other ranks have replaced their files of an earlier training, which are kept as "
+        )
+        notes = (text, kept), (replaced, backups)
+        return [start + format_names(names) for start, names in notes if names]
 
     def _staged(self, rank: int) -> Path:
         return self._scratch / f"upload-{rank}"
 
     def _target(self, rank: int, path: str) -> str:
         # The rank follows the suffix, so that a pattern such as *.pt does not match the copy.
-        copies = (f"{path}.rank{rank}" + f"-{n}" * (n > 1) for n in itertools.count(1))
-        names = itertools.chain([path], copies)
+        names = itertools.chain([path], _numbered(f"{path}.rank{rank}"))
         return next(one for one in names if not os.path.lexists(one) or self._is_own(rank, one))
+
+    def _is_part_of(self, rank: int, path: str) -> bool:
+        numbers = map(int, re.findall(r"[0-9]+", os.path.basename(path)))
+        return rank in numbers and path not in self.access.written and not os.path.islink(path)
 
     def _is_own(self, rank: int, path: str) -> bool:
         if path in self.access.written or os.path.islink(path) or not os.path.isfile(path):
@@ -167,6 +188,10 @@ class Outputs:
             link.parent.mkdir(exist_ok=True)
             link.symlink_to(copy)
             self._replacements[key] = copy
+
+
+def _numbered(name: str) -> Iterator[str]:
+    return (name + f"-{n}" * (n > 1) for n in itertools.count(1))
 
 
 def _marked_ns(rank: int, size: int, seconds: int) -> int:

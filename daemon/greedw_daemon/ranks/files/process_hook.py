@@ -60,14 +60,15 @@ class _RankProcess:
 
     def start(self) -> None:
         pass_to_children(self._scratch, HOOK_MODULE)
-        hooks.install(self._settings.rank, self._before_collective, self._collectives.end)
+        keep_own_gpu(self._settings.gpu_variables)
+        defaults = os.fsdecode(self._settings.accelerate_defaults)
+        hooks.install(self._settings.rank, self._before_collective, self._collectives.end, defaults)
         if self._settings.rank.world_size == 1:
             return
         file_hooks = FileHooks(self._locate)
         file_hooks.install()
         sys.addaudithook(self._on_event)
         if self._rank:
-            keep_own_gpu()
             os.register_at_fork(after_in_child=self._disconnect)
             sys.path.extend(map(os.fsdecode, self._settings.import_path))
             finders: Any = sys.meta_path

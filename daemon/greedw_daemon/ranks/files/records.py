@@ -19,7 +19,8 @@ _Count = Annotated[int, msgspec.Meta(ge=0, le=2**60)]
 class RankCommand(Record, frozen=True):
     """A program's ``SCRIPT_FILE``. The command's words are the arguments of its launch settings.
 
-    ``versions`` has the ``version_of`` each file that is sent.
+    ``versions`` has the ``version_of`` each file that is sent. ``accelerate_defaults`` is the
+    user's default configuration of Accelerate, or empty.
     """
 
     is_python: bool
@@ -28,15 +29,24 @@ class RankCommand(Record, frozen=True):
     shell_scripts: tuple[bytes, ...]
     home: bytes
     versions: bytes
+    accelerate_defaults: bytes
 
 
 class HookSettings(Record, frozen=True):
-    """The settings of a rank's processes. The last two are as in ``FileLayout``, but absolute."""
+    """The settings of a rank's processes.
+
+    Attributes:
+        modules: as in ``FileLayout``, but with absolute paths; likewise ``import_path``.
+        accelerate_defaults: on a member, the place for the user's configuration of Accelerate.
+        gpu_variables: the variables that select the rank's GPU, before a shell can change them.
+    """
 
     rank: RankSettings
     shared: tuple[bytes, ...] = ()
     modules: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
     import_path: tuple[bytes, ...] = ()
+    accelerate_defaults: bytes = b""
+    gpu_variables: dict[str, str] = msgspec.field(default_factory=dict[str, str])
 
 
 class Use(IntEnum):
@@ -161,6 +171,7 @@ class OriginReply(Record, frozen=True):
         entries: by name for ``List``, and otherwise by path. None stands for a missing one.
         problem: the text of an error, or for ``Changes`` the reason why the path is not shared.
         is_pending: rank 0 has neither used the path nor reached the next collective.
+        is_withheld: the path exists, and would be shared if rank 0 used it.
         is_aside: the file has been stored under a name with the rank.
         is_current: readers of the path get the delivered content.
     """
@@ -173,6 +184,7 @@ class OriginReply(Record, frozen=True):
     size: int = 0
     inode: int = 0
     is_pending: bool = False
+    is_withheld: bool = False
     is_aside: bool = False
     is_current: bool = False
     errno: int = 0

@@ -52,6 +52,7 @@ class OriginServer:
     """The origin of the shared disk, for one start of a run. ``scratch`` is that of rank 0."""
 
     def __init__(self, layout: FileLayout, scratch: Path) -> None:
+        self.has_rank_0_exited = False
         self._scratch, self._outputs = scratch.absolute(), _outputs_of(pack(layout))
         self._outputs.start(self._scratch)
         self._access, self._watcher = self._outputs.access, DirectoryWatcher()
@@ -95,11 +96,14 @@ class OriginServer:
                 return self._change(rank, path, request)  # rank 0 cannot begin to write meanwhile
         match request:
             case records.Changes():
+                problem = self._access.refusal(path)
+                is_behind = begun <= request.collectives and not self.has_rank_0_exited
                 return OriginReply(
                     self._page(self._unreported[rank], ""),
                     has_more=bool(self._unreported[rank]),
-                    is_pending=begun <= request.collectives and not self._access.is_used(path),
-                    problem=self._access.refusal(path).encode(),
+                    is_pending=is_behind and not self._access.is_used(path),
+                    is_withheld=bool(problem) and self._access.is_sharable(path),
+                    problem=problem.encode(),
                 )
             case records.List():
                 return self._list(rank, path, is_first=request.is_first)
