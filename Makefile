@@ -3,7 +3,7 @@
 
 PYTHON ?= python3
 
-.PHONY: check docs format lint types imports test slow release determinism simulation mutants fuzz oldest pretrained tutorial services demo
+.PHONY: check docs format lint types imports test slow release determinism simulation mutants fuzz oldest newest pretrained paged tutorial services demo
 
 check: lint types imports docs
 
@@ -65,9 +65,19 @@ oldest:
 		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate --with trl \
 		python -m pytest -m "slow or not slow" tests/scripts tests/ranks --ignore-glob '*/test_device*'
 
+# The newest release that docs/ranks.md names, because ranks wrap private functions of PyTorch.
+newest:
+	$(PYTHON) -m uv run --isolated --no-project --with-editable '.[test]' --with torch==2.14.1 \
+		--with accelerate --with lightning --with transformers --with pyarrow \
+		python -m pytest -m "slow or not slow" tests/ranks
+
 # Half precision on the test device, with a model of 135 million parameters, which it downloads.
 pretrained:
 	$(PYTHON) -m pytest -s tests/scripts/pretrained_devices.py
+
+# It needs bitsandbytes.
+paged:
+	$(PYTHON) -m pytest tests/scripts/paged_optimizers.py
 
 tutorial:
 	$(PYTHON) -m pytest -s tests/shell/three_commands.py

@@ -87,7 +87,7 @@ def secret_of(state_dir: Path) -> str:
     if not (state_dir / IDENTITY).exists():
         raise DaemonError(
             f"there is no node in {state_dir} yet",
-            hint=f"start it: greedwd --state-dir {state_dir}",
+            hint=f"start it: greedw up --state-dir {state_dir}",
             exit_code=Exit.NOT_RUNNING,
         )
     with open_private(state_dir / SECRET_FILE) as file:

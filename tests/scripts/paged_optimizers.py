@@ -1,6 +1,6 @@
 """The paged optimizers of bitsandbytes on the test device, compared with python.
 
-It is no dependency of the tests: ``pip install bitsandbytes``, and give pytest this file's path.
+It is no dependency of the tests: ``pip install bitsandbytes``, and run ``make paged``.
 """
 
 import shutil

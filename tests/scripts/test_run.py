@@ -276,3 +276,39 @@ def test_further_jobs_take_over_changed_and_later_trainings(project, greedw, pai
 @pytest.mark.usefixtures("fork_scripts")
 def test_composed_script_has_pythons_result(greedw, pair, seed):
     compare_composed(greedw, pair, "loop", *composition(seed))
+
+
+DIFFERING = """
+import os, sys, torch, greedw
+
+def differs(name):
+    return "GREEDW_MEMBER" in os.environ and sys.argv[1] == name
+
+torch.manual_seed(0)
+model, samples = torch.nn.Linear(4, 1), torch.randn(32 + differs("length"), 4) + differs("samples")
+model.weight.data += differs("weights")
+optimizer = torch.optim.SGD(model.parameters(), 0.01 + differs("rate"))
+loader, offset = torch.utils.data.DataLoader(samples, 8), differs("loss")
+loss = lambda model, batch: model(batch).square().mean() + offset
+for step in greedw.train(model, loader, optimizer, loss, epochs=1):
+    print(step.number)
+"""
+
+
+@pytest.mark.parametrize(
+    ("difference", "reason"),
+    [
+        ("length", "its number of samples is 33 instead of 32"),
+        ("samples", "its samples differ"),
+        ("weights", "its initial weights differ"),
+        ("rate", "its learning rate or another optimizer setting differs"),
+        ("loss", "the loss of a batch is"),
+    ],
+)
+@pytest.mark.usefixtures("fork_scripts")
+def test_script_that_sets_up_another_training_on_members_is_refused(run, difference, reason):
+    Path("train.py").write_text(DIFFERING)
+    done = run("train.py", difference)
+
+    assert (done.code, done.out) == (1, ""), done
+    assert reason in " ".join(done.err.split())

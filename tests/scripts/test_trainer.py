@@ -72,6 +72,29 @@ def test_callback_that_changes_the_gradient_is_refused_unless_checks_are_ignored
     assert "warning: greedw's first gradient differs" in done.err
 
 
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ("trainer.args.auto_find_batch_size = True", "auto_find_batch_size is not supported"),
+        ("trainer.args.deepspeed = 'zero.json'", "deepspeed is not supported"),
+        ("trainer.args._n_gpu = 2", "would use several GPUs"),
+        ("trainer.__class__ = type('GRPOTrainer', (Trainer,), {})", "uses GRPOTrainer"),
+    ],
+)
+@pytest.mark.usefixtures("fork_scripts")
+def test_unsupported_trainer_is_refused_with_the_command_for_ranks(greedw, pair, change, reason):
+    Path("train.py").write_text(
+        "import torch\nfrom transformers import Trainer, TrainingArguments\n"
+        "trainer = Trainer(torch.nn.Linear(1, 1), TrainingArguments('out'), train_dataset=[{}])\n"
+        f"{change}\ntrainer.train()"
+    )
+    done = greedw("run", "--state-dir", pair.first.state_dir, "train.py", limit_s=WAIT_S)
+
+    assert done.code == 1, done
+    assert reason in done.err
+    assert "If it runs under torchrun: greedw run --ranks all train.py" in done.err
+
+
 @pytest.mark.usefixtures("fork_scripts")
 def test_further_job_takes_over_a_training_that_a_callback_has_changed(greedw, pair):
     features = "accumulation", "unfreezing", "data-attribute", "moments-reset"

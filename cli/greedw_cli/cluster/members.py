@@ -37,8 +37,8 @@ ProgramsOption = Annotated[
         "--programs/--no-programs",
         show_default=False,
         help=(
-            "Whether programs started by other members may run on this machine. Default: no; on a "
-            "terminal, up and join ask."
+            "Whether programs started by other members may run on this machine. Default: yes on "
+            "hosts that up sets up through ssh. Elsewhere no, but up and join ask on a terminal."
         ),
     ),
 ]

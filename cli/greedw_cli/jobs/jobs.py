@@ -67,7 +67,7 @@ Without = Annotated[
         "--without",
         metavar="NODE",
         show_default=False,
-        help="Exclude a member from this job; may be repeated. The others must form a quorum.",
+        help="Exclude a member from this job; may be repeated.",
     ),
 ]
 Detach = Annotated[

@@ -61,7 +61,7 @@ Extra = Annotated[
         help=(
             "Also send this file or directory, which is inside the program's directory. Modules "
             "that the program imports from there, and files that it opens with Python, are sent "
-            "automatically. May be repeated."
+            "automatically. With --ranks, a directory may be anywhere. May be repeated."
         ),
     ),
 ]

@@ -239,7 +239,7 @@ def follow(
                 raise
             raise DaemonError(
                 "the daemon on this machine has stopped; the job is left to the other members",
-                hint="greedw status on one of them shows it; start greedwd here to rejoin",
+                hint="greedw status on one of them shows it; greedw up here rejoins",
                 exit_code=Exit.NOT_RUNNING,
             ) from error
         members = status.members

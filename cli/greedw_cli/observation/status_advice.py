@@ -17,7 +17,7 @@ NAMED_MAX: Final = 8
 
 _DIVERGED_ADVICE: Final = (
     "choose which history to keep, and run greedw invite on a machine that has it; on each "
-    "machine with the other history, run greedw leave, then greedw join TOKEN"
+    "machine with the other history, run greedw leave, then greedw up TOKEN"
 )
 
 

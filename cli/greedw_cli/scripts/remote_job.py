@@ -332,7 +332,7 @@ class RemoteJob:
         if not node.has_cluster:
             self.is_abandoned = True
             raise DaemonError(
-                "this machine has left the cluster", hint="greedw join TOKEN joins it again"
+                "this machine has left the cluster", hint="greedw up TOKEN joins it again"
             )
         job, run = self._job_in(node), node.run_named(self._run)
         if job is not None and job.state is not JobStage.INTERRUPTED and job.steps_done < step:

@@ -60,7 +60,7 @@ def run(
     attach: Annotated[
         str | None,
         typer.Option(
-            metavar="JOB",
+            metavar="RUN",
             show_default=False,
             help=(
                 "Show the output of an earlier run, given its id or a prefix. If its script has "
@@ -106,7 +106,7 @@ def run(
     """Run a training script as python would, with the cluster computing its steps.
 
     The script may use transformers.Trainer, Lightning's Trainer.fit, or greedw.train. With --ranks,
-    it may be any script that runs under torchrun. It keeps running after Ctrl-C or a closed
+    it may be a data-parallel script for torchrun. It keeps running after Ctrl-C or a closed
     terminal; greedw stop ends it. In a Slurm job, the job's tasks form a temporary cluster.
     """
     directory = chosen_state_dir(context, state_dir)

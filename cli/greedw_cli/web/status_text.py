@@ -196,10 +196,9 @@ def next_steps(node: NodeDetails, *, has_checkpoint: bool = True) -> list[NextSt
         return []
     if job is None:
         return [
-            NextStep("Train a built-in model", "greedw train mnist-2nn"),
-            NextStep("Train your own model", "greedw train model.py"),
-            NextStep("Invite a machine", "greedw invite"),
-            NextStep("Then, on that machine", "greedw join TOKEN"),
+            NextStep("Add a machine through SSH", "greedw up HOST"),
+            NextStep("Train your script", "greedw run train.py"),
+            NextStep("Or try a built-in model", "greedw train mnist-2nn"),
         ]
     if (run := run_of_newest_job(node)) is not None and job.state.has_ended:
         return _run_steps(run)

@@ -103,8 +103,10 @@ class DashboardView:
         node = read_status(self._client)
         if not node.has_cluster:
             steps = [
-                NextStep("Create a cluster", "greedw init"),
-                NextStep("Or join one, with a token from greedw invite", "greedw join TOKEN"),
+                NextStep("Create a cluster", "greedw up"),
+                NextStep(
+                    "Or join one, with the token that greedw up prints there", "greedw up TOKEN"
+                ),
             ]
             no_cluster = headline("new", "This node is not in a cluster yet.")
             return {"headline": no_cluster, "steps": steps, "version": node.version}

@@ -153,7 +153,7 @@ class JobOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     without: Annotated[
         ExcludedMembers,
         JobOption(
-            "Exclude a member from this job; may be repeated. The others must form a quorum.",
+            "Exclude a member from this job; may be repeated.",
             metavar="NODE",
             for_scripts=True,
             example='member names: ["lab-2"]',

@@ -446,6 +446,6 @@ def resolve_excluded_nodes(
     too_few = "" if config is None else exclusion_error(config, excluded, lambda node: names[node])
     if too_few:
         raise DaemonError(
-            too_few, hint="add machines with greedw invite", exit_code=Exit.WRONG_USAGE
+            too_few, hint="add machines with greedw up HOST", exit_code=Exit.WRONG_USAGE
         )
     return tuple(sorted(excluded))

@@ -94,7 +94,7 @@ class TickLoop:
         status = None if runtime is None else runtime.status()
         self._metrics.update(status)
         if status is None:
-            self._notifier.status("not in a cluster yet: greedw init, or greedw join TOKEN")
+            self._notifier.status("not in a cluster yet: greedw up, or greedw up TOKEN")
         else:
             self._notifier.status(status_line(status))
 
