@@ -1,13 +1,13 @@
 """Five daemons train one model through crashes, partitions and stalls without losing work.
 
-All tests share one job. The last test stops it and checks that all replicas are identical and that
-every sample was counted once.
+All tests share one job. Its fixture finally stops it, and checks that all replicas are identical
+and that every sample was counted once.
 """
 
 import re
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -65,8 +65,10 @@ def two_commits(daemon: DaemonProcess, known: int, after_s: float) -> list[Logge
 
 
 @pytest.fixture(scope="module")
-def scenario(networked: Callable[..., LocalCluster]) -> FaultScenario:
-    return FaultScenario.start(networked(*NAMES))
+def scenario(networked: Callable[..., LocalCluster], greedw) -> Iterator[FaultScenario]:
+    scenario = FaultScenario.start(networked(*NAMES))
+    yield scenario
+    scenario.stop_and_verify(greedw)
 
 
 @pytest.mark.slow
@@ -128,10 +130,3 @@ def test_node_stalled_for_ten_seconds_does_not_block_training_and_catches_up(
     victim.thaw()
     scenario.wait_until_training(NAMES)
     assert victim.status()["incarnation"] == incarnation
-
-
-@pytest.mark.slow
-def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
-    scenario: FaultScenario, greedw: Run
-) -> None:
-    scenario.stop_and_verify(greedw)

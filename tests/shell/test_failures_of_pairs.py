@@ -2,7 +2,7 @@
 
 import re
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -17,8 +17,10 @@ Run = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def pair(networked: Callable[..., LocalCluster]) -> FaultScenario:
-    return FaultScenario.start(networked("a", "b"))
+def pair(networked: Callable[..., LocalCluster], greedw) -> Iterator[FaultScenario]:
+    scenario = FaultScenario.start(networked("a", "b"))
+    yield scenario
+    scenario.stop_and_verify(greedw)
 
 
 def frozen_text(pair: FaultScenario, greedw: Run) -> str:
@@ -63,9 +65,3 @@ def test_newer_member_resumes_from_its_round_after_the_oldest_restarts(
     pair.wait_until_training("ab")
     assert pair.job.round_at(oldest) > rounds
     assert pair.job.round_at(newer) > rounds
-
-
-def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
-    pair: FaultScenario, greedw: Run
-) -> None:
-    pair.stop_and_verify(greedw)

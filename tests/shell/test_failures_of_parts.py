@@ -3,7 +3,7 @@
 import re
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -27,12 +27,13 @@ Run = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def three(networked: Callable[..., LocalCluster]) -> FaultScenario:
+def three(networked: Callable[..., LocalCluster], greedw) -> Iterator[FaultScenario]:
     scenario = FaultScenario.start(
         networked(*MEMBERS, "d", members=MEMBERS), MEMBERS, mbit=FAST_MBIT
     )
     scenario.cluster.network.limit("d", FAST_MBIT / 10)
-    return scenario
+    yield scenario
+    scenario.stop_and_verify(greedw)
 
 
 def test_joiner_on_a_slow_link_is_admitted_while_another_members_worker_is_stalled(
@@ -102,9 +103,3 @@ def test_killed_worker_is_replaced_and_no_member_is_lost(three: FaultScenario) -
         "c's share",
     )
     three.wait_until_training([*MEMBERS, "d"])
-
-
-def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
-    three: FaultScenario, greedw: Run
-) -> None:
-    three.stop_and_verify(greedw)

@@ -1,6 +1,6 @@
 """Recovery from disk after all machines lose power, or after a quorum is lost permanently."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -13,8 +13,10 @@ Run = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def three(networked: Callable[..., LocalCluster]) -> FaultScenario:
-    return FaultScenario.start(networked("a", "b", "c"))
+def three(networked: Callable[..., LocalCluster], greedw) -> Iterator[FaultScenario]:
+    scenario = FaultScenario.start(networked("a", "b", "c"))
+    yield scenario
+    scenario.stop_and_verify(greedw)
 
 
 @pytest.mark.slow
@@ -58,10 +60,3 @@ def test_recover_force_continues_without_a_quorum_and_readmits_returning_members
     assert three.job.round_at(survivor) >= rounds
     three.cluster.start("a", "b")
     three.wait_until_training("abc")
-
-
-@pytest.mark.slow
-def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
-    three: FaultScenario, greedw: Run
-) -> None:
-    three.stop_and_verify(greedw)

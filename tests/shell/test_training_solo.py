@@ -1,8 +1,7 @@
 """Single-node mode on three daemons with slow links: training survives the trainer's failure."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
 
 import pytest
 
@@ -18,12 +17,14 @@ SLOW_MBIT = 40.0
 
 
 @pytest.fixture(scope="module")
-def three(networked: Callable[..., LocalCluster]) -> FaultScenario:
+def three(networked: Callable[..., LocalCluster], greedw) -> Iterator[FaultScenario]:
     cluster = networked("a", "b", "c", members="ab", slowdown={"a": 12, "b": 12, "c": 3})
     for name in cluster.daemons:
         cluster.network.limit(name, SLOW_MBIT)
     request = {"batch": 256, "learning_rate": 0.1, "epochs": 1_000_000, "together": False}
-    return FaultScenario(cluster, Training.start(cluster, cluster.first, **request))
+    scenario = FaultScenario(cluster, Training.start(cluster, cluster.first, **request))
+    yield scenario
+    scenario.stop_and_verify(greedw)
 
 
 def wait_for_solo_trainer(
@@ -82,9 +83,3 @@ def test_training_continues_after_all_nodes_restart(three: FaultScenario) -> Non
     wait_for_progress = partial(three.job.wait_for_rounds, three.daemons.values(), 20, PROGRESS_S)
     three.cluster.wait_for_members("abc", PROGRESS_S)
     wait_for_progress()
-
-
-def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
-    three: FaultScenario, greedw: Callable[..., Any]
-) -> None:
-    three.stop_and_verify(greedw)
