@@ -58,7 +58,8 @@ def _is_daemon_of(pid: int, directory: Path) -> bool:
             else default_state_dir(proc_files.environment_of(pid))
         )
         cwd = proc_files.working_directory_of(pid)
-        return (cwd / state_dir).resolve() == directory.resolve()
+        if (path := (cwd / state_dir).resolve()) == directory.resolve():
+            return not path.exists() or proc_files.path_seen_by(pid, path).samefile(path)
     return False
 
 

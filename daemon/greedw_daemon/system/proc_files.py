@@ -62,6 +62,11 @@ def working_directory_of(pid: int) -> Path:
     return (_PROC / str(pid) / "cwd").readlink()
 
 
+def path_seen_by(pid: int, path: Path) -> Path:
+    """Return a name for the file that a process finds at an absolute path, also in a container."""
+    return _PROC / str(pid) / "root" / path.relative_to(os.sep)
+
+
 def stderr_of(pid: int) -> Path:
     """Return a path that opens a process's standard error."""
     return _PROC / str(pid) / "fd" / "2"
