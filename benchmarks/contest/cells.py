@@ -19,6 +19,7 @@ CELL_FILE: Final = "cell.json"
 PROJECTION_S: Final = 10.0
 """The shortest sequence of steps from which a total time is projected."""
 
+_NOT_MEASURED: Final = "not measured"
 _LOSS_LINE: Final = re.compile(r"step (\d+) (training|held-out) (\S+) at (\d+\.\d{3})")
 _DETAILS: Final = (
     "command", "total", "first step", "held-out loss", "estimate for python",
@@ -120,10 +121,7 @@ class Results:
             baseline, *others = (self.load(row, contender) for contender in row.contenders)
             texts = cell_text(baseline), *(cell_text(cell, baseline) for cell in others)
             lines[row.contenders].append([row.title, *texts])
-        return "\n".join(
-            table(["workload", *(CONTENDERS[name] for name in names)], lines[names])
-            for names in lines
-        )
+        return "\n".join(_measured_table(names, lines[names]) for names in lines)
 
     def details(self, rows: Sequence[Row]) -> str:
         """Return a table with a line for each command that has taken a step."""
@@ -145,10 +143,17 @@ class Results:
         return table(_DETAILS, lines)
 
 
+def _measured_table(names: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
+    """Return a table without the contenders that have no cell."""
+    columns = zip(["workload", *(CONTENDERS[name] for name in names)], *lines, strict=True)
+    head, *rows = zip(*(one for one in columns if set(one[1:]) != {_NOT_MEASURED}), strict=True)
+    return table(head, rows)
+
+
 def cell_text(cell: Cell | None, baseline: Cell | None = None) -> str:
     """Return a cell's time and loss, relative to ``baseline`` if that has finished."""
     if cell is None:
-        return "not measured"
+        return _NOT_MEASURED
     if baseline is None or baseline.loss is None:
         time, loss = f"{cell.total_s:,.0f} s", cell.loss and f"loss {cell.loss:.3f}"
     else:

@@ -57,7 +57,6 @@ def test_table_marks_cells_that_are_not_clean_measurements(tmp_path: Path) -> No
     results.save(row.varied(0.1, seed=1), "diloco", finished(20, 3.0))
     assert results.summary([row]).splitlines()[2].strip("| ").split(" | ")[1:] == [
         "300 s, loss 2.000", "over 2.00", "0.50, +1.5 % †", "3.00, projected", "0.50, diverged",
-        "not measured",
     ]  # fmt: skip
 
 
@@ -75,4 +74,6 @@ def test_ranks_are_compared_with_the_same_script_under_torchrun(tmp_path: Path) 
     assert [node.up_mbit for node in row.topology().nodes] == [200] * 7 + [50]
     results.save(row, "ddp", finished(400, 2.0))
     results.save(row, "ranks", finished(240, 2.0))
-    assert results.summary([row]).endswith("| 400 s, loss 2.000 | 0.60, +0.0 % | not measured |\n")
+    *_, measured, missing = results.summary([row, ROWS["slow4"]]).splitlines()
+    assert measured.endswith("| 400 s, loss 2.000 | 0.60, +0.0 % |")
+    assert missing.endswith("Mbit/s | not measured | not measured |")
