@@ -1,6 +1,6 @@
 """Measure the final held-out loss with low-rank compression, in one process.
 
-    python benchmarks/compression.py finetune:400:8,16 lm:300:8 --seeds 1 2
+    python benchmarks/low_rank.py finetune:400:8,16 lm:300:8 --seeds 1 2
 
 An argument is WORKLOAD:STEPS:RANKS. Each training uses greedw's compressor and int8 quantization.
 The compression is linear, so one process gives the result of any number of machines. The workloads

@@ -1,6 +1,9 @@
 """Euclidean norms, with the same summation order on every host."""
 
 import math
+import operator
+from collections.abc import Iterable
+from functools import reduce
 from typing import Final
 
 import numpy as np
@@ -14,6 +17,11 @@ would be limited by the latency of each addition. The number is fixed, so the re
 on the SIMD width."""
 
 
+def ordered_sum(values: Iterable[float]) -> float:
+    """Add from left to right. The built-in ``sum`` rounds differently from Python 3.12 on."""
+    return reduce(operator.add, values, 0.0)
+
+
 def square_sum_reference(vector: Floats) -> float:
     """Return the float64 sum of squares of a vector with a multiple of ``LANES`` elements.
 
@@ -23,7 +31,7 @@ def square_sum_reference(vector: Floats) -> float:
     lanes = np.zeros(LANES)
     for row in vector.astype(np.float64).reshape(-1, LANES):
         lanes += row * row
-    return sum(lanes.tolist(), start=0.0)
+    return ordered_sum(lanes.tolist())
 
 
 def _square_sum(vector: Floats) -> float:

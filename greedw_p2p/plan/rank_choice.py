@@ -2,7 +2,7 @@
 
 Error feedback delays the weak directions of a gradient, and the delay grows with the compression.
 The loss therefore depends on the compression relative to the job's length. The limits come from
-``benchmarks/compression.py``.
+``benchmarks/low_rank.py``.
 """
 
 from typing import Final

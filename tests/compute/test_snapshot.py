@@ -10,6 +10,7 @@ import pytest
 import safetensors.numpy
 from safetensors import safe_open
 
+from greedw_daemon.system import system_calls
 from greedw_p2p import snapshot
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import NO_STATE, StateDigest
@@ -57,7 +58,7 @@ def write(path: Path, content: SnapshotContent, state: StateDigest = STATE) -> P
 
 
 def snapshot_of(data: bytes) -> Snapshot:
-    descriptor = os.memfd_create("snapshot")
+    descriptor = system_calls.memfd_create("snapshot", system_calls.MFD_CLOEXEC)
     os.write(descriptor, data)
     return Snapshot(descriptor)
 

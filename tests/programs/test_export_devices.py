@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import os
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +13,7 @@ from greedw_cli.models import trained_program
 from greedw_cli.models.checkpoint_choice import load_checkpoint
 from greedw_cli.models.export_program import export_program
 from greedw_cli.models.predict_program import predict_with_program
+from greedw_daemon.system import system_calls
 from greedw_p2p.description.kinds import MNIST_2NN, PROGRAM
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import StateDigest
@@ -91,7 +91,7 @@ def test_invalid_device_option_is_rejected(
 def snapshot_with(tensors: dict[str, Any], tree: str) -> Snapshot:
     from greedw_p2p.pytorch.tensor_io import array_of  # noqa: PLC0415 - imports PyTorch
 
-    descriptor = os.memfd_create("snapshot")
+    descriptor = system_calls.memfd_create("snapshot", system_calls.MFD_CLOEXEC)
     content = SnapshotContent([array_of(*pair) for pair in tensors.items()], {"optimizer": tree})
     write_snapshot(descriptor, content, StateDigest(bytes(16)))
     return Snapshot(descriptor)

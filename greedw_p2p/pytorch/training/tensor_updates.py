@@ -16,7 +16,7 @@ from greedw_p2p.description.optimizer_settings import ADAPTIVE, OptimizerKind, O
 from greedw_p2p.kernels.adam import AdamFactors
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats
 from greedw_p2p.kernels.in_place_updates import adam_in_place, sgd_in_place, sgd_momentum_in_place
-from greedw_p2p.kernels.norm import square_sum
+from greedw_p2p.kernels.norm import ordered_sum, square_sum
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
 from greedw_p2p.optim.optimizer import Step, adam_factors
 from greedw_p2p.pytorch.tensors import Tensor, torch
@@ -102,7 +102,7 @@ def clip_factor(gradients: Iterable[Tensor | None], norm_max: float) -> float:
     if not norm_max or not used:
         return 1.0
     if used[0].is_cpu:
-        length = math.sqrt(sum(_square_sum(gradient.numpy()) for gradient in used))
+        length = math.sqrt(ordered_sum(_square_sum(gradient.numpy()) for gradient in used))
     else:
         dtype = widest_float(used[0].device)
         norms = [torch.linalg.vector_norm(gradient, dtype=dtype) for gradient in used]

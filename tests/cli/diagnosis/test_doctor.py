@@ -134,7 +134,7 @@ def test_system_call_blocked_by_a_sandbox_is_named(
     def forbidden(*_: object) -> int:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr(os, call, forbidden)
+    monkeypatch.setattr(os, call, forbidden, raising=False)  # some builds of Python lack both
     found = worker_finding()
     assert (found.subject, found.verdict) == ("worker", Verdict.FAIL)
     assert "Operation not permitted" in found.text

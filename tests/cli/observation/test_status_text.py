@@ -335,7 +335,7 @@ def test_diverged_histories_are_reported_and_are_not_healthy() -> None:
     assert health_of(status) == "degraded"
     assert lines["degraded"].startswith("2 of 3 members")
     assert lines["diverged"] == f"pi-2, pi-3 have a different history ({why})"
-    assert "greedw leave, then greedw join" in lines["next"]
+    assert "greedw leave, then greedw up TOKEN" in lines["next"]
     assert "up, but has a different history" in lines["missing"]
     alone = node(apart=("pi-2",), why_apart=why)
     assert health_of(alone) == "degraded"

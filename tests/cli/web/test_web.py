@@ -209,7 +209,7 @@ def test_job_that_learned_nothing_is_shown_as_a_warning(make_job: MakeJob) -> No
 def test_cluster_without_a_job_says_how_to_add_a_machine_and_to_train() -> None:
     for members in (node().members, (member("desk"),)):
         steps = status_text.next_steps(node(members=members))
-        assert [step.command.split()[1] for step in steps] == ["train", "train", "invite", "join"]
+        assert [step.command.split()[1] for step in steps] == ["up", "run", "train"]
     assert status_text.next_steps(node(state=NodeState.JOINING, members=())) == []
 
 
