@@ -69,8 +69,8 @@ def test_node_trains_on_python_without_newer_calls(old_python: dict[str, str]) -
 @pytest.fixture(params=["standard library", "greedw fallback"])
 def _both_implementations(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "greedw fallback":
-        monkeypatch.delattr(os, "memfd_create")
-        monkeypatch.delattr(os, "pidfd_open")
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
 
 
 @pytest.mark.usefixtures("_both_implementations")
@@ -102,7 +102,7 @@ def test_failed_call_raises_kernel_error(call: Callable[[], int], error: type[OS
 def test_unknown_syscall_number_for_architecture_raises_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr(system_calls, "_MEMFD_CREATE", {})
     with pytest.raises(OSError, match="not implemented"):
         system_calls.memfd_create("greedw", 0)

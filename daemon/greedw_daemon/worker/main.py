@@ -95,7 +95,11 @@ _TRACEBACK_FRAMES: Final = 6
 
 def main() -> None:
     """Serve the daemon that started this process until it closes the socket."""
-    faulthandler.enable()  # a crash in native code prints its stack on stderr
+    # A crash in native code prints its Python stack. The C stack would displace it in the report.
+    if sys.version_info >= (3, 14):
+        faulthandler.enable(c_stack=False)
+    else:
+        faulthandler.enable()
     channel_fd, memory, parent, threads, loaders = map(int, sys.argv[1:6])
     resources = WorkerResources(loaders, sys.argv[6], sys.argv[7] or None)
     die_with_parent(parent)
