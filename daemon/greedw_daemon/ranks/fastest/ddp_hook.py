@@ -25,6 +25,10 @@ from greedw_p2p.ranks.exchange_choice import REVIEW_PASSES, Exchange, StepCosts,
 _LATENCY_PROBES: Final = 3
 
 
+def _first_output(done: Any) -> Any:
+    return done.value()[0]
+
+
 class _ModelExchange:
     """The communication hook of one model."""
 
@@ -73,7 +77,7 @@ class _ModelExchange:
             work = self._channel.submit(task, [buffer])
         else:
             work = self._exchange_exactly(buffer)
-        return work.get_future().then(lambda done: done.value()[0])
+        return work.get_future().then(_first_output)
 
     def _exchange_exactly(self, buffer: Any) -> Any:
         is_last = not self._is_in_step

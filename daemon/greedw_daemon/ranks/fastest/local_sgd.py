@@ -99,7 +99,8 @@ class WeightAverager:
             if any(map(self._weights.__contains__, one.parameters()))
         )
         module.register_forward_pre_hook(_EvaluationHook(self._require_average))
-        for kind, name in product({type(one) for one in self._modules}, ("merge", "generate")):
+        kinds: set[type] = {one.__class__ for one in self._modules}
+        for kind, name in product(kinds, ("merge", "generate")):
             if isfunction(getattr_static(kind, name, None)):
                 self._average_before(kind, name, self._is_trained)
 

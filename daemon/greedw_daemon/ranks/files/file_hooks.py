@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial, wraps
 from importlib.machinery import ModuleSpec, PathFinder
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from greedw_daemon.ranks.files.records import Location, Use
 from greedw_daemon.system.proc_files import descriptor_path
@@ -151,8 +151,8 @@ class FileHooks:
 
     def _list(self, function: Any, path: Any = None) -> Any:
         descriptor = path if isinstance(path, int) else None
-        spell: Callable[[Any], str | bytes] = os.fspath
-        given = os.curdir if path is None or descriptor is not None else spell(path)
+        named = os.curdir if path is None or descriptor is not None else path
+        given = os.fspath(cast("str | bytes", named))
         location = self._find(given, Use.LIST, descriptor)
         if location.names is None:
             try:
