@@ -63,7 +63,8 @@ fuzz:
 oldest:
 	$(PYTHON) -m uv run --isolated --no-project --with-editable '.[test]' --with torch==2.6.0 \
 		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate --with trl \
-		python -m pytest -m "slow or not slow" tests/scripts tests/ranks --ignore-glob '*/test_device*'
+		python -m pytest -m "slow or not slow" tests/scripts tests/ranks --ignore-glob '*/test_device*' \
+		-k 'not test_device_tensors'
 
 # The newest release that docs/ranks.md names, because ranks wrap private functions of PyTorch.
 newest:

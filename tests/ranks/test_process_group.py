@@ -1,6 +1,7 @@
 """The process group on real daemons. Cases share their processes, because imports dominate."""
 
 import re
+from importlib.metadata import version
 
 import pytest
 
@@ -42,11 +43,13 @@ def run(trio, greedw, tmp_path, monkeypatch):
 
 
 def test_collectives_and_training_loops_equal_gloo(run):
-    expected = run_with_gloo("own_loops,torch._dynamo", "ddp.py", f"own_loops.py {' '.join(CASES)}")
-    done = run("torchrun", "--nproc-per-node=3", "beyond_gloo.py", "ddp.py", *CASES)
+    # With PyTorch 2.6, FSDP2 fails on CPUs also with gloo.
+    cases = [one for one in CASES if one != "fsdp2" or not version("torch").startswith("2.6.")]
+    expected = run_with_gloo("own_loops,torch._dynamo", "ddp.py", f"own_loops.py {' '.join(cases)}")
+    done = run("torchrun", "--nproc-per-node=3", "beyond_gloo.py", "ddp.py", *cases)
 
     assert done.code == 0, done
-    assert_same_as_gloo(CASES)
+    assert_same_as_gloo(cases)
     assert recorded("small_buckets") == 3 * recorded("small_buckets")[:1]
     ours, gloo = (
         [float(number) for number in re.findall(r"(?:loss|accuracy) ([\d.]+)", text)]

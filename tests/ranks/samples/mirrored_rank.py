@@ -120,7 +120,6 @@ def scaled_loss():
 
 
 def sampler_with_local_rank():
-    hooks.install(RankSettings(b"", "run", 1, ("a", "b")), print, print)
     torch.utils.data.DistributedSampler(range(8), 2, 1)
     report("accepted")
     torch.utils.data.DistributedSampler(range(8), 2, 0)
@@ -230,6 +229,8 @@ for name in sys.argv[1:]:
         assert os.wait()[1] == 0, name
         continue
     atexit._clear()
+    if name == "sampler_with_local_rank":
+        SETTINGS, os.environ["RANK"] = RankSettings(b"", "run", 1, ("a", "b")), "1"
     hooks.install(SETTINGS, lambda: events.append("before"), lambda: events.append("after"))
     if name not in {"no_group", "warm_up_and_probe", "spawned"}:
         dist.init_process_group("nccl")
