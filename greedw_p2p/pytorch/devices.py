@@ -4,6 +4,7 @@ import os
 import re
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -194,6 +195,19 @@ def is_lost(device: Device) -> bool:
     except RuntimeError as error:
         return not is_out_of_memory(error)
     return False
+
+
+def wait_for_failed_backward(device: Device) -> None:
+    """Wait until a device's autograd thread has released a failed backward pass.
+
+    ``backward()`` may raise before that. The pass holds activations, so a retry could lack memory.
+    The thread runs its tasks in turn, so an empty pass ends after the release.
+    """
+    if device.type == "cpu":
+        return
+    with suppress(RuntimeError), torch.enable_grad():  # a lost device has no retry
+        leaf = torch.empty(0, device=device, requires_grad=True)
+        leaf.backward(torch.empty_like(leaf))
 
 
 def request_determinism(device: Device) -> None:

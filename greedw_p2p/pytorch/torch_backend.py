@@ -29,7 +29,7 @@ from greedw_p2p.programs.model_backend import BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.observations import LossCall, Observation, perturbed, subsample
 from greedw_p2p.programs.program import Batch, Program
-from greedw_p2p.pytorch.devices import disable_cuda_graphs, is_lost
+from greedw_p2p.pytorch.devices import disable_cuda_graphs, is_lost, wait_for_failed_backward
 from greedw_p2p.pytorch.export.saving import describe_model
 from greedw_p2p.pytorch.model.dry_run import ModelDryRun
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, uncompiled
@@ -242,6 +242,9 @@ class TorchBackend:
         self._backward_target, self._accumulation_counts = (factor, sink), [0] * len(self.trained)
         try:
             self._loss.backward(loss)
+        except Exception:
+            wait_for_failed_backward(self.state.device)
+            raise
         finally:
             self._backward_target = None
 

@@ -1,5 +1,6 @@
 """Every mode on a device other than the CPU: equal results, copies per step, and memory."""
 
+import os
 from pathlib import Path
 
 import numpy as np
@@ -142,9 +143,25 @@ def loss(model, batch):
 )
 
 
+def delay_autograd_thread() -> None:
+    """Let this thread preempt the device's thread when a backward pass ends, as on a busy host."""
+    import torch  # noqa: PLC0415
+
+    def lower_priority(_: object) -> None:
+        os.sched_setaffinity(0, core)
+        os.nice(5)
+
+    core = {min(os.sched_getaffinity(0))}
+    leaf = torch.zeros((), device="strict", requires_grad=True)
+    leaf.register_hook(lower_priority)
+    leaf.backward()
+    os.sched_setaffinity(0, core)
+
+
 def run_out_of_memory(path: Path) -> None:
     from tests.support.strict_device import STATE  # noqa: PLC0415
 
+    delay_autograd_thread()
     expected, unlimited = on("cpu", path, batch=60, epochs=1), STATE.limit_bytes
     for _ in range(2):
         expected.train()
@@ -155,7 +172,7 @@ def run_out_of_memory(path: Path) -> None:
         STATE.limit_bytes = STATE.used_bytes + 12 * 160_000 * 3
         for _ in range(2):
             getattr(rounds, step)()
-        assert 4 <= rounds.replica.trainer.runner.size_limit <= 15
+        assert rounds.replica.trainer.runner.size_limit == 8
         np.testing.assert_allclose(rounds.losses, expected.losses, 1e-5)
         for name, array in expected.arrays().items():
             np.testing.assert_allclose(rounds.arrays()[name], array, 1e-4, 1e-6)
