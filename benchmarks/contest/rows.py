@@ -173,7 +173,8 @@ _CNN: Final = Workload("cnn", "CNN", 400, 0.75, 688_874, 0.2, 25_600_000)
 ROWS: Final = {
     row.name: row
     for row in (
-        Row("minilm", _MINILM, 1000, powersgd_rank=16, diloco_steps=20),
+        # A projection omits the evaluations, which are a fifth of this row's time.
+        Row("minilm", _MINILM, 1000, powersgd_rank=16, diloco_steps=20, may_project=False),
         Row("finetune", _FINETUNE, 1000, powersgd_rank=4, diloco_steps=100),
         Row("lora", _LORA, 1000, powersgd_rank=8, diloco_steps=10),
         Row("lora-slow", _LORA, 20, powersgd_rank=1, diloco_steps=50, delay_s=0.02),
