@@ -129,12 +129,12 @@ class AttemptAborted(msgspec.Struct, frozen=True):
 class TrafficSeen(msgspec.Struct, frozen=True):
     """Traffic on this node's bulk connections during an attempt, or part of a long one.
 
-    If ``is_series`` is set, the windows span several short attempts and the pauses between them, so
-    they give only a lower bound on the bandwidth.
+    If ``is_lower_bound`` is set, the windows cannot show a bottleneck. They span several short
+    attempts and the pauses between them, or one short sum of ranks.
     """
 
     windows: tuple[Window, ...]
-    is_series: bool = False
+    is_lower_bound: bool = False
 
 
 class RoundTripsSeen(msgspec.Struct, frozen=True):

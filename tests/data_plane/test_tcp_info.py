@@ -250,7 +250,7 @@ def test_attempts_too_short_to_measure_are_reported_as_a_series() -> None:
         sampler.close()
 
     asyncio.run(run())
-    assert reports[0].is_series
+    assert reports[0].is_lower_bound
     assert 0 < sum(window.received_bytes for window in reports[0].windows) <= flow.received_bytes
 
 

@@ -109,7 +109,7 @@ class TrafficTestbed:
 
     def record_series(self, node: int, windows: Sequence[Window]) -> None:
         """Report the traffic windows of a series of short attempts to a node."""
-        self.nodes[node].record_traffic(TrafficSeen(tuple(windows), is_series=True))
+        self.nodes[node].record_traffic(TrafficSeen(tuple(windows), is_lower_bound=True))
         self._publish(node)
 
     # -- published estimates -----------------------------------------------------------------

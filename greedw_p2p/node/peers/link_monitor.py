@@ -143,7 +143,7 @@ class LinkMonitor:
                 self._estimator.record_lower_bound(peer, peak.codes)
                 context.link_ages.record_sample(context.me.node, peer, context.now_us)
         context.link_ages.record_sample(context.me.node, context.me.node, context.now_us)
-        if event.is_series:
+        if event.is_lower_bound:
             self._attributor.record_peaks(traffic, context.now_us)
             return
         self._neighbors = traffic.neighbors
