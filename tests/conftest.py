@@ -5,8 +5,9 @@ import logging
 import os
 import signal
 import subprocess
-from collections.abc import Generator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -17,6 +18,8 @@ from hypothesis import settings
 from greedw_daemon.process.kernels import planner_loops
 from greedw_p2p.plan.compiled_loops import LOOPS
 from tests.support.forked_process import SCRIPTS_VARIABLE, ForkedPopen, ForkServer, fork_server
+
+pytest_plugins = ["pytester", "tests.support.file_times", "tests.support.skipped_before"]
 
 # No deadline: a first call may compile a kernel, and test machines are often busy. Fifty examples
 # instead of the default 100 suffice, because each run draws different ones.
@@ -47,6 +50,13 @@ WITH_DAEMONS = ("shell", "scripts", "runs", "slurm", "stored")
 WITHOUT_KERNELS = frozenset(
     {"links", "log", "membership", "node", "reduction", "simulation", "wire"}
 )
+PRELOADED = {
+    # The first optimizer of a process imports torch._dynamo, which takes as long as torch.
+    "torch": ["torch._dynamo.config"],
+    "transformers": ["transformers.trainer", "transformers.models.llama.modeling_llama", "peft"],
+    "lightning": ["lightning.pytorch", "transformers.trainer"],
+}
+"""The modules that each framework's fork server imports."""
 
 
 def names_a_file(config: pytest.Config) -> bool:
@@ -183,20 +193,38 @@ def forking(*libraries: str) -> Generator[None]:
 
 
 @pytest.fixture(scope="session")
-def _pytorch_server(fork: None) -> Generator[ForkServer | None]:
+def _shared_server(fork: None) -> Generator[Callable[[str], ForkServer | None]]:
+    """Yield a function that returns the fork server of a framework, and starts it on first use."""
     default = ForkedPopen.server
-    # The first optimizer of a process imports torch._dynamo, which takes as long as torch.
-    with forking("torch._dynamo.config") if find_spec("torch") else nullcontext():
-        server, ForkedPopen.server = ForkedPopen.server, default
-        yield server
+
+    @cache
+    def server_of(framework: str) -> ForkServer | None:
+        if not find_spec(framework):
+            return default
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ForkedPopen, "server", default)
+            libraries = [name for name in PRELOADED[framework] if find_spec(name.split(".")[0])]
+            servers.enter_context(forking(*libraries))
+            return ForkedPopen.server
+
+    with ExitStack() as servers:
+        yield server_of
 
 
-@pytest.fixture(scope="module")
-def fork_pytorch(_pytorch_server: ForkServer | None) -> Generator[None]:
-    """Fork a module's processes from a shared server that has imported PyTorch, if installed."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ForkedPopen, "server", _pytorch_server)
-        yield
+def _fork_fixture(framework: str) -> object:
+    @pytest.fixture(scope="module")
+    def fork_framework(_shared_server: Callable[[str], ForkServer | None]) -> Generator[None]:
+        """Fork a module's processes from a shared server that has imported a framework."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ForkedPopen, "server", _shared_server(framework))
+            yield
+
+    return fork_framework
+
+
+fork_pytorch = _fork_fixture("torch")
+fork_transformers = _fork_fixture("transformers")
+fork_lightning = _fork_fixture("lightning")
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import forking
 from tests.scripts.conftest import WAIT_S, newest_job
 from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
 
@@ -14,9 +13,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def machines(greedw):
-    libraries = ["lightning.pytorch.trainer.trainer"] if find_spec("lightning") else []
-    with forking("torch._dynamo.config", *libraries), device_cluster(greedw, "gpu") as found:
+def machines(fork_lightning, greedw):
+    with device_cluster(greedw, "gpu") as found:
         yield found
 
 

@@ -9,7 +9,6 @@ import pytest
 
 from greedw_daemon.cluster.state_dir import secondary_directory
 from greedw_daemon.harness.cluster import alive_members
-from tests.conftest import forking
 from tests.scripts.conftest import WAIT_S
 from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
 from tests.support.device_runs import peak_bytes
@@ -27,9 +26,8 @@ ONLY_GPUS = "--without", "cpu", "--without", "other-cpu"
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _fork():
-    with forking("transformers.trainer", "transformers.models.llama.modeling_llama", "peft"):
-        yield
+def _fork(fork_transformers):
+    """Use the framework's fork server."""
 
 
 @pytest.fixture(scope="module")

@@ -139,8 +139,6 @@ def test_effect_of_a_step_returns_or_is_refused(call, tmp_path, statement, accum
     assert message in call(output_in_fork, script)
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=pytest.mark.release if seed else ()) for seed in seeds("0:3")]
-)
+@pytest.mark.parametrize("seed", seeds("0:3"))
 def test_composed_script_has_pythons_result(compare, framework, seed):
     compare(framework, *composition(seed))

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import forking
 from tests.scripts.conftest import WAIT_S, newest_job
 
 ROOT = Path(__file__).parents[2]
@@ -22,9 +21,8 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _fork():
-    with forking("transformers.trainer", "lightning.pytorch"):
-        yield
+def _fork(fork_lightning):
+    """Use the framework's fork server."""
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import forking
 from tests.scripts.compositions import composition, seeds
 from tests.scripts.conftest import (
     WAIT_S,
@@ -26,9 +25,8 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _fork():
-    with forking("lightning.pytorch"):
-        yield
+def _fork(fork_lightning):
+    """Use the framework's fork server."""
 
 
 @pytest.mark.usefixtures("fork_scripts")

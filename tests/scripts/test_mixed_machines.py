@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.conftest import forking
 from tests.scripts.conftest import ENVIRONMENT, SAMPLES, WAIT_S, assert_same_output
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
@@ -41,10 +40,8 @@ def data():
 
 
 @pytest.fixture(scope="module")
-def _fork():
+def _fork(fork_pytorch):
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-    with forking("torch._dynamo.config"):
-        yield
 
 
 @pytest.fixture(scope="module")

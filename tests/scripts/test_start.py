@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import forking
 from tests.scripts.conftest import WAIT_S, newest_job
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -41,9 +40,8 @@ print(loss(model, loader.dataset).item())
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _fork():
-    with forking("torch._dynamo.config"):
-        yield
+def _fork(fork_pytorch):
+    """Use the framework's fork server."""
 
 
 @pytest.mark.parametrize("options", [(), ("--fastest",)])

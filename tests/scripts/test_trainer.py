@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import forking
 from tests.scripts.compositions import composition, seeds
 from tests.scripts.conftest import (
     WAIT_S,
@@ -24,9 +23,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _fork():
-    with forking("transformers.trainer"):
-        yield
+def _fork(fork_transformers):
+    """Use the framework's fork server."""
 
 
 def files_of(directory):

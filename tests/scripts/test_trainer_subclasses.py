@@ -4,7 +4,6 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.conftest import forking
 from tests.scripts.conftest import WAIT_S, Reference, assert_same_output, assert_same_values
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -12,9 +11,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _fork():
-    with forking("transformers.trainer"):
-        yield
+def _fork(fork_transformers):
+    """Use the framework's fork server."""
 
 
 def compare(greedw, pair, options, *arguments):

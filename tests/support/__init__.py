@@ -7,4 +7,5 @@
 - ``training``: Start a job and wait for its rounds.
 - ``commit_log``: Commit times from a daemon's log.
 - ``strict_device``, ``device_runs``: A PyTorch device that stands in for a GPU, and ways to use it.
+- ``file_times``, ``skipped_before``: Plugins of pytest.
 """

@@ -1,0 +1,149 @@
+"""Run the slow tests that concern the paths changed since a commit.
+
+    python -m tests.affected COMMIT [--list]
+
+Uncommitted and untracked files count as changed. The tests of ``.ci/run`` are left out.
+"""
+
+import argparse
+import os
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path, PurePosixPath
+
+ROOT = Path(__file__).parent.parent
+EVERYTHING = "*"
+
+# Each group is a list of patterns below tests/.
+CLUSTER = "links node plan reduction simulation shell/test_fa*.py shell/test_training*.py"
+MEMBERS = "daemon shell/test_members.py shell/test_hosts.py shell/test_behind_routers.py"
+JOBS = "compute jobs worker shell stored"
+PROGRAMS = (
+    "programs environments cli/diagnosis shell/test_*program*.py shell/test_pytorch_results.py"
+    " shell/test_own_optimizers.py shell/test_steps_and_metrics.py"
+)
+SCRIPTS = "scripts runs slurm stored/test_stored_runs.py"
+RANKS = "ranks"
+SETUP = "upgrading shell/test_up*.py shell/test_ssh_setup.py"
+RESULTS = "stored runs shell/test_resume.py shell/test_*checkpoints.py shell/test_*results.py"
+COMMANDS = "cli shell/test_monitoring.py shell/test_web.py"
+LAB = "benchmarks emulation harness shell/test_bench*.py shell/test_demo.py shell/test_lab.py"
+
+TESTS_OF = {
+    "greedw_p2p": {
+        "config.py description executor ids.py limits.py links log membership node plan record.py"
+        " reduction view.py wire": [CLUSTER, MEMBERS, RANKS, "data_plane stored"],
+        "testing": ["links node reduction simulation cli/experiments"],
+        "explain": [COMMANDS],
+        "ranks": [RANKS, "simulation"],
+        "data jobs kernels models optim": [JOBS],
+        "analysis loading program_errors.py programs pytorch": [PROGRAMS, SCRIPTS],
+        "adapters": [SCRIPTS],
+        "shipping": [PROGRAMS, SCRIPTS, RANKS],
+        "inference snapshot.py": [RESULTS, PROGRAMS],
+        "invitation.py": [MEMBERS, SETUP],
+    },
+    "daemon/greedw_daemon": {
+        "data_plane": [CLUSTER, RANKS, "data_plane"],
+        "cluster configuration network security": [MEMBERS, SETUP, CLUSTER],
+        "jobs worker": [JOBS, PROGRAMS, SCRIPTS],
+        "datasets programs store": [PROGRAMS, SCRIPTS, "shell/test_data_transfer.py"],
+        "checkpoints cleaning history old_records.py": [RESULTS, "daemon shell/test_clean.py"],
+        "runs": [SCRIPTS, RANKS],
+        "ranks": [RANKS],
+        "events monitoring": [COMMANDS],
+        "trial.py upgrading": [SETUP, "test_public_names.py"],
+        "emulation": [LAB],
+    },
+    "cli": {"greedw": [SCRIPTS]},
+    "cli/greedw_cli": {
+        "scripts": [SCRIPTS, RANKS],
+        "slurm": ["slurm"],
+        "cluster machine setup": [MEMBERS, SETUP, "cli"],
+        "diagnosis observation web": [COMMANDS],
+        "experiments measuring": [LAB, "cli"],
+        "files models": [RESULTS, PROGRAMS, "cli"],
+        "jobs": [JOBS, SCRIPTS, "cli"],
+    },
+    ".": {
+        "benchmarks": ["benchmarks"],
+        "examples": [PROGRAMS, "scripts/test_example_scripts.py shell/test_ssh_setup.py"],
+        "systemd": ["daemon/test_sandbox.py", SETUP],
+        "README.md docs/tutorial.md": ["shell/test_ssh_setup.py"],
+        ".ci .gitignore CHANGELOG.md CONTRIBUTING.md LICENSE Makefile SECURITY.md docs": [],
+    },
+}
+"""The groups of tests for the entries of a directory. Any other path selects all tests."""
+
+RULES = {
+    PurePosixPath(directory, name): " ".join(groups).split()
+    for directory, entries in TESTS_OF.items()
+    for names, groups in entries.items()
+    for name in names.split()
+}
+
+
+def patterns_for(path: PurePosixPath) -> list[str]:
+    """Return the patterns below ``tests/`` that a changed path selects."""
+    match path.parts:
+        case ("tests", *_, name) if name.startswith("test_"):
+            return [str(path.relative_to("tests"))]
+        case ("tests", directory, _, *_) if directory != "support":
+            return [directory, *users_of(directory)]
+    rules = (RULES[prefix] for prefix in (path, *path.parents) if prefix in RULES)
+    return next(rules, [EVERYTHING])
+
+
+def users_of(directory: str) -> list[str]:
+    """Return the test directories that import fixtures or helpers from a test directory."""
+    files = (ROOT / "tests").glob("*/**/*.py")
+    users = (file for file in files if f"tests.{directory}." in file.read_text(encoding="utf-8"))
+    return sorted({file.relative_to(ROOT / "tests").parts[0] for file in users})
+
+
+def affected_files(changed: Iterable[str]) -> list[str]:
+    """Return the existing test files that concern the changed paths."""
+    patterns = {pattern for path in changed for pattern in patterns_for(PurePosixPath(path))}
+    found: set[Path] = set()
+    for pattern in patterns:
+        for path in (ROOT / "tests").glob(pattern):
+            found.update(path.rglob("test_*.py") if path.is_dir() else [path])
+    return sorted(str(path.relative_to(ROOT)) for path in found if path.match("test_*.py"))
+
+
+def changed_since(commit: str) -> list[str]:
+    """Return the paths that differ from a commit, with both names of a moved file."""
+    paths = []
+    for arguments in (
+        ["diff", "-z", "--name-only", "--no-renames", "--end-of-options", commit, "--"],
+        ["ls-files", "-z", "--others", "--exclude-standard"],
+    ):
+        done = subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, check=False)
+        if done.returncode:
+            sys.exit(f"error: git cannot list the changes since {commit!r}")
+        paths += filter(None, os.fsdecode(done.stdout).split("\0"))
+    return paths
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("commit")
+    parser.add_argument("--list", action="store_true", help="only print the test files")
+    options = parser.parse_args()
+    files = affected_files(changed_since(options.commit))
+    if options.list:
+        sys.stdout.writelines(f"{file}\n" for file in files)
+        return 0
+    if not files:
+        sys.stdout.write(f"No slow test concerns the changes since {options.commit}.\n")
+        return 0
+    command = [sys.executable, "-m", "pytest", "-n3", "-m", "slow and not boundary", *files]
+    code = subprocess.run(command, cwd=ROOT, check=False).returncode
+    return 0 if code == 5 else code  # 5: these files have no further slow tests
+
+
+if __name__ == "__main__":
+    sys.exit(main())
