@@ -22,7 +22,6 @@ CONTENDERS: Final = {
     "diloco": "torchft DiLoCo",
     "ranks": "`greedw run --ranks all`",
     "ranks-fastest": "`greedw run --ranks all --fastest`",
-    "ranks-compressed": "only compression",
 }
 PEERS: Final = ("ddp", "powersgd", "diloco")
 RUN_OPTIONS: Final = {
@@ -30,7 +29,6 @@ RUN_OPTIONS: Final = {
     "fastest": ("--fastest",),
     "ranks": ("--ranks", "all"),
     "ranks-fastest": ("--ranks", "all", "--fastest"),
-    "ranks-compressed": ("--ranks", "all", "--fastest"),
 }
 """The options of the contenders that use ``greedw run``."""
 
@@ -115,7 +113,6 @@ class Row:
             return [
                 DISTRIBUTED_SCRIPT, contender if contender in PEERS else "ddp", work.name, *options,
                 f"--powersgd-rank={self.powersgd_rank}", f"--local-steps={self.diloco_steps}",
-                *["--no-local-sgd"] * (contender == "ranks-compressed"),
                 "--speeds", *map(str, self.speeds),
             ]  # fmt: skip
         if self.is_emulated:
@@ -165,19 +162,6 @@ class RanksRow(Row):
         return load(self.network) if self.network else Row.topology(self)
 
 
-@dataclass(frozen=True, slots=True)
-class LocalSgdRow(Row):
-    """Ranks with ``--fastest``, without and with local SGD, on equal GPUs and scaled links."""
-
-    may_project: bool = False
-    contenders = ("ranks-compressed", "ranks-fastest")
-
-    @property
-    def speeds(self) -> tuple[float, ...]:
-        """Each machine's speed, relative to the first."""
-        return (1.0,) * 4
-
-
 _MINILM: Final = Workload(
     UNEMULATED, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066, checkpoints=3
 )
@@ -199,6 +183,5 @@ ROWS: Final = {
         RanksRow("fast4", _LM, 1000),
         RanksRow("one_slow8", _LM, 50, network="one_slow8"),
         RanksRow("slow4", _LM, 30),
-        LocalSgdRow("lora4", _LORA, 20),
     )
 }

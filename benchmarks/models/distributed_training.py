@@ -42,14 +42,9 @@ def main() -> None:
     for flag in ("--steps", "--seed", "--checkpoints", "--powersgd-rank", "--local-steps"):
         parser.add_argument(flag, type=int, required=True)
     parser.add_argument("--speeds", type=float, nargs="+", required=True)
-    parser.add_argument("--no-local-sgd", action="store_true", help="under greedw's --fastest")
     options = parser.parse_args()
     training = _build(options.workload, options.steps, options.seed, options.checkpoints)
     dist.init_process_group("gloo")
-    if options.no_local_sgd:  # greedw has no such flag, but limits the ranks of local SGD
-        hook = sys.modules["greedw_daemon.ranks.fastest.ddp_hook"]
-        assert hook.SPLIT_MEMBERS_MAX > 0
-        hook.SPLIT_MEMBERS_MAX = 0
     rank, size = dist.get_rank(), dist.get_world_size()
     if size != len(options.speeds):
         sys.exit(f"there are {size} ranks, but {len(options.speeds)} speeds")

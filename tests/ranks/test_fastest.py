@@ -16,8 +16,8 @@ from tests.support.relay_network import RelayNetwork
 VALUES = {0: 1024, 4: 16, 8: 32, 16: 64, 32: 128, 64: 256, 128: 512}
 
 
-def choices(transfer_us, *, allows_local_sgd=False):
-    found, costs = [Exchange()], StepCosts(1000, transfer_us, VALUES, allows_local_sgd)
+def choices(transfer_us):
+    found, costs = [Exchange()], StepCosts(1000, transfer_us, VALUES)
     for steps in REVIEW_PASSES[:9]:
         found.append(choose_exchange(costs, steps, found[-1]))
     return found[1:]
@@ -32,17 +32,9 @@ def test_the_compression_grows_with_the_steps_up_to_its_limit():
     assert [one.rank for one in choices(10**6)] == [0, 0, 128, 64, 32, 16, 8, 8, 8]
 
 
-def test_local_steps_grow_with_the_steps_up_to_their_limit():
-    periods = [one.local_steps for one in choices(10**6, allows_local_sgd=True)]
-
-    assert periods == sorted(periods)
-    assert periods[:3] == [0, 3, 6]
-    assert 16 <= periods[-1] <= 20
-
-
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork")
-def test_slow_links_keep_the_loss_and_rank_0_gets_averaged_weights(greedw, tmp_path, monkeypatch):
+def test_slow_links_keep_the_loss_and_all_ranks_have_equal_weights(greedw, tmp_path, monkeypatch):
     pytest.importorskip("torch")
     shutil.copy(Path(__file__).parent / "samples" / "lossy_exchange.py", tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -56,10 +48,9 @@ def test_slow_links_keep_the_loss_and_rank_0_gets_averaged_weights(greedw, tmp_p
         done = greedw("run", *options, "lossy_exchange.py", limit_s=2 * WAIT_S)
 
     assert list(map(json.loads, done.out.splitlines())) == [
-        ["dense", pytest.approx(1, abs=0.02), [True] * 5],
-        ["adapter", pytest.approx(1, abs=0.02), [False, True, True, True, True]],
+        ["dense", pytest.approx(1, abs=0.02), True],
+        ["adapter", pytest.approx(1, abs=0.02), True],
     ], done
     assert "low-rank gradients" in done.err
-    assert "local SGD" in done.err
     assert done.code == 1
     assert "--fastest does not support a sharded model or optimizer" in done.err

@@ -49,7 +49,6 @@ def train(model, steps, rows=slice(None)):
         scaler.update()
         optimizer.zero_grad()
         schedule.step()
-        yield step
 
 
 def weights(model):
@@ -68,38 +67,15 @@ def evaluate(model):
     return loss_of(model, 0, samples=4000).item()
 
 
-def save_other_weights(model):
-    """Swap weights in and out, as scripts do with a moving average."""
-    trained = weights(model)
-    nn.utils.vector_to_parameters(torch.full_like(trained, 9), model.parameters())
-    assert all((one == 9).all() for one in model.state_dict().values())
-    nn.utils.vector_to_parameters(trained, model.parameters())
-
-
 def compare(name, model, steps):
-    plain, equal = copy.deepcopy(model), {}
-    uses = {
-        101: lambda: None,
-        102: model.state_dict,
-        103: lambda: evaluate(model),
-        104: lambda: model.eval().train(),
-        105: lambda: torch.save(model, saved),
-    }
-    saved = io.BytesIO()
-    for step in train(DistributedDataParallel(model), steps, slice(RANK, None, SIZE)):
-        if step == 100:
-            model.state_dict()
-        if step == 214 and RANK == 0:
-            save_other_weights(model)
-        if step in uses:
-            if RANK == 0:
-                uses[step]()
-            equal[step] = are_equal(model)
+    plain = copy.deepcopy(model)
+    train(DistributedDataParallel(model), steps, slice(RANK, None, SIZE))
+    equal = are_equal(model)
     if RANK == 0:
+        torch.save(model, saved := io.BytesIO())
         assert b"greedw" not in saved.getvalue()
-        evaluate(torch.load(io.BytesIO(saved.getvalue()), weights_only=False))
-        loss, _ = evaluate(model), list(train(plain, steps))
-        sys.stdout.write(json.dumps([name, loss / evaluate(plain), list(equal.values())]) + "\n")
+        train(plain, steps)
+        sys.stdout.write(json.dumps([name, evaluate(model) / evaluate(plain), equal]) + "\n")
 
 
 compare("dense", nn.Sequential(nn.Linear(256, 256), nn.Tanh(), nn.Linear(256, 4)), 220)

@@ -18,7 +18,7 @@ def compressed_values(tensor: Tensor, rank: int) -> int:
     return int(tensor.numel()) if shape is None else rank * sum(shape)
 
 
-def block_vector(sizes: Sequence[int], device: object) -> tuple[Tensor, list[Tensor]]:
+def _block_vector(sizes: Sequence[int], device: object) -> tuple[Tensor, list[Tensor]]:
     """Return a vector and its parts. They share no int8 block, as their magnitudes may differ."""
     padded = [BLOCK_VALUES * block_count(size) for size in sizes]
     vector = torch.zeros(sum(padded), dtype=torch.float32, device=device)
@@ -38,7 +38,7 @@ class BucketCompressor:
         if rank != self._rank:
             self._regroup(gradients, rank)
         sizes = [compressed_values(one, rank) for one in gradients]
-        vector, parts = block_vector(sizes, gradients[0].device)
+        vector, parts = _block_vector(sizes, gradients[0].device)
         for number, gradient in enumerate(gradients):
             if number not in self._residuals:
                 parts[number].copy_(gradient.flatten())

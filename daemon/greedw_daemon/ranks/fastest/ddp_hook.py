@@ -16,10 +16,7 @@ from typing import Any, Final
 from greedw_daemon.ranks.distributed.channel import SumChannel, torch
 from greedw_daemon.ranks.distributed.collectives import Collective
 from greedw_daemon.ranks.fastest.compression import BucketCompressor, compressed_values
-from greedw_daemon.ranks.fastest.local_sgd import WeightAverager
 from greedw_p2p.limits import RANKS
-from greedw_p2p.plan.split_steps import SPLIT_MEMBERS_MAX
-from greedw_p2p.pytorch.model.adapter_training import adapter_obstacle
 from greedw_p2p.ranks.exchange_choice import REVIEW_PASSES, Exchange, StepCosts, choose_exchange
 
 _LATENCY_PROBES: Final = 3
@@ -32,14 +29,13 @@ def _first_output(done: Any) -> Any:
 class _ModelExchange:
     """The communication hook of one model."""
 
-    def __init__(self, model: Any, channel: SumChannel, local_sgd: WeightAverager) -> None:
+    def __init__(self, model: Any, channel: SumChannel) -> None:
         self.script_hook: Callable[[Any], Any] | None = None
-        self._module, self._group = weakref.ref(model.module), model.process_group
-        self._channel, self._local_sgd = channel, local_sgd
+        self._channel, self._group = channel, model.process_group
         self._trained = [one for one in model.module.parameters() if one.requires_grad]
         self._exchange, self._passes, self._is_in_step = Exchange(), 0, False
         self._costs: StepCosts | None = None
-        self._steps, self._is_adapter_training = 0, False
+        self._steps = 0
         self._is_own_optimizer = weakref.WeakKeyDictionary[Any, bool]()
         self._compressors = defaultdict[int, BucketCompressor](BucketCompressor)
         self._transfers_s: list[list[float]] = []
@@ -47,16 +43,12 @@ class _ModelExchange:
         self._sum_ended_s = self._step_ended_s = time.perf_counter()
 
     def note_optimizer(self, optimizer: Any) -> None:
-        """Count a step of the model's first optimizer, and see if local SGD would suit it."""
-        known, module = self._is_own_optimizer, self._module()
-        if optimizer not in known and module is not None:
+        """Count a step of the model's first optimizer."""
+        known = self._is_own_optimizer
+        if optimizer not in known:
             updated = (id(one) for group in optimizer.param_groups for one in group["params"])
             is_first = not any(known.values())
             known[optimizer] = is_first and not set(map(id, self._trained)).isdisjoint(updated)
-            if known[optimizer]:
-                has_statistics = any(hasattr(one, "running_mean") for one in module.modules())
-                obstacle = adapter_obstacle(module, self._trained, optimizer)
-                self._is_adapter_training = not (has_statistics or obstacle)
         self._steps += known.get(optimizer, False)
 
     def exchange(self, bucket: Any) -> Any:
@@ -66,10 +58,7 @@ class _ModelExchange:
         if not self._is_in_step:
             self._begin_step()
         self._is_in_step, buffer, method = not bucket.is_last(), bucket.buffer(), self._exchange
-        if method.local_steps:
-            work = self._channel.submit(lambda: None, [buffer])
-        elif method.is_int8 and not buffer.is_sparse and buffer.itemsize <= 4:
-            self._local_sgd.meet()
+        if method.is_int8 and not buffer.is_sparse and buffer.itemsize <= 4:
             label = f"a mean of {buffer.numel():,} {method}"
             collective = Collective(self._channel, label, self._group.timeout_s)
             average = self._compressors[bucket.index()].average
@@ -98,8 +87,6 @@ class _ModelExchange:
         return work
 
     def _begin_step(self) -> None:
-        if self._exchange.local_steps:
-            self._local_sgd.meet()
         if self._passes in REVIEW_PASSES:
             self._review()
         if self._costs is None:
@@ -109,17 +96,10 @@ class _ModelExchange:
     def _review(self) -> None:
         before, is_first = self._exchange, self._costs is None
         costs = self._costs or self._measure()
-        is_few = self._channel.settings.world_size <= SPLIT_MEMBERS_MAX
-        if not before.rank:  # with accumulation or a gradient scaler, the first step may come late
-            costs = costs._replace(allows_local_sgd=is_few and self._is_adapter_training)
         steps = self._agreed_steps()
         self._costs, self._exchange = costs, choose_exchange(costs, steps, before)
         if is_first or self._exchange != before:
             self._channel.notify(f"--fastest, after step {steps:,}: {self._exchange}.")
-        if self._exchange.local_steps:
-            self._local_sgd.period = self._exchange.local_steps
-            if not before.local_steps:
-                self._local_sgd.add(self._module())
 
     def _agreed_steps(self) -> int:
         """Return the optimizer steps so far, including the few that a gradient scaler skips."""
@@ -143,17 +123,16 @@ class _ModelExchange:
             times[0], times[1] = int(1e6 * min(self._computes_s)), -int(1e6 * max(transfer_s, 0))
             collective.all_reduce(times, "max")
 
-        self._local_sgd.meet()
         self._channel.submit(agree, [times]).wait()
         values = {r: sum(compressed_values(one, r) for one in self._trained) for r in (0, *RANKS)}
-        return StepCosts(int(times[0]), -int(times[1]), values, allows_local_sgd=False)
+        return StepCosts(int(times[0]), -int(times[1]), values)
 
 
 class _Fastest:
     """The hooks of a process."""
 
     def __init__(self, channel: SumChannel) -> None:
-        self._channel, self._local_sgd = channel, WeightAverager(channel)
+        self._channel = channel
         self._exchanges = weakref.WeakKeyDictionary[Any, _ModelExchange]()
         self._has_stepped = False
 
@@ -165,7 +144,7 @@ class _Fastest:
         def construct_with_hook(model: Any, *args: object, **kwargs: object) -> None:
             construct(model, *args, **kwargs)
             if model.process_group.size() > 1 and not model._comm_hooks:
-                exchange = _ModelExchange(model, self._channel, self._local_sgd)
+                exchange = _ModelExchange(model, self._channel)
                 # DDP's own method would make the hook a part of every copy of the model.
                 hook = _ModelExchange.exchange
                 torch.distributed._register_comm_hook(model.reducer, exchange, hook)
@@ -195,7 +174,6 @@ class _Fastest:
         self._has_stepped = True
         for exchange in self._exchanges.values():
             exchange.note_optimizer(optimizer)
-        self._local_sgd.after_step()
 
 
 def install(channel: SumChannel) -> None:
