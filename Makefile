@@ -3,7 +3,7 @@
 
 PYTHON ?= python3
 
-.PHONY: check docs format lint types imports test slow release determinism simulation mutants fuzz oldest newest pretrained paged tutorial services demo
+.PHONY: check docs format lint types imports test affected everything determinism simulation mutants fuzz oldest newest pretrained paged tutorial services demo
 
 check: lint types imports docs
 
@@ -28,13 +28,30 @@ docs:
 test:
 	$(PYTHON) -m pytest
 
-slow:
-	$(PYTHON) -m pytest -m slow
+# The slow tests that .ci/run omits and that concern the paths changed since a commit.
+SINCE ?= HEAD
+affected:
+	$(PYTHON) -m tests.affected '$(SINCE)'
 
-# Run before a release: further seeds and parameters of tests in .ci/run, which omits them.
-release:
-	$(PYTHON) -m pytest -m release
-	PYTHONHASHSEED=42 $(PYTHON) -m greedw_cli simulate --seeds 64:168
+# All tests. Each part takes less than 30 minutes on two cores, and `make -k` continues after a
+# failure. A missing browser or system program fails a test instead of skipping it.
+PARTS = part-quick part-scripts part-shell part-other
+everything: $(PARTS)
+$(PARTS): export TESTS_NEED_BROWSER = 1
+$(PARTS): export TESTS_NEED_SYSTEM = 1
+.PHONY: $(PARTS)
+
+part-quick:
+	$(PYTHON) -m pytest
+
+part-scripts:
+	$(PYTHON) -m pytest -m slow tests/scripts
+
+part-shell:
+	$(PYTHON) -m pytest -m slow tests/shell
+
+part-other:
+	$(PYTHON) -m pytest -m slow --ignore tests/scripts --ignore tests/shell
 
 # Tests of the code that must give equal results on every node. Run it with several values of
 # PYTHONHASHSEED.
@@ -66,11 +83,12 @@ oldest:
 		python -m pytest -m "slow or not slow" tests/scripts tests/ranks --ignore-glob '*/test_device*' \
 		-k 'not test_device_tensors'
 
-# The newest release that docs/ranks.md names, because ranks wrap private functions of PyTorch.
+# The newest releases of PyTorch and the frameworks, which .ci/run pins. greedw uses private names
+# of most of them.
 newest:
-	$(PYTHON) -m uv run --isolated --no-project --with-editable '.[test]' --with torch==2.14.1 \
-		--with accelerate --with lightning --with transformers --with pyarrow \
-		python -m pytest -m "slow or not slow" tests/ranks
+	$(PYTHON) -m uv run --isolated --no-project --upgrade --with-editable '.[test]' --with torch \
+		$(addprefix --with ,$(shell sed -n 's/==.*//p' tests/frameworks.txt)) \
+		python -m pytest -m "slow or not slow" tests/scripts tests/ranks
 
 # Half precision on the test device, with a model of 135 million parameters, which it downloads.
 pretrained:
