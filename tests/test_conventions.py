@@ -29,6 +29,7 @@ IMPURE = (
     "adapters",
     "analysis",
     "inference",
+    "interception",
     "loading",
     "program_errors.py",
     "pytorch",

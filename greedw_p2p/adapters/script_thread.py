@@ -15,7 +15,6 @@ from typing import Any
 
 from greedw_p2p.adapters.debugging import MEMBER_VARIABLES, disable_interaction
 from greedw_p2p.adapters.loaders import disable_loader_workers
-from greedw_p2p.adapters.overlay_hooks import temporary_overlay
 from greedw_p2p.adapters.recipe import (
     Optimizer,
     Recipe,
@@ -26,6 +25,7 @@ from greedw_p2p.adapters.recipe_summary import (
 from greedw_p2p.adapters.running import run_on_member
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.side_effects import assigned
+from greedw_p2p.interception.overlay_policy import temporary_overlay
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch

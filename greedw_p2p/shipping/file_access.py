@@ -1,43 +1,28 @@
-"""Recording of the paths that a process reads, lists and writes.
-
-An audit hook reports opened files and listed directories. ``os.stat`` and ``os.readlink`` raise no
-audit event, so they are wrapped while a watcher is active. Neither covers native code, such as
-Arrow and safetensors, or other processes.
-"""
+"""Recording of the paths that a process reads, lists and writes."""
 
 import inspect
 import os
+import posix
 import stat
 import sys
 import time
 import traceback
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum, auto
-from functools import cache
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Final, Self
+
+from greedw_p2p.interception import interceptor
+from greedw_p2p.interception.policy import PathArgument, PolicyStage, Use
+from greedw_p2p.interception.watcher import PathWatcher
 
 GREEDW_MODULES: Final = frozenset({"greedw", "greedw_cli", "greedw_daemon", "greedw_p2p"})
 REPOSITORIES: Final = (".git", ".hg")
 
 _STANDARD_LIBRARY: Final = os.path.join(os.path.dirname(inspect.__file__), "")
 _IMPORTERS: Final = ("importlib", "_frozen_importlib", "pkg_resources", "pkgutil")
-_STAT: Final = os.stat
-
-
-class PathUse(Enum):
-    """An operation on a path."""
-
-    READ = auto()
-    TEST = auto()
-    """A call of ``os.stat``, as in ``os.path.exists``."""
-
-    LIST = auto()
-    WRITE = auto()
-    RESOLVE = auto()
-    """A call of ``os.readlink``, as in ``os.path.realpath``."""
 
 
 class PathUser(Enum):
@@ -48,13 +33,6 @@ class PathUser(Enum):
     """An import or a package metadata lookup, which lists every directory in ``sys.path``."""
 
     OTHER = auto()
-
-
-Watcher = Callable[[str, PathUse], None]
-
-_watchers: Final[list[Watcher]] = []
-_unwatched: Final[dict[str, Any]] = {}
-"""The functions of ``os`` that the watched ones replace."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,12 +79,14 @@ class FileRecorder:
         """``directory`` is the directory of the program's main file."""
         self._directory = os.path.join(os.path.abspath(directory), "")
         self._prefixes = self._directory, os.path.join(os.path.realpath(directory), "")
-        self._paths: dict[PathUse, set[str]] = {use: set() for use in PathUse}
+        self._paths: dict[Use, set[str]] = {use: set() for use in Use}
+        self._resolved: set[str] = set()
         self._sampled: set[str] = set()
         self._probed: set[str] = set()
         self._is_sampling = False
         self._started_ns = time.time_ns()
         self._earlier_modules = set(sys.modules)
+        self._watcher = PathWatcher(self._record)
 
     def __enter__(self) -> Self:
         self.start()
@@ -117,11 +97,11 @@ class FileRecorder:
 
     def start(self) -> None:
         """Start or continue recording."""
-        add_watcher(self._record)
+        interceptor.add(self._watcher)
 
     def stop(self) -> None:
         """Stop recording, if it is in progress."""
-        remove_watcher(self._record)
+        interceptor.remove(self._watcher)
 
     @contextmanager
     def reading_samples(self) -> Generator[None]:
@@ -141,13 +121,13 @@ class FileRecorder:
         """The paths recorded so far."""
         paths = {use: frozenset(names) for use, names in self._paths.items()}
         return FileAccesses(
-            read=paths[PathUse.READ] | self._imported_files(),
-            listed=paths[PathUse.LIST],
-            written=paths[PathUse.WRITE],
-            tested=paths[PathUse.TEST],
+            read=paths[Use.READ] | self._imported_files(),
+            listed=paths[Use.LIST],
+            written=paths[Use.UPDATE],
+            tested=paths[Use.TEST],
             sampled=frozenset(self._sampled),
             started_ns=self._started_ns,
-            resolved=paths[PathUse.RESOLVE],
+            resolved=frozenset(self._resolved),
             probed=frozenset(self._probed),
         )
 
@@ -156,7 +136,8 @@ class FileRecorder:
         """The names of the modules that were loaded after the recorder's creation."""
         return set(sys.modules) - self._earlier_modules
 
-    def _record(self, given: str, use: PathUse) -> None:
+    def _record(self, argument: PathArgument) -> None:
+        given, use = argument.path, argument.use
         with suppress(OSError, ValueError):  # the program's own call fails in the same way
             path = os.path.abspath(given)
             prefix = next((p for p in self._prefixes if f"{path}{os.sep}".startswith(p)), None)
@@ -167,16 +148,19 @@ class FileRecorder:
             name = path[len(prefix) :] or os.curdir
             if os.path.isabs(given):
                 name = os.path.normpath(self._directory + name)
-            if use in {PathUse.READ, PathUse.TEST}:
+            if argument.function == "os.readlink":
+                self._resolved.add(name)
+                return
+            if use in {Use.READ, Use.TEST}:
                 is_missing = not os.access(path, os.F_OK)
-                if is_missing or stat.S_ISDIR(_STAT(path).st_mode):
+                if is_missing or stat.S_ISDIR(_status(path).st_mode):
                     self._probed.add(name)
                 if is_missing and self._is_sampling:  # other samples may have this optional file
                     self._sampled.add(name)
-                status = _STAT(path)
+                status = _status(path)
                 if os.path.basename(path) in REPOSITORIES:
-                    self._paths[PathUse.TEST].add(name)
-                if not stat.S_ISREG(status.st_mode) or name in self._paths[PathUse.WRITE]:
+                    self._paths[Use.TEST].add(name)
+                if not stat.S_ISREG(status.st_mode) or name in self._paths[Use.UPDATE]:
                     return
                 if _has_changed_since(status, self._started_ns):
                     return
@@ -208,37 +192,6 @@ def is_library_path(path: str) -> bool:
     return is_installed or path.startswith(_STANDARD_LIBRARY)
 
 
-def add_watcher(watcher: Watcher) -> None:
-    """Call ``watcher`` before each operation of this process on a path."""
-    _install()
-    if not _watchers:
-        _unwatched.update(stat=os.stat, readlink=os.readlink)
-        os.__dict__.update(stat=_watched_stat, readlink=_watched_readlink)
-    if watcher not in _watchers:
-        _watchers.append(watcher)
-
-
-def remove_watcher(watcher: Watcher) -> None:
-    """Undo ``add_watcher``."""
-    if watcher in _watchers:
-        _watchers.remove(watcher)
-        if not _watchers:
-            os.__dict__.update(_unwatched)
-
-
-@contextmanager
-def without_watchers() -> Generator[None]:
-    """Suspend all watchers, so that the block can replace functions of ``os`` permanently."""
-    watchers = tuple(_watchers)
-    for watcher in watchers:
-        remove_watcher(watcher)
-    try:
-        yield
-    finally:
-        for watcher in watchers:
-            add_watcher(watcher)
-
-
 def path_user(prefixes: tuple[str, ...]) -> PathUser:
     """Return the innermost program or importer on the call stack.
 
@@ -251,7 +204,8 @@ def path_user(prefixes: tuple[str, ...]) -> PathUser:
         if module.startswith(_IMPORTERS):
             return PathUser.IMPORTER
         file = frame.f_code.co_filename
-        if file.startswith(prefixes) and file != __file__ and not is_library_path(file):
+        is_greedw = module.partition(".")[0] in GREEDW_MODULES
+        if file.startswith(prefixes) and not is_greedw and not is_library_path(file):
             return PathUser.PROGRAM
     return PathUser.OTHER
 
@@ -261,42 +215,6 @@ def _has_changed_since(status: os.stat_result, started_ns: int) -> bool:
     return started_ns <= status.st_ctime_ns <= time.time_ns()
 
 
-@cache
-def _install() -> None:
-    sys.addaudithook(_audit_hook)  # cannot be removed
-    # shutil checks these sets for the features that os.stat supports.
-    for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-        supported.add(_watched_stat)
-
-
-def _watched_stat(path: Any, **options: Any) -> Any:  # noqa: ANN401
-    _notify(path, PathUse.TEST)
-    return _unwatched["stat"](path, **options)
-
-
-def _watched_readlink(path: Any, **options: Any) -> Any:  # noqa: ANN401
-    _notify(path, PathUse.RESOLVE)
-    return _unwatched["readlink"](path, **options)
-
-
-def _audit_hook(event: str, arguments: tuple[Any, ...]) -> None:
-    if not _watchers:
-        return
-    if event == "open":
-        # The mode "r+", which is the default of numpy.memmap, needs an existing file.
-        is_output = arguments[2] & (os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-        _notify(arguments[0], PathUse.WRITE if is_output else PathUse.READ)
-    elif event in {"os.listdir", "os.scandir"}:
-        _notify(arguments[0] or os.curdir, PathUse.LIST)
-    elif event == "os.mkdir":
-        _notify(arguments[0], PathUse.WRITE)
-    elif event == "os.rename":
-        _notify(arguments[1], PathUse.WRITE)
-
-
-def _notify(path: object, use: PathUse) -> None:
-    """Pass a path to all watchers; descriptors are ignored."""
-    if isinstance(path, str | bytes | os.PathLike):
-        name = os.fsdecode(path)  # pyright: ignore[reportUnknownArgumentType]
-        for watcher in tuple(_watchers):
-            watcher(name, use)
+def _status(path: str) -> os.stat_result:
+    status: os.stat_result = interceptor.call_after(PolicyStage.RECORDING, posix.stat, path)
+    return status

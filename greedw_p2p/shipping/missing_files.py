@@ -8,18 +8,14 @@ directory.
 import os
 from collections.abc import Generator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Final
 
+from greedw_p2p.interception import interceptor
+from greedw_p2p.interception.policy import PathArgument, Use
+from greedw_p2p.interception.watcher import PathWatcher
 from greedw_p2p.program_errors import format_names
-from greedw_p2p.shipping.file_access import (
-    PathUse,
-    PathUser,
-    add_watcher,
-    path_user,
-    remove_watcher,
-)
+from greedw_p2p.shipping.file_access import PathUser, path_user
 
 _PATHS_MAX: Final = 100_000
 """Maximum recorded paths. A data set may open millions."""
@@ -40,17 +36,18 @@ class MissingFiles:
     @contextmanager
     def watching(self) -> Generator[None]:
         """Record the paths that are opened, listed or tested."""
-        watcher = partial(self._record)  # a distinct object, because blocks may be nested
-        add_watcher(watcher)
+        watcher = PathWatcher(self._record)
+        interceptor.add(watcher)
         try:
             yield
         finally:
-            remove_watcher(watcher)
+            interceptor.remove(watcher)
 
-    def _record(self, name: str, use: PathUse) -> None:
-        if use is PathUse.WRITE or len(self._accessed_paths) >= _PATHS_MAX:
+    def _record(self, argument: PathArgument) -> None:
+        name, use = argument.path, argument.use
+        if use is Use.UPDATE or len(self._accessed_paths) >= _PATHS_MAX:
             return
-        if use is not PathUse.LIST:
+        if use is not Use.LIST:
             self._accessed_paths.setdefault(name, False)
         elif path_user((f"{self._directory}{os.sep}",)) is PathUser.PROGRAM:
             self._accessed_paths[name] = True

@@ -19,6 +19,8 @@ import pytest
 from greedw_cli.scripts.submitted_files import SubmittedFiles, changed_files
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.analysis.fingerprint import fingerprint_of
+from greedw_p2p.interception import interceptor
+from greedw_p2p.interception.listings import ListedEntries
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.record import pack
 from greedw_p2p.shipping import relocation, script_files
@@ -97,11 +99,12 @@ def as_submitter(working, main, arguments):
 
 def as_member(copy, working, main, arguments):
     os.environ["HOME"] = str(copy.parent / "bob")
+    for policy in interceptor.policies():  # those of earlier tests
+        interceptor.remove(policy)
     listdir, scandir = os.listdir, os.scandir
     # Another file system has another order.
     os.listdir = lambda path=None: listdir(path)[::-1]
-    os.scandir = lambda path=None: relocation.ListedEntries(list(scandir(path))[::-1])
-    relocation._wrap_listings.cache_clear()
+    os.scandir = lambda path=None: ListedEntries(list(scandir(path))[::-1])
     argv = LaunchSettings(tuple(map(os.fsencode, arguments))).enter(copy / "main")
     sys.path.remove(str(copy))
     working, main = (Path(relocation.copy_of(str(path))) for path in (working, main))

@@ -1,16 +1,14 @@
 """The directories of runs, and the files that a restarted script sees."""
 
-import builtins
 import importlib
-import io
 import os
-import sys
 from pathlib import Path
 
 import pytest
 
 from greedw_daemon.runs.directory import RUNS_KEPT, RunDirectory, RunRecord
 from greedw_p2p.errors import DaemonError
+from greedw_p2p.interception import interceptor
 
 
 def create(state_dir, name, **fields):
@@ -49,15 +47,14 @@ def test_restart_sees_submitted_modules_and_settings_and_leaves_the_edits(tmp_pa
     for name in (names[0], names[-1]):
         Path(name).write_text("rate = 2")
     files = SubmittedFiles({os.path.realpath(name): b"rate = 1" for name in names})
-    with monkeypatch.context() as patch:
-        patch.setattr(sys, "meta_path", list(sys.meta_path))
-        for module in (builtins, io):
-            patch.setattr(module, "open", module.open)
-        files.install()
+    files.install()
+    try:
         assert Path("rate.cfg").read_text() == "rate = 1"
         files.end_setup()
         assert Path("rate.cfg").read_text() == "rate = 2"
         assert importlib.import_module("was_deleted.part").rate == 1
         edited = importlib.import_module("was_edited")
         assert (edited.rate, edited.__file__) == (1, str(tmp_path / names[0]))
+    finally:
+        interceptor.remove(files)
     assert importlib.reload(edited).rate == 2

@@ -262,6 +262,22 @@ def test_restart_keeps_earlier_files_and_continues_its_log(run, out):
     assert os.fspath(out / "old/epoch-1.pt") in result.stderr
 
 
+def test_restart_keeps_earlier_files_while_it_reads_a_submitted_one(run, out):
+    code = """
+        import sys
+        from greedw_cli.scripts.submitted_files import SubmittedFiles
+        out = Path(sys.argv[1]).resolve()
+        SubmittedFiles({str(out / "log.txt"): b"submitted"}).install()
+        with open(out / "model.pt", "w") as file:
+            file.write("new")
+        print((out / "log.txt").read_text(), (out / "model.pt").read_text())
+    """
+    before = contents(out)
+
+    assert run(RESTART, code, out).stdout == "submitted new\n"
+    assert contents(out) == before
+
+
 @pytest.mark.filterwarnings("ignore:The `srun` command is available")
 def test_members_trainer_keeps_its_paths_and_reaches_no_service(tmp_path):
     lightning = pytest.importorskip("lightning.pytorch", reason="pip install lightning")

@@ -7,31 +7,28 @@ the bundle, such as configurations. Later, the script may read files that it has
 The repeated set-up also cannot remove or truncate the files that the script has written before.
 """
 
-import builtins
-import io
 import os
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType
 from typing import Any, Final
 
 from greedw_cli.console import print_stderr
-from greedw_p2p.adapters import overlay_hooks
+from greedw_p2p.interception import interceptor, overlay_policy
+from greedw_p2p.interception.functions import IMPORT
+from greedw_p2p.interception.overlay import RestartOverlay
+from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.record import unpack
 from greedw_p2p.shipping.bundle import Bundle
 from greedw_p2p.shipping.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout
 from greedw_p2p.shipping.file_selection import RESERVED_NAMES
 from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
-from greedw_p2p.shipping.overlay import RestartOverlay
-
-_OPEN: Final[Any] = io.open
 
 START_PREFIX: Final = ".greedw-start-"
 """Prefix of the temporary file that holds the state of a resumed script."""
@@ -61,23 +58,26 @@ def changed_files(bundle: Bundle, script: Path) -> dict[str, bytes]:
 
 def keep_earlier_files(execution: Path) -> None:
     """Protect existing files until ``release_earlier_files`` in any process of an execution."""
-    writable = str(execution.parent), *overlay_hooks.cache_directories()
+    writable = str(execution.parent), *overlay_policy.cache_directories()
     overlay = RestartOverlay(str(execution / "overlay"), writable)
     if not overlay.has_ended:
-        overlay_hooks.activate(overlay)
+        overlay_policy.activate(overlay)
 
 
 def release_earlier_files() -> None:
     """End the protection, if there is one, and name the files that have needed it."""
-    if kept := overlay_hooks.end_restart():
+    if kept := overlay_policy.end_restart():
         print_stderr(
             "note: the repeated set-up has not removed or overwritten files from before the "
             f"restart: {format_names(kept)}"
         )
 
 
-class SubmittedFiles:
+class SubmittedFiles(FilePolicy):
     """Redirects the imports and reads of changed files in this process."""
+
+    stage = PolicyStage.SUBMITTED
+    functions = frozenset({IMPORT, "io.open", "os.open"})
 
     def __init__(self, changed: Mapping[str, bytes]) -> None:
         self._changed = dict(changed)
@@ -85,10 +85,7 @@ class SubmittedFiles:
     def install(self) -> None:
         """Start redirecting."""
         if self._changed:
-            finders: Any = sys.meta_path
-            finders.insert(finders.index(PathFinder), self)
-            for module in (builtins, io):
-                vars(module)["open"] = self._open
+            interceptor.add(self)
 
     def end_setup(self) -> None:
         """Redirect only Python source from now on, for late imports and for tracebacks."""
@@ -98,10 +95,8 @@ class SubmittedFiles:
         """Return the submitted content of a file if it has changed."""
         return self._changed.get(os.path.realpath(path))
 
-    def find_spec(
-        self, name: str, path: Sequence[str] | None, _target: object = None
-    ) -> ModuleSpec | None:
-        """Return the spec of a module that has changed or is gone; see ``sys.meta_path``."""
+    def find_spec(self, name: str, path: Sequence[str] | None) -> ModuleSpec | None:
+        """Return the spec of a module that has changed or is gone."""
         stem = name.rpartition(".")[2]
         for directory in map(str, sys.path if path is None else path):
             for file in (Path(directory, stem, "__init__.py"), Path(directory, f"{stem}.py")):
@@ -110,28 +105,25 @@ class SubmittedFiles:
                 if os.path.exists(file):
                     return None
         # An editable installation can have its own finder instead of an entry of sys.path.
-        finders: Any = sys.meta_path
-        for finder in finders[finders.index(PathFinder) + 1 :]:
-            spec = finder.find_spec(name, path) if hasattr(finder, "find_spec") else None
-            if spec and spec.origin and (source := self.content_of(spec.origin)) is not None:
-                loader = _Loader(name, Path(spec.origin), source)
-                return spec_from_file_location(name, spec.origin, loader=loader)
+        spec = interceptor.find_real_spec(name, path)
+        if spec and spec.origin and (source := self.content_of(spec.origin)) is not None:
+            loader = _Loader(name, Path(spec.origin), source)
+            return spec_from_file_location(name, spec.origin, loader=loader)
         return None
 
-    def _open(self, file: Any, mode: str = "r", *args: object, **options: object) -> Any:  # noqa: ANN401
-        path = "" if isinstance(file, int) else os.path.realpath(os.fsdecode(file))
-        if not set(mode) <= set("rbt"):
+    def call(self, proceed: Callable[..., Any], *arguments: PathArgument) -> Any:  # noqa: ANN401
+        """Open a copy of a changed file's submitted content, until the script writes the file."""
+        (argument,) = arguments
+        if argument.use is Use.NAME or argument.dir_fd is not None:
+            return proceed(argument)
+        path = os.path.realpath(argument.path)
+        if argument.use >= Use.UPDATE:
             self._changed.pop(path, None)
-        if path not in self._changed:
-            return _OPEN(file, mode, *args, **options)
+        if (content := self._changed.get(path)) is None:
+            return proceed(argument)
         with tempfile.NamedTemporaryFile(buffering=0) as copy:
-            copy.write(self._changed[path])
-            redirected = options | {"opener": partial(_open_instead, copy.name)}
-            return _OPEN(file, mode, *args, **redirected)
-
-
-def _open_instead(copy: str, _path: object, flags: int) -> int:
-    return os.open(copy, flags)
+            copy.write(content)
+            return proceed(argument.at(copy.name))
 
 
 class _Loader(SourceFileLoader):

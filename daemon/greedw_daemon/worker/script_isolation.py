@@ -18,13 +18,13 @@ from typing import Any, Final
 
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES, limit_writes
 from greedw_daemon.worker.child_processes import clean_up_at_exit
-from greedw_p2p.adapters import overlay_hooks
 from greedw_p2p.errors import DataSetError
+from greedw_p2p.interception import overlay_policy
+from greedw_p2p.interception.overlay import Overlay
 from greedw_p2p.shipping.bundle import unpack
 from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.shipping.launch import LaunchSettings
 from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest
-from greedw_p2p.shipping.overlay import Overlay
 
 _BUNDLE: Final = "packed"
 _OVERLAYS: Final = "overlays"
@@ -67,7 +67,7 @@ def isolate_script(directory: Path) -> None:
         # huggingface_hub.login() would save the token in the cache, over that of the owner.
         os.environ["HF_TOKEN_PATH"] = os.path.join(temporary, "token")
     limit_writes(writable)
-    overlay_hooks.activate(overlay)
+    overlay_policy.activate(overlay)
 
 
 def gpu_variables(environment: Mapping[str, str]) -> dict[str, str]:
@@ -99,10 +99,10 @@ def _caches(origin: str) -> list[str]:
     for variable, name in _NATIVE_CACHES.items():
         if not os.path.isdir(os.path.expanduser(f"~/.{name}")):
             os.environ.setdefault(variable, os.path.expanduser(f"~/.cache/{name}"))
-    for path in overlay_hooks.cache_directories():
+    for path in overlay_policy.cache_directories():
         with suppress(OSError):
             os.makedirs(path, exist_ok=True)
-    caches = filter(os.path.isdir, overlay_hooks.cache_directories())
+    caches = filter(os.path.isdir, overlay_policy.cache_directories())
     packages = *site.getsitepackages(), site.getusersitepackages(), os.path.dirname(os.__file__)
     installed = (one for one in sys.path if os.path.basename(one) == "site-packages")
     paths = map(os.path.realpath, (*caches, *packages, *installed))

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.ranks.files.paths import SharedPaths
-from greedw_daemon.ranks.files.records import SharedKind, Use
+from greedw_daemon.ranks.files.records import SharedKind
+from greedw_p2p.interception.policy import Use
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.command_data import holds_secret
 from greedw_p2p.shipping.credentials import is_credential, is_secret_module

@@ -14,8 +14,9 @@ from typing import Final
 
 from greedw_daemon.ranks.files.mirror import Mirror, copy_attributes
 from greedw_daemon.ranks.files.paths import original, signature, status_of, version_of
-from greedw_daemon.ranks.files.records import Location, OriginEntry, SharedKind, Use
+from greedw_daemon.ranks.files.records import Location, OriginEntry, SharedKind
 from greedw_p2p.disk_limit import require_room
+from greedw_p2p.interception.policy import Use
 from greedw_p2p.shipping.file_layout import is_below, is_within, replace_prefix
 
 _WAIT_S: Final = 30.0

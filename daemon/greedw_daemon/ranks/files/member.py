@@ -26,12 +26,13 @@ from greedw_daemon.ranks.files.locator import Locator
 from greedw_daemon.ranks.files.member_command import MemberCommand
 from greedw_daemon.ranks.files.mirror import Mirror
 from greedw_daemon.ranks.files.paths import socket_path
-from greedw_daemon.ranks.files.records import Location, Use, receive_frame, send_frame
+from greedw_daemon.ranks.files.records import Location, receive_frame, send_frame
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.worker.child_processes import clean_up_at_exit
 from greedw_p2p.errors import DaemonError, GreedwError
+from greedw_p2p.interception.policy import Use
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.packages import check_installed

@@ -18,10 +18,11 @@ from typing import Final
 
 from greedw_daemon.ranks.files import records
 from greedw_daemon.ranks.files.paths import MIRROR, Collectives, digest_of, signature, status_of
-from greedw_daemon.ranks.files.records import OriginEntry, OriginReply, SharedKind, Use
+from greedw_daemon.ranks.files.records import OriginEntry, OriginReply, SharedKind
 from greedw_daemon.ranks.files.transfers import Content, Origin
 from greedw_daemon.system.directory_watcher import DirectoryWatcher, FileEvent
 from greedw_p2p.disk_limit import require_room
+from greedw_p2p.interception.policy import Use
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.file_layout import is_below
 

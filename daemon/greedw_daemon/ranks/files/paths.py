@@ -15,7 +15,7 @@ from typing import Final
 
 from greedw_daemon.system.proc_files import descriptor_path
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
-from greedw_p2p.adapters.overlay_hooks import cache_directories
+from greedw_p2p.interception.overlay_policy import cache_directories
 from greedw_p2p.shipping.file_access import GREEDW_MODULES, is_library_path
 
 MIRROR: Final = "greedw-mirror"

@@ -11,20 +11,20 @@ import sys
 import traceback
 from contextlib import suppress
 from functools import lru_cache
-from importlib.machinery import ModuleSpec
-from importlib.util import spec_from_file_location
 from pathlib import Path
 from typing import Any, Final
 
 from greedw_daemon.ranks.distributed import hooks
 from greedw_daemon.ranks.files import paths
 from greedw_daemon.ranks.files.environment import HOOK_MODULE, SETTINGS_FILE
-from greedw_daemon.ranks.files.file_hooks import FileHooks
-from greedw_daemon.ranks.files.records import HookSettings, Location, Use, receive_frame, send_frame
+from greedw_daemon.ranks.files.mirror_policy import MirrorPolicy
+from greedw_daemon.ranks.files.records import HookSettings, Location, receive_frame, send_frame
 from greedw_daemon.runs.hook_variables import pass_to_children, take_execution
 from greedw_daemon.system.proc_files import descriptor_path
 from greedw_daemon.worker.script_isolation import keep_own_gpu
 from greedw_p2p.errors import DaemonError
+from greedw_p2p.interception import interceptor
+from greedw_p2p.interception.policy import Use
 from greedw_p2p.record import unpack
 from greedw_p2p.shipping.file_access import is_library_path
 
@@ -65,19 +65,11 @@ class _RankProcess:
         hooks.install(self._settings.rank, self._before_collective, self._collectives.end, defaults)
         if self._settings.rank.world_size == 1:
             return
-        file_hooks = FileHooks(self._locate)
-        file_hooks.install()
+        interceptor.add(MirrorPolicy(self._locate, self._settings.modules if self._rank else {}))
         sys.addaudithook(self._on_event)
         if self._rank:
             os.register_at_fork(after_in_child=self._disconnect)
             sys.path.extend(map(os.fsdecode, self._settings.import_path))
-            finders: Any = sys.meta_path
-            finders.insert(finders.index(file_hooks), self)
-
-    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
-        """Return the spec of an installed module that was sent; see ``sys.meta_path``."""
-        file = self._settings.modules.get(name)
-        return spec_from_file_location(name, os.fsdecode(file)) if file else None
 
     def _shared_paths(self) -> paths.SharedPaths:
         local = str(self._scratch), os.fsdecode(self._settings.rank.state_dir), *self._installed

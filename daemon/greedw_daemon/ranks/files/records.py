@@ -49,29 +49,6 @@ class HookSettings(Record, frozen=True):
     gpu_variables: dict[str, str] = msgspec.field(default_factory=dict[str, str])
 
 
-class Use(IntEnum):
-    """An operation of a process on a path."""
-
-    TEST = 1
-    LIST = 2
-    READ = 3
-    READ_ALL = 4
-    """Reads a file, or any file below a directory."""
-
-    IMPORT = 5
-    """Reads a file if it exists."""
-
-    REMOVE = 6
-    MOVE = 7
-    UPDATE = 8
-    """This use and the following ones can create the path."""
-
-    APPEND = 9
-    REPLACE = 10
-    MAKE_DIRECTORY = 11
-    MAKE_TEMPORARY = 12
-
-
 class Location(Record, frozen=True):
     """The mirror's answer to a process: the path to use, or an error.
 

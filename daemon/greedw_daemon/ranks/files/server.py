@@ -31,9 +31,9 @@ from greedw_daemon.ranks.files.records import (
     OriginReply,
     Request,
     SharedKind,
-    Use,
 )
 from greedw_daemon.system.directory_watcher import DirectoryWatcher, FileEvent
+from greedw_p2p.interception.policy import Use
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.file_layout import FileLayout
 

@@ -15,7 +15,7 @@ import os
 import posix
 import shutil
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from os.path import dirname, join
 from typing import Final
@@ -175,9 +175,9 @@ class Overlay:
                 found[one.name] = one
         return list(found.values())
 
-    def make_directory(self, path: str, mode: int = 0o777) -> None:
-        """Create a directory, like ``os.mkdir``."""
-        posix.mkdir(self.to_create(path, stat.S_IFDIR), mode)
+    def make_directory(self, path: str, mkdir: Callable[[str], None] = posix.mkdir) -> None:
+        """Create a directory, by calling ``mkdir`` with its place."""
+        mkdir(self.to_create(path, stat.S_IFDIR))
         if _is_directory(path):  # its removed entries have markers of their own
             with suppress(FileNotFoundError):
                 posix.unlink(self._marker(path))

@@ -1,0 +1,152 @@
+"""The policy that passes each path of a rank's process to its mirror, or to rank 0's journal."""
+
+import errno
+import os
+import posix
+import shutil
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import spec_from_file_location
+from typing import Any
+
+from greedw_daemon.ranks.files.records import Location
+from greedw_daemon.system.proc_files import descriptor_path
+from greedw_p2p.interception.functions import ALL_FUNCTIONS, IMPORT
+from greedw_p2p.interception.policy import FilePolicy, Operand, PathArgument, PolicyStage, Use
+from greedw_p2p.shipping.file_access import is_library_path
+from greedw_p2p.shipping.file_layout import is_within
+
+# ruff: noqa: ANN401
+
+
+class MirrorPolicy(FilePolicy):
+    """Applies the answers of ``ask``, which takes an absolute path.
+
+    ``modules`` has the file of each installed module that was sent.
+    """
+
+    stage = PolicyStage.MIRROR
+    functions = ALL_FUNCTIONS
+
+    def __init__(self, ask: Callable[[str, Use], Location], modules: Mapping[str, bytes]) -> None:
+        self._ask, self._modules = ask, modules
+
+    def locate(self, argument: PathArgument) -> str:
+        """Fetch a path as far as its use needs, and return its place."""
+        path, use = argument.path, argument.use
+        if use is Use.NAME:
+            return path
+        if use is Use.READ and argument.function != "os.open" and os.path.isdir(path):
+            use = Use.READ_ALL
+        found = os.fsdecode(self._find(path, use, argument.dir_fd).path)
+        return found + os.sep * path.endswith(os.sep) if found else path
+
+    def call(self, proceed: Callable[..., Any], *arguments: PathArgument) -> Any:
+        """Answer listings without fetching their files, and move files between file systems."""
+        first = arguments[0]
+        if first.function in {"os.rename", "os.replace"}:
+            return self._rename(proceed, *arguments)
+        if first.use is not Use.LIST:
+            return super().call(proceed, *arguments)
+        location = self._find(first.path, Use.LIST, first.dir_fd)
+        directory = os.fsdecode(location.path)
+        if location.names is None:
+            return proceed(first.at(directory or first.path))
+        names = location.names.items()
+        return [_Entry(directory, os.fsdecode(name), is_directory=kind) for name, kind in names]
+
+    def _rename(self, proceed: Callable[..., None], old: PathArgument, new: PathArgument) -> None:
+        source = self.locate(old)
+        is_replaced = posix.access(source, os.F_OK, dir_fd=old.dir_fd)
+        target = self.locate(new._replace(use=Use.REPLACE) if is_replaced else new)
+        try:
+            proceed(old.at(source), new.at(target))
+        except OSError as error:
+            # On the user's machine, both paths may be on one file system.
+            if error.errno != errno.EXDEV or (source, target) == (old.path, new.path):
+                raise
+            if os.path.isdir(source):
+                shutil.copytree(source, target, dirs_exist_ok=True)
+                shutil.rmtree(source)
+            else:
+                shutil.copy(source, target)
+                os.unlink(source)
+
+    def locate_operand(self, operand: Operand) -> str | None:
+        """Fetch every fragment of a command that names a shared path."""
+        if not operand.is_fragment:
+            return None
+        path = os.path.join(operand.directory, operand.word)
+        with suppress(OSError):
+            found = os.fsdecode(self._find(path, Use.IMPORT).path)
+            if found and os.path.isdir(found) and not is_within(os.getcwd(), found):
+                self._find(found, Use.READ_ALL)
+            elif found and operand.use is Use.UPDATE:
+                self._find(found, Use.UPDATE)
+            return found or None
+        return None
+
+    def find_spec(self, name: str, path: Sequence[str] | None) -> ModuleSpec | None:
+        """Fetch a module before it is imported."""
+        if name in self._modules:
+            return spec_from_file_location(name, os.fsdecode(self._modules[name]))
+        stem, given = name.rpartition(".")[2], sys.path if path is None else path
+        given = [entry or os.curdir for entry in given if type(entry) is str]
+        entries = list(given)
+        for index, entry in enumerate(given):
+            if is_library_path(f"{entry}/"):
+                continue
+            # The tests of rank 0 share the modules of a directory that the script has added.
+            directory = entries[index] = self.locate(PathArgument(entry, Use.TEST, IMPORT))
+            package = f"{directory}/{stem}"
+            for file in (f"{package}.py", *[f"{package}/__init__.py"] * os.path.isdir(package)):
+                if os.path.exists(file) and self._find(file, Use.IMPORT).path:
+                    sys.path_importer_cache.pop(directory, None)
+        return None if entries == given else PathFinder.find_spec(name, entries)
+
+    def _find(self, given: str, use: Use, dir_fd: int | None = None) -> Location:
+        path = given
+        try:
+            if not path.startswith(os.sep):
+                base = os.getcwd() if dir_fd is None else posix.readlink(descriptor_path(dir_fd))
+                path = f"{base}/{path}"
+        except OSError:  # the function fails too
+            return Location()
+        if not path.startswith(os.sep) or "\0" in path or len(os.fsencode(path)) >= 4096:
+            return Location()
+        location = self._ask(os.path.normpath(os.sep + path.lstrip(os.sep)), use)
+        if location.errno:
+            raise OSError(location.errno, os.fsdecode(location.problem), given)
+        return location
+
+
+class _Entry:
+    """An ``os.DirEntry`` for a file that may not have been fetched."""
+
+    def __init__(self, directory: str, name: str, *, is_directory: bool) -> None:
+        self.name, self.path, self._is_directory = name, f"{directory}/{name}", is_directory
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
+        return self._is_directory and (follow_symlinks or not self.is_symlink())
+
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
+        return not self._is_directory and (follow_symlinks or not self.is_symlink())
+
+    def is_symlink(self) -> bool:
+        with suppress(OSError):
+            return bool(posix.readlink(self.path))
+        return False
+
+    def is_junction(self) -> bool:
+        return False
+
+    def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
+        return os.stat(self.path, follow_symlinks=follow_symlinks)
+
+    def inode(self) -> int:
+        return self.stat(follow_symlinks=False).st_ino

@@ -1,0 +1,58 @@
+"""The policy that reports the paths of a process's operations, and changes none.
+
+Audit events report opened files and listed directories, also those of ``io.FileIO`` and imports.
+Only ``os.stat`` and ``os.readlink``, which raise no event, need wrappers. Neither covers native
+code, such as Arrow and safetensors, or other processes.
+"""
+
+import os
+import sys
+from collections.abc import Callable
+from functools import cache
+from typing import Any, Final
+
+from greedw_p2p.interception import interceptor
+from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
+
+_EVENTS: Final = {
+    "open": (0, Use.READ),
+    "os.listdir": (0, Use.LIST),
+    "os.scandir": (0, Use.LIST),
+    "os.mkdir": (0, Use.UPDATE),
+    "os.rename": (1, Use.UPDATE),
+}
+"""The position and the use of the path in each audit event."""
+
+
+class PathWatcher(FilePolicy):
+    """Calls a function before each operation, with the use TEST, LIST, READ or UPDATE."""
+
+    stage = PolicyStage.RECORDING
+    functions = frozenset({"os.stat", "os.readlink"})
+
+    def __init__(self, report: Callable[[PathArgument], None]) -> None:
+        self._report = report
+        _add_audit_hook()
+
+    def locate(self, argument: PathArgument) -> str:
+        """Report an argument."""
+        self._report(argument)
+        return argument.path
+
+
+@cache
+def _add_audit_hook() -> None:
+    sys.addaudithook(_on_event)  # cannot be removed
+
+
+def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
+    if event not in _EVENTS:
+        return
+    position, use = _EVENTS[event]
+    path = arguments[position] or (os.curdir if use is Use.LIST else arguments[position])
+    # The mode "r+", which is the default of numpy.memmap, needs an existing file.
+    if event == "open" and arguments[2] & (os.O_WRONLY | os.O_CREAT | os.O_TRUNC):
+        use = Use.UPDATE
+    for policy in interceptor.policies():
+        if isinstance(policy, PathWatcher) and isinstance(path, str | bytes | os.PathLike):
+            policy.locate(PathArgument(os.fsdecode(path), use, event))  # pyright: ignore[reportUnknownArgumentType]
