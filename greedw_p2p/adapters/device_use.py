@@ -24,7 +24,9 @@ class _FirstUse:
         self._torch: Any = None
 
     def watch_modules(self, torch: Any) -> None:  # noqa: ANN401
-        self._torch, apply = torch, torch.nn.Module._apply  # noqa: SLF001
+        self._torch = torch
+        if (apply := getattr(torch.nn.Module, "_apply", None)) is None:
+            return  # a training call reports it
 
         @wraps(apply)
         def claim_and_apply(module: object, fn: Any, *args: object, **kwargs: object) -> object:  # noqa: ANN401

@@ -15,12 +15,12 @@ from greedw_p2p.adapters.debugging import without_breakpoints
 from greedw_p2p.adapters.hugging_face_restart import HuggingFaceTrainer, TrainerRestarts
 from greedw_p2p.adapters.loaders import Loader, check_loader
 from greedw_p2p.adapters.loss_scale import LossScale
+from greedw_p2p.adapters.private_names import RunKind
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
     Loss,
     PeriodicScheduler,
     Recipe,
-    check_release,
     class_names,
     reinforcement_error,
     repeatable_schedulers,
@@ -40,8 +40,6 @@ from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 
 Package = Any
-
-OLDEST_RELEASE: Final = (4, 57)
 
 _ONLINE_TRAINERS: Final = frozenset(
     {
@@ -70,12 +68,11 @@ def install(session: ScriptSession, module: Package) -> None:
         *args: object,
         **kwargs: object,
     ) -> object:
-        role = session.claim("Trainer.train()")
+        role = session.claim("Trainer.train()", RunKind.TRAINER)
         if role is TrainingRole.OWN:
             return train(trainer, resume_from_checkpoint, *args, **kwargs)
         if role is TrainingRole.SKIPPED:
             return module.TrainOutput(0, 0.0, {})
-        check_release("transformers", OLDEST_RELEASE)
         _check_supported(trainer)
         if session.is_member:  # it gets the checkpoint's state with the job
             resume_from_checkpoint = None
@@ -211,6 +208,7 @@ class _TrainerAdapter:
 
     def _on_train_begin(self, *_: object, train_dataloader: Loader, **__: object) -> None:
         trainer = self._trainer
+        self._session.libraries.check_objects(trainer)  # train() has now set its counters
         check_loader(train_dataloader)
         owners = trainer.accelerator, trainer.optimizer
         self._scalers = [(one, one.scaler) for one in owners if getattr(one, "scaler", None)]

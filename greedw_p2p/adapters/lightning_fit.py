@@ -20,6 +20,7 @@ from greedw_p2p.adapters.lightning_restart import (
     LightningTrainer,
     Package,
     reuse_log_versions,
+    run_kind_of,
 )
 from greedw_p2p.adapters.lightning_values import LightningValues, loss_in
 from greedw_p2p.adapters.loaders import check_loader
@@ -31,7 +32,6 @@ from greedw_p2p.adapters.recipe import (
     PeriodicScheduler,
     Recipe,
     adversarial_error,
-    check_release,
     class_names,
     repeatable_schedulers,
 )
@@ -45,8 +45,6 @@ from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, torch
-
-OLDEST_RELEASE: Final = (2, 4)
 
 _UNSUPPORTED_CALLBACKS: Final = frozenset(
     {"BatchSizeFinder", "GradientAccumulationScheduler", "LearningRateFinder"}
@@ -62,13 +60,13 @@ def install(session: ScriptSession, package: Package) -> None:
 
     @wraps(fit)
     def fit_as_job(*args: object, **kwargs: object) -> None:
-        if (role := session.claim("Trainer.fit()")) is not TrainingRole.JOB:
+        if (role := session.claim("Trainer.fit()", run_kind_of(package))) is not TrainingRole.JOB:
             if role is TrainingRole.OWN:
                 fit(*args, **kwargs)
             return
-        check_release(package.__name__, OLDEST_RELEASE)
         call = inspect.signature(fit).bind(*args, **kwargs)
         trainer, model = call.arguments["self"], call.arguments["model"]
+        session.libraries.check_objects(trainer, model, *trainer.loggers)
         module = getattr(model, "_orig_mod", model)  # the argument of torch.compile
         _check_supported(trainer, module)
         if session.is_member:  # it gets the checkpoint's state with the job
@@ -153,6 +151,7 @@ class _FitAdapter:
     def _on_train_start(self, *_: object) -> None:
         trainer = self._trainer
         _check_supported(trainer, self._module)  # the module may have added callbacks
+        self._session.libraries.check_objects(*trainer.callbacks)
         # Lightning turns SIGTERM into exit code 0, so a reboot would stop the job as if complete.
         if signal.getsignal(signal.SIGTERM) is not self._sigterm_handler:
             signal.signal(signal.SIGTERM, self._sigterm_handler or signal.SIG_DFL)
@@ -206,6 +205,8 @@ class _FitAdapter:
         }
 
     def _after_train_start(self, recipe: Recipe) -> None:
+        # Before the trainer's set-up, asking for a writer would create its directory.
+        self._session.libraries.check_objects(*self.restarts.csv_writers())
         self.restarts.start(recipe, self.replacements)
         if self.restarts.step:  # the next hooks need the weights, and no step may be left
             self._follow(recipe)

@@ -14,6 +14,8 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
+from greedw_p2p.adapters.library_checks import LibraryCheck
+from greedw_p2p.adapters.private_names import RunKind
 from greedw_p2p.adapters.recipe import Recipe, class_names
 from greedw_p2p.adapters.remote_training import RemoteTraining
 from greedw_p2p.adapters.restart import (
@@ -39,10 +41,17 @@ _SAVED_FILES: Final = "saved-files"
 _VERSIONED_LOGGERS: Final = frozenset({"CSVLogger", "TensorBoardLogger"})
 
 
+def run_kind_of(package: Package) -> RunKind:
+    """Return the kind of a run that uses ``lightning.pytorch`` or ``pytorch_lightning``."""
+    is_standalone = package.__name__ == "pytorch_lightning"
+    return RunKind.PYTORCH_LIGHTNING if is_standalone else RunKind.LIGHTNING
+
+
 def reuse_log_versions(package: Package, checkpoint: RestartCheckpoint) -> None:
     """Make loggers choose the first process's versions, even before ``fit`` is called."""
     if not checkpoint.has(_VERSIONS):  # the script imports Lightning, but trains without it
         return
+    LibraryCheck(run_kind_of(package)).check_imported()
     versions: dict[tuple[str, str], int] = checkpoint.read(_VERSIONS)
     for name in _VERSIONED_LOGGERS:
         kind = getattr(import_module(f"{package.__name__}.loggers"), name)
@@ -107,7 +116,7 @@ class FitRestarts:
         """Write a checkpoint whenever the script has evaluated and saved a kept step."""
         loop = self._trainer.fit_loop
         # Until now, a restart's set-up could not overwrite files.
-        for writer in self._csv_writers() if self._state else ():
+        for writer in self.csv_writers() if self._state else ():
             if stored := self._state["csv"].get(writer.metrics_file_path):
                 _restore_csv(writer, *stored)
 
@@ -141,6 +150,10 @@ class FitRestarts:
             total, samples = self._epoch_means.pop(key)
             results[key].value = results[key].value + total
             results[key].cumulated_batch_size = results[key].cumulated_batch_size + samples
+
+    def csv_writers(self) -> list[Any]:
+        """Return the writers of the trainer's CSV loggers."""
+        return [one.experiment for one in self._trainer.loggers if "CSVLogger" in class_names(one)]
 
     def _file_exists(self, own: Callable[..., bool], path: object, trainer: object) -> bool:
         return str(path) not in self._replaceable and own(path, trainer)
@@ -179,7 +192,7 @@ class FitRestarts:
             "callback_metrics": dict(trainer._logger_connector._callback_metrics),
             "logged_metrics": dict(trainer._logger_connector._logged_metrics),
             "epoch_means": self._epoch_means | means,
-            "csv": {one.metrics_file_path: _csv_state(one) for one in self._csv_writers()},
+            "csv": {one.metrics_file_path: _csv_state(one) for one in self.csv_writers()},
         }
         return {_LOOP: state}
 
@@ -206,9 +219,6 @@ class FitRestarts:
         owners = {callback.state_key: callback for callback in self._trainer.callbacks}
         data = self._trainer.datamodule
         return owners if data is None else owners | {"datamodule": data}
-
-    def _csv_writers(self) -> list[Any]:
-        return [one.experiment for one in self._trainer.loggers if "CSVLogger" in class_names(one)]
 
 
 def _key_of(logger: Any) -> tuple[str, str]:  # noqa: ANN401

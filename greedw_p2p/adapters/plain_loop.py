@@ -12,6 +12,7 @@ import msgspec
 from greedw_p2p.adapters.loaders import Loader
 from greedw_p2p.adapters.loop_variables import LoopVariables
 from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
+from greedw_p2p.adapters.private_names import RunKind
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
     Loss,
@@ -55,7 +56,9 @@ def step_losses(
     ``step_type`` is the class in which the script gets them.
     """
     session = SESSIONS[0] if SESSIONS else None
-    role = TrainingRole.OWN if session is None else session.claim("greedw.train()")
+    role = TrainingRole.OWN
+    if session is not None:
+        role = session.claim("greedw.train()", RunKind.PLAIN_LOOP)
     if role is TrainingRole.SKIPPED:
         return iter(())
     if schedulers != repeatable_schedulers(schedulers):

@@ -1,6 +1,5 @@
 """The description of a script's training that an adapter builds."""
 
-import re
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -464,16 +463,6 @@ def step_schedulers(schedulers: Sequence[PeriodicScheduler], steps_done: int) ->
 def class_names(value: object) -> set[str]:
     """Return the names of an object's class and of its base classes."""
     return {kind.__name__ for kind in type(value).__mro__}
-
-
-def check_release(package: str, oldest: tuple[int, int]) -> None:
-    """Raise ProgramError if an imported framework is older than its adapter supports."""
-    release = str(sys.modules[package].__version__)
-    if tuple(map(int, re.findall(r"\d+", release)[:2])) < oldest:
-        raise ProgramError(
-            f"{package} {release} is not supported",
-            hint=f"upgrade it to {oldest[0]}.{oldest[1]} or newer",
-        )
 
 
 def adversarial_error(reason: str) -> ProgramError:

@@ -14,8 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from greedw_p2p.adapters.debugging import MEMBER_VARIABLES, disable_interaction
+from greedw_p2p.adapters.library_checks import LibraryCheck
 from greedw_p2p.adapters.loaders import disable_loader_workers
 from greedw_p2p.adapters.overlay_hooks import temporary_overlay
+from greedw_p2p.adapters.private_names import RunKind
 from greedw_p2p.adapters.recipe import (
     Optimizer,
     Recipe,
@@ -49,6 +51,8 @@ class ScriptThread:
     def start(self) -> Recipe:
         """Run the script until it is about to compute its first batch."""
         os.environ.update(MEMBER_VARIABLES)
+        # Every training call needs these names, and the next lines replace some of them.
+        LibraryCheck(RunKind.PLAIN_LOOP).check_at_import()
         disable_interaction()
         disable_loader_workers()
         disable_cuda_graphs()  # the set-up may already call the model

@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-if TYPE_CHECKING:  # these import PyTorch, which a launcher may not need
+if TYPE_CHECKING:  # a launcher needs none of these, and most import PyTorch
+    from greedw_p2p.adapters.library_checks import LibraryCheck
+    from greedw_p2p.adapters.private_names import RunKind
     from greedw_p2p.adapters.recipe import Optimizer, Recipe
     from greedw_p2p.adapters.remote_training import RemoteTraining
     from greedw_p2p.adapters.restart import RestartCheckpoint
@@ -62,6 +64,13 @@ class ScriptSession:
     calls."""
 
     is_training: bool = False
+    _libraries: LibraryCheck | None = None
+
+    @property
+    def libraries(self) -> LibraryCheck:
+        """The checks for the newest training call with the role ``JOB``."""
+        assert self._libraries is not None, "an adapter claims the session first"
+        return self._libraries
 
     @property
     def restart_checkpoint(self) -> RestartCheckpoint | None:
@@ -74,12 +83,14 @@ class ScriptSession:
         """Call ``begin``, whose checks must not stop at the script's breakpoints."""
         from greedw_p2p.adapters.debugging import without_breakpoints  # noqa: PLC0415
 
+        self.libraries.check_objects(recipe.optimizer)
         with without_breakpoints():
             return self.begin(recipe)
 
-    def claim(self, call: str) -> TrainingRole:
+    def claim(self, call: str, kind: RunKind) -> TrainingRole:
         """Begin a training call of the script; raises ProgramError."""
         from greedw_p2p.adapters import side_effects  # noqa: PLC0415
+        from greedw_p2p.adapters.library_checks import LibraryCheck  # noqa: PLC0415
 
         if self.is_training:  # a callback trains another model
             return TrainingRole.OWN
@@ -87,7 +98,11 @@ class ScriptSession:
             side_effects.set_generator_states(self.earlier_trainings.pop(0))
             return TrainingRole.SKIPPED
         self.is_training = self.on_claim(call)
-        return TrainingRole.JOB if self.is_training else TrainingRole.OWN
+        if not self.is_training:
+            return TrainingRole.OWN
+        self._libraries = LibraryCheck(kind)
+        self._libraries.check_imported()
+        return TrainingRole.JOB
 
     def release(self) -> None:
         """End a training call that had the role ``JOB``."""

@@ -15,8 +15,6 @@ from greedw_p2p.pytorch.devices import Device
 from greedw_p2p.pytorch.tensor_watch import unwatch, watch
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 
-_unwatched: Final = torch._C.DisableTorchFunction  # noqa: SLF001
-
 
 def claim_device(device: Device) -> None:
     """Wait for this process's turn on a device, unless that is the CPU."""
@@ -45,7 +43,7 @@ class OffloadedTensors:
         module = torch.get_device_module(self._device)
         module.synchronize()  # another stream may still read the memory
         on_progress()
-        with _unwatched():
+        with torch._C.DisableTorchFunction():  # noqa: SLF001
             for key, tensors in self._search().items():
                 storage = tensors[0].untyped_storage()
                 content = self._bytes_of(storage).to("cpu", copy=True)
@@ -64,7 +62,7 @@ class OffloadedTensors:
             on_progress()
 
     def _restore_storage_of(self, used: Tensor) -> None:
-        with _unwatched():
+        with torch._C.DisableTorchFunction():  # noqa: SLF001
             storage, content, tensors = self._offloaded[key := self._key_of(used)]
             storage.resize_(len(content))
             self._bytes_of(storage).copy_(content)

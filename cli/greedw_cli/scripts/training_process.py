@@ -55,6 +55,7 @@ class TrainingProcess:
         self._run = RunJobs(self._directory, ScriptClock(), submission)
         self._is_restart = execution.settings.is_restart and not self._record.has_trained_again
         self._trained: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+        self._notes: set[str] = set()
         self.has_begun = self._has_exited = False
         atexit.register(self._exit)
         sys.addaudithook(lambda event, _: self._exit() if event == "os.exec" else None)
@@ -68,6 +69,7 @@ class TrainingProcess:
 
     def begin(self, recipe: Recipe) -> RemoteTraining:
         """Submit a training call's job, or find it again; raises GreedwError."""
+        self._print_library_notes()
         is_first = not (self.has_begun or self._record.has_trained_again)
         call = TrainingCall(self._run, is_restartable=is_first)
         with self._run.clock.excluding():
@@ -92,6 +94,14 @@ class TrainingProcess:
     def note_end(self) -> None:
         """Note the end of a training call. A further one needs the files that are read from now."""
         self._recorder.start()
+
+    def _print_library_notes(self) -> None:
+        if self._execution.settings.is_restart:  # the run's first execution has printed them
+            return
+        for note in self._session.libraries.notes():
+            if note not in self._notes:
+                self._notes.add(note)
+                print_stderr(f"note: {note}")
 
     def _start_job(self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges) -> RemoteJob:
         recipe.check_batched_reading()

@@ -163,17 +163,19 @@ def _terms(node: Any, depth: int = 0) -> Iterator[tuple[_Divisor, ...]]:  # noqa
     inputs = [after for after, _ in node.next_functions]
 
     def saved(key: str) -> Any:  # noqa: ANN401
-        return getattr(node, f"_saved_{key}", None)
+        return getattr(node, key, None)
 
-    if name in {"NllLoss", "NllLoss2D"} and saved("reduction") == _MEAN_REDUCTION:
-        ignored = (saved("ignore_index") + 2**63) % 2**64 - 2**63  # it is exposed as unsigned
-        yield (_Divisor(saved("total_weight").detach(), saved("target"), ignored, saved("weight")),)
-    elif name == "Div" and inputs[1:] in ([], [None]) and saved("other") is not None:
-        divisor = _Divisor(torch.as_tensor(saved("other")))
+    if name in {"NllLoss", "NllLoss2D"} and saved("_saved_reduction") == _MEAN_REDUCTION:
+        unsigned = saved("_saved_ignore_index")
+        ignored = (unsigned + 2**63) % 2**64 - 2**63
+        total = saved("_saved_total_weight").detach()
+        yield (_Divisor(total, saved("_saved_target"), ignored, saved("_saved_weight")),)
+    elif name == "Div" and inputs[1:] in ([], [None]) and saved("_saved_other") is not None:
+        divisor = _Divisor(torch.as_tensor(saved("_saved_other")))
         yield from ((*term, divisor) for term in _terms(inputs[0], depth + 1))
-    elif name in _ELEMENTWISE or (name in {"Mean", "Sum"} and saved("self_sym_sizes") == ()):
+    elif name in _ELEMENTWISE or (name in {"Mean", "Sum"} and saved("_saved_self_sym_sizes") == ()):
         yield from (term for after in inputs for term in _terms(after, depth + 1))
-    elif name == "Mean" and saved("self_sym_sizes"):
-        yield (_Divisor(torch.tensor(math.prod(saved("self_sym_sizes")), device="cpu")),)
+    elif name == "Mean" and saved("_saved_self_sym_sizes"):
+        yield (_Divisor(torch.tensor(math.prod(saved("_saved_self_sym_sizes")), device="cpu")),)
     else:
         yield ()

@@ -25,19 +25,12 @@ from greedw_daemon.ranks.distributed.guards import TrainingGuard
 
 _NAME: Final = "greedw"
 _C10D: Final = torch.distributed.distributed_c10d
-_HELPER_ARGUMENTS: Final = {"backend", "device_id", "global_ranks_in_group", "store"}
 
 _Function = Callable[..., Any]
 
 
 def replace_backends(channel: SumChannel, guard: TrainingGuard) -> None:
     """Make all process groups of this process use the channel."""
-    if not set(inspect.signature(_C10D._new_process_group_helper).parameters) >= _HELPER_ARGUMENTS:
-        channel.refuse(
-            f"--ranks cannot use PyTorch {torch.__version__}, whose _new_process_group_helper has "
-            "unknown arguments",
-            "install a release from 2.6 to 2.14",
-        )
     backend = _Backend(channel, guard)
     _C10D.Backend.register_backend(_NAME, backend.construct, devices=["cpu"])
     _wrap("init_process_group", backend.initialize)

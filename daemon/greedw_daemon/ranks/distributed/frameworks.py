@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, Final
 
+from greedw_p2p.adapters.library_checks import LibraryCheck
 from greedw_p2p.programs.import_hooks import after_import
 
 _CONNECTORS: Final = {
@@ -23,7 +24,10 @@ _CONNECTORS: Final = {
 
 
 def adapt_frameworks(
-    world_size: int, notify: Callable[[str], None], accelerate_defaults: str
+    world_size: int,
+    notify: Callable[[str], None],
+    libraries: LibraryCheck,
+    accelerate_defaults: str,
 ) -> None:
     """Change each framework when the script imports it."""
     after_import("accelerate.state", _adapt_accelerate)
@@ -33,7 +37,7 @@ def adapt_frameworks(
             lambda module: setattr(module, "default_config_file", accelerate_defaults),
         )
     for name in _CONNECTORS:
-        after_import(name, partial(_adapt_lightning, world_size, notify))
+        after_import(name, partial(_adapt_lightning, world_size, notify, libraries))
     for package in "lightning.fabric", "lightning_fabric":
         after_import(f"{package}.utilities.distributed", _use_one_backend_name)
         after_import(f"{package}.cli", _start_one_process)
@@ -56,7 +60,9 @@ def _adapt_accelerate(module: Any) -> None:
     module.PartialState._prepare_backend = prepare_distributed
 
 
-def _adapt_lightning(world_size: int, notify: Callable[[str], None], module: Any) -> None:
+def _adapt_lightning(
+    world_size: int, notify: Callable[[str], None], libraries: LibraryCheck, module: Any
+) -> None:
     connector = getattr(module, _CONNECTORS[module.__name__])
     construct = connector.__init__
     has_asked_for_several = False
@@ -82,6 +88,7 @@ def _adapt_lightning(world_size: int, notify: Callable[[str], None], module: Any
                 f"the script's devices and num_nodes give a world size of {asked}, but --ranks "
                 f"sets it to {world_size}"
             )
+        libraries.check_objects(strategy)
         if isinstance(strategy, str):
             strategy = re.sub(r"^auto$|^ddp_(spawn|fork|notebook)", "ddp", strategy)
         elif hasattr(strategy, "_start_method"):

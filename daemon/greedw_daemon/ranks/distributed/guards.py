@@ -21,6 +21,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from greedw_daemon.ranks.distributed.channel import SumChannel, Tensor, torch
+from greedw_p2p.adapters.library_checks import LibraryCheck
 from greedw_p2p.ranks.sums import SCALED_LABEL
 
 _WARM_UP_STEPS: Final = 20
@@ -53,7 +54,7 @@ class _Progress:
 class TrainingGuard:
     """Watches the optimizers and collectives of a process, and sets ``SumChannel.is_sharded``."""
 
-    def __init__(self, channel: SumChannel) -> None:
+    def __init__(self, channel: SumChannel, libraries: LibraryCheck) -> None:
         self.has_group = self._has_compared = self._scales_loss = False
         self._channel = channel
         self._optimizers = WeakKeyDictionary[Any, _Progress]()
@@ -66,7 +67,7 @@ class TrainingGuard:
             optimizers = import_module("torch.optim.optimizer")
             optimizers.register_optimizer_step_pre_hook(self._before_step)
             optimizers.register_optimizer_step_post_hook(self._after_step)
-            self._watch_ddp()
+            self._watch_ddp(libraries)
             self._watch_samplers()
             self._watch_scalers()
             channel.on_lost = self._check_survival
@@ -132,13 +133,14 @@ class TrainingGuard:
 
         torch.amp.GradScaler._lazy_init_scale_growth_tracker = initialize_watched
 
-    def _watch_ddp(self) -> None:
+    def _watch_ddp(self, libraries: LibraryCheck) -> None:
         construct = torch.nn.parallel.DistributedDataParallel.__init__
 
         @wraps(construct)
         def construct_watched(model: Any, *args: object, **kwargs: object) -> None:
             self._has_ddp = True
             construct(model, *args, **kwargs)
+            libraries.check_objects(model)
             self._models.add(model)
             self._replicated_memory.update(map(_memory_of, model.parameters()))
 

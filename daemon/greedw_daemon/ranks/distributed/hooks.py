@@ -14,7 +14,10 @@ from greedw_daemon.ranks.distributed.frameworks import adapt_frameworks
 from greedw_daemon.ranks.distributed.launch_commands import PYTHON, parse_launcher
 from greedw_daemon.ranks.distributed.variables import rank_variables
 from greedw_daemon.ranks.protocol import RankSettings
+from greedw_p2p.adapters.library_checks import LibraryCheck
+from greedw_p2p.adapters.private_names import RunKind
 from greedw_p2p.errors import Exit
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.import_hooks import after_import
 
 
@@ -30,45 +33,29 @@ def install(
     ``accelerate_defaults`` replaces this machine's default configuration of Accelerate.
     """
 
-    def adapt_torch(torch: Any) -> None:
-        if missing := _missing_part(torch):
-            _exit(
-                settings,
-                f"--ranks cannot use PyTorch {torch.__version__} on "
-                f"{settings.machines[settings.rank]}, which lacks {missing}",
-                "install a release from 2.6 to 2.14",
-            )
+    def refuse(error: ProgramError) -> NoReturn:
+        _exit(settings, str(error), error.hint)
+
+    def adapt_torch(_torch: object) -> None:
         from greedw_daemon.ranks.distributed import backend, channel, guards  # noqa: PLC0415
 
         sums = channel.SumChannel(settings, before_collective, after_collective)
-        backend.replace_backends(sums, guards.TrainingGuard(sums))
-        if settings.is_fastest and settings.world_size > 1:
+        backend.replace_backends(sums, guards.TrainingGuard(sums, libraries))
+        if is_fastest:
             from greedw_daemon.ranks.fastest import ddp_hook  # noqa: PLC0415
 
             ddp_hook.install(sums)
 
     _replace_launcher(settings, accelerate_defaults)
+    is_fastest = settings.is_fastest and settings.world_size > 1
+    kind = RunKind.RANKS | RunKind.FASTEST_RANKS if is_fastest else RunKind.RANKS
+    libraries = LibraryCheck(kind, settings.machines[settings.rank], refuse)
+    notify = partial(_notify, settings)
+    libraries.check_at_import(notify)
     after_import("torch", adapt_torch)
     after_import("torch.distributed.launcher.api", partial(_replace_agent, settings))
     after_import("torch.distributed.checkpoint.state_dict_saver", _save_synchronously)
-    adapt_frameworks(settings.world_size, partial(_notify, settings), accelerate_defaults)
-
-
-def _missing_part(torch: Any) -> str:
-    """Return the name of a required part that this release of PyTorch lacks, or ""."""
-    for path in (
-        "accelerator",
-        "amp.GradScaler._lazy_init_scale_growth_tracker",
-        "_C._current_graph_task_id",
-        "distributed.distributed_c10d._new_process_group_helper",
-        "distributed.distributed_c10d._world.pg_map",
-        "distributed.distributed_c10d._world.pg_backend_config",
-    ):
-        part = torch
-        for name in path.split("."):
-            if (part := getattr(part, name, None)) is None:
-                return f"torch.{path}"
-    return ""
+    adapt_frameworks(settings.world_size, notify, libraries, accelerate_defaults)
 
 
 def _replace_launcher(settings: RankSettings, accelerate_defaults: str) -> None:
