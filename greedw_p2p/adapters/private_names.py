@@ -244,10 +244,9 @@ def _compiler_rows() -> Iterator[PrivateName]:
         "_dynamo.backends.cudagraphs", "_dynamo.eval_frame", "_functorch", "_inductor.config",
         "_subclasses",
     )
-    yield from _rows(
-        _module("torch._inductor.config"), _REPLACES, _SCRIPTS,
-        "_config[triton.cudagraphs].env_value_force",
-    )
+    config, entry = _module("torch._inductor.config"), "_config[triton.cudagraphs]"
+    yield from _rows(config, _READS, _SCRIPTS, entry)
+    yield from _rows(config, _REPLACES, _SCRIPTS, f"{entry}.env_value_force", since="2.7")
     yield from _rows(
         _module("torch._dynamo.backends.cudagraphs"), _REPLACES, _SCRIPTS, "cudagraphs"
     )

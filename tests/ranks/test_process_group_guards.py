@@ -26,7 +26,7 @@ OUTCOMES = {
     "sampler_with_local_rank": ["accepted", "refused: its DistributedSampler has rank=0*"],
     "spawned": ["refused: * with world_size=4, but runs as rank 0 of 2"],
     "unsupported_call": ["raised: * support send and isend", "refused: * support send and isend"],
-    "unknown_release": ["refused: * PyTorch 2.* on a, which lacks *._new_process_group_helper"],
+    "unknown_release": ["refused: PyTorch 2.* on a lacks *._new_process_group_helper(*"],
     "launcher_as_library": ["started"],
     "failure_under_a_launcher": ["exit 7"],
     "lost_with_ddp": ["?6.0, 3.0, 8.0?", "raised: rank 1 on b is lost, * broadcast(src=1) *"],
