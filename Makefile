@@ -83,10 +83,9 @@ oldest:
 		python -m pytest -m "slow or not slow" tests/scripts tests/ranks --ignore-glob '*/test_device*' \
 		-k 'not test_device_tensors'
 
-# The newest releases of PyTorch and the frameworks, which .ci/run pins. greedw uses private names
-# of most of them.
+# The newest supported PyTorch, and the newest releases of the frameworks that .ci/run pins.
 newest:
-	$(PYTHON) -m uv run --isolated --no-project --upgrade --with-editable '.[test]' --with torch \
+	$(PYTHON) -m uv run --isolated --no-project --upgrade --with-editable '.[test]' --with torch==2.14.1 \
 		$(addprefix --with ,$(shell sed -n 's/==.*//p' tests/frameworks.txt)) \
 		python -m pytest -m "slow or not slow" tests/scripts tests/ranks
 

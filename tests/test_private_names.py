@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from greedw_p2p.adapters import private_names
-from greedw_p2p.adapters.private_names import LIBRARIES, PRIVATE_NAMES, RunKind
+from greedw_p2p.adapters.private_names import LIBRARIES, PRIVATE_NAMES, TESTED_RELEASES, RunKind
 
 ROOT = Path(__file__).parents[1]
 RANKS = ROOT / "daemon/greedw_daemon/ranks"
@@ -196,3 +196,9 @@ def test_makefile_tests_the_oldest_and_the_newest_releases_of_the_table():
     libraries = [LIBRARIES[package] for package in ("torch", "transformers", "lightning")]
     assert {one.distribution: one.oldest for one in libraries}.items() <= pins("oldest").items()
     assert pins("newest")["torch"] == LIBRARIES["torch"].newest
+
+
+def test_ci_pins_the_tested_releases_of_the_table():
+    text = (ROOT / ".ci" / "run").read_text() + (ROOT / "tests" / "frameworks.txt").read_text()
+    pins = dict(re.findall(r"(?:^|PYTORCH-)([a-z-]+)==([\d.]+)", text, re.MULTILINE))
+    assert TESTED_RELEASES.items() <= pins.items()

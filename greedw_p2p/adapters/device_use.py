@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any
 
-from greedw_p2p.programs.import_hooks import after_import
+from greedw_p2p.import_hooks import after_import
 
 
 def claim_before_first_model(may_claim: Callable[[], bool]) -> None:

@@ -27,8 +27,8 @@ from greedw_p2p.adapters.private_names import (
     PrivateName,
     RunKind,
 )
+from greedw_p2p.import_hooks import after_import
 from greedw_p2p.program_errors import ProgramError, format_names, install_command
-from greedw_p2p.programs.import_hooks import after_import
 
 _PATH_STEP: Final = re.compile(r"\[(?P<key>.*?)\]|(?P<attribute>\w+)")
 _RELEASE: Final = re.compile(r"\d+(\.\d+)+")

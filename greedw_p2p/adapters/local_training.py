@@ -16,8 +16,8 @@ from importlib import import_module
 from itertools import islice
 from typing import Any, Final
 
+from greedw_p2p.import_hooks import after_import
 from greedw_p2p.program_errors import CONVERSION_HINT, ProgramError
-from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 
 _ENVIRONMENT_PACKAGES: Final = ("gym", "gymnasium", "torchrl", "stable_baselines3", "pettingzoo")

@@ -207,7 +207,6 @@ def _model_rows() -> Iterator[PrivateName]:
         "_modules", "_non_persistent_buffers_set", "_parameters",
     )
     yield from _rows(_class("torch", "nn.Module"), _REPLACES, _SCRIPTS, "_apply")
-    yield from _rows(_class("torch", "nn.Module"), _REPLACES, _FASTEST, "_load_from_state_dict")
     yield from _rows(
         _module("torch"), _READS, _SCRIPTS,
         "nn.modules.batchnorm._BatchNorm", "nn.modules.batchnorm._NormBase",

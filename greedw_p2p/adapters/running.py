@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Final
 from greedw_p2p.adapters.device_use import claim_before_first_model
 from greedw_p2p.adapters.invocation import EntryPointKind, is_installed
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession
+from greedw_p2p.import_hooks import after_import, before_import
 from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.import_hooks import after_import, before_import
 from greedw_p2p.programs.seeding import (
     seed_future_generators,
     seed_global_generators,

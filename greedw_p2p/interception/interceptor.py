@@ -20,6 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p.import_hooks import after_import
 from greedw_p2p.interception.commands import rewrite_command
 from greedw_p2p.interception.functions import (
     IMPORT,
@@ -30,7 +31,6 @@ from greedw_p2p.interception.functions import (
 )
 from greedw_p2p.interception.listings import as_listing
 from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
-from greedw_p2p.programs.import_hooks import after_import
 
 # ruff: noqa: ANN401
 

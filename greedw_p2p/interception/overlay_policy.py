@@ -15,11 +15,11 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from typing import Any, Final
 
+from greedw_p2p.import_hooks import after_import
 from greedw_p2p.interception import interceptor
 from greedw_p2p.interception.functions import ALL_FUNCTIONS
 from greedw_p2p.interception.overlay import Overlay, RestartOverlay
 from greedw_p2p.interception.policy import FilePolicy, Operand, PathArgument, PolicyStage, Use
-from greedw_p2p.programs.import_hooks import after_import
 
 # ruff: noqa: ANN401
 

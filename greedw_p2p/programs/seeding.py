@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Final
 
-from greedw_p2p.programs.import_hooks import after_import
+from greedw_p2p.import_hooks import after_import
 
 
 @dataclass(slots=True)

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from greedw_p2p.errors import DataSetError
+from greedw_p2p.import_hooks import after_import
 from greedw_p2p.program_errors import ProgramError, is_out_of_memory
 from greedw_p2p.programs.host import ProgramHost
-from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.seeding import add_device_generator, seed_device
 from greedw_p2p.pytorch.tensors import Tensor, torch

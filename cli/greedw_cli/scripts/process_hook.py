@@ -27,8 +27,8 @@ from greedw_p2p.adapters.library_imports import ImportWatcher
 from greedw_p2p.adapters.local_training import LocalTrainingDetector
 from greedw_p2p.adapters.session import ResumePoint, ScriptSession
 from greedw_p2p.errors import Exit, GreedwError
+from greedw_p2p.import_hooks import after_import
 from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.shipping.file_access import FileRecorder, start_recording
 
 if TYPE_CHECKING:

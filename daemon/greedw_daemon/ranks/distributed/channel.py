@@ -118,8 +118,6 @@ class SumChannel:
     """Runs functions on the collective thread, where they may use ``input`` and ``sum``.
 
     Attributes:
-        before_script_collective: called on the script's thread before each of its collectives
-            among all ranks. Functions that they submit run before that collective.
         lost: the ranks that did not contribute to the last sum.
         on_lost: called after such a sum, before its result is used.
         is_sharded: whether the ranks were seen to hold different parts of the training state.
@@ -129,7 +127,6 @@ class SumChannel:
         self, settings: RankSettings, before: Callable[[], None], after: Callable[[], None]
     ) -> None:
         self.settings: Final = settings
-        self.before_script_collective: Final[list[Callable[[], None]]] = []
         self.lost: tuple[int, ...] = ()
         self.on_lost: Callable[[], None] = lambda: None
         self.is_sharded = False

@@ -13,7 +13,7 @@ from functools import partial, wraps
 from typing import Any, Final
 
 from greedw_p2p.adapters.library_checks import LibraryCheck
-from greedw_p2p.programs.import_hooks import after_import
+from greedw_p2p.import_hooks import after_import
 
 _CONNECTORS: Final = {
     "lightning.fabric.connector": "_Connector",

@@ -229,8 +229,6 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         label = self._guard.label_prefix() + name
         if len(self._ranks) > 1:
             self._guard.observe(name.partition("(")[0], outputs, inputs)
-            for callback in self._channel.before_script_collective:
-                callback()
         if self._description != "default_pg":
             label += f" in group {self._name}"
         if inputs:

@@ -17,8 +17,8 @@ from greedw_daemon.ranks.protocol import RankSettings
 from greedw_p2p.adapters.library_checks import LibraryCheck
 from greedw_p2p.adapters.private_names import RunKind
 from greedw_p2p.errors import Exit
+from greedw_p2p.import_hooks import after_import
 from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.import_hooks import after_import
 
 
 def install(
