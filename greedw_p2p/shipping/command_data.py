@@ -28,9 +28,14 @@ _CHECKPOINTS_MAX: Final = 50
 _MENTION: Final = re.compile(rb"""(?:["'/]|: )([\w.@+-]+)(?=["'/\r\n])""")
 
 
+def argument_parts(arguments: Iterable[str]) -> list[str]:
+    """Return the parts of arguments that may be paths, in order."""
+    return [part for text in arguments for part in (text, *re.split("[=,]", text)) if part]
+
+
 def named_paths(words: Iterable[str]) -> list[str]:
     """Return the absolute paths that arguments may name, including outputs that do not exist."""
-    parts = (part for word in words for part in (word, *re.split("[=,]", word)))
+    parts = argument_parts(words)
     constant = (os.path.expanduser(re.sub(r"[^/]*[*?{$].*", "", part)) for part in parts)
     paths = (p for p in constant if os.path.exists(p) or p.startswith((os.sep, os.pardir)))
     return [

@@ -10,7 +10,6 @@ is nearby or the script reads a path such as ``../data``. Other projects are cop
 """
 
 import os
-import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -24,6 +23,7 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.shipping.absolute_paths import ABSOLUTE_BYTES_MAX, ABSOLUTE_FILES_MAX, AbsolutePaths
 from greedw_p2p.shipping.bundle import Bundle, collect, is_valid_name, read_file
+from greedw_p2p.shipping.command_data import argument_parts
 from greedw_p2p.shipping.credentials import is_credential, is_secret_module, may_hold_secret
 from greedw_p2p.shipping.distributions import Inventory
 from greedw_p2p.shipping.file_access import REPOSITORIES, FileAccesses, is_library_path
@@ -212,7 +212,7 @@ class _ScriptSelector:
     def _with_arguments(self) -> FileAccesses:
         """Return the script's accesses without aliases, and with the paths among its arguments."""
         found, directories, files = self._use.accesses, set[str](), set[str]()
-        for word in _words(self._use.arguments):
+        for word in argument_parts(self._use.arguments):
             path = os.path.normpath(self._use.working / (spelled := os.path.expanduser(word)))
             if os.path.exists(path):
                 named = directories if os.path.isdir(path) else files
@@ -233,7 +233,7 @@ class _ScriptSelector:
     def _lay_out(self, sources: Sequence[Path]) -> FileLayout:
         working, found = self._use.working, self._accesses
         top = (working, *working.parents)[: _LEVELS_UP_MAX + 1][-1]
-        words = (w for w in _words(self._use.arguments) if w.startswith(os.pardir))
+        words = (w for w in argument_parts(self._use.arguments) if w.startswith(os.pardir))
         named = (Path(os.path.normpath(working / word)) for word in words)
         read = {os.path.dirname(p) for p in found.read | found.tested if not os.path.isabs(p)}
         inputs = [Path(os.sep, one) for one in read]
@@ -320,7 +320,9 @@ class _ScriptSelector:
         places = decoded(self._layout.directories)
         given = [self._real(Path(os.path.abspath(one))) for one in self._use.extra]
         given += (self._real(Path(f)) for m in self._modules for f in m.files if f[-3:] != ".py")
-        spelled = [word for word in _words(self._use.arguments) if word.startswith((os.sep, "~"))]
+        spelled = [
+            word for word in argument_parts(self._use.arguments) if word.startswith((os.sep, "~"))
+        ]
         for place, prefix in places.items():
             others = [other for other in places if other != place]
             extra = [one for one in given if not any(map(one.is_relative_to, others))]
@@ -468,11 +470,6 @@ def _aliases(use: ScriptUse) -> dict[str, str]:
         if is_inner and is_apart and target.is_dir() and not is_general_directory(project):
             aliases[str(target)] = link
     return aliases
-
-
-def _words(arguments: Iterable[str]) -> set[str]:
-    """Return the parts of arguments that may be paths."""
-    return {word for text in arguments for word in (text, *re.split("[=,]", text)) if word}
 
 
 def _mapped(accesses: FileAccesses, function: Callable[[str], str | None]) -> FileAccesses:

@@ -5,10 +5,8 @@ import os
 import select
 import shutil
 import signal
-import subprocess
 import sys
 import time
-from functools import partial
 from typing import Final
 
 from greedw_cli import formatting
@@ -16,23 +14,17 @@ from greedw_cli.console import print_stderr, report_error
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S
 from greedw_cli.jobs.program_start import PackedProgram, upload_program
 from greedw_cli.jobs.rank_text import placement_text, rank_lines
-from greedw_cli.scripts.output_recorder import OutputRecorder
+from greedw_cli.scripts.command_process import CommandProcess, exit_code_of, handle_sigterm
 from greedw_cli.scripts.rank_program import credentials_note, pack_command, rank_0_environment
-from greedw_cli.scripts.user_command import UserCommand
+from greedw_cli.scripts.user_command import start_error
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.control import calls
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
 from greedw_daemon.ranks.files.environment import command_processes, kill_command
 from greedw_daemon.ranks.files.server import OriginServer
-from greedw_daemon.runs.directory import (
-    PREEMPTED_EXIT,
-    PREEMPTION_SIGNALS,
-    RANK_EXIT_S,
-    RunDirectory,
-)
+from greedw_daemon.runs.directory import PREEMPTED_EXIT, RANK_EXIT_S, RunDirectory
 from greedw_daemon.runs.status import RankDetails
-from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
 from greedw_p2p.log.history import RankStatus
 from greedw_p2p.record import unpack
@@ -42,48 +34,29 @@ _EXIT_NOTE_S: Final = 3.0
 _WAIT_NOTE_S: Final = 10.0
 
 
-class _RankZero:
+class _RankZero(CommandProcess):
     """One start of the user's command, in the user's directory."""
 
     def __init__(
         self, directory: RunDirectory, settings: protocol.RankSettings, program: PackedProgram
     ) -> None:
         self.restarts: Final = settings.restarts
-        self._is_ending = False
         self._scratch = directory.path / f"rank-0-{settings.restarts}"
         self._scratch.mkdir()
         self.files: Final = OriginServer(program.layout, self._scratch)
-        self._recorders = [
-            OutputRecorder(directory.path, target, lambda: self._is_ending)
-            for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))
-        ]
-        environment = {"OMP_NUM_THREADS": str(settings.threads), **os.environ}
-        self.process: Final = subprocess.Popen(  # noqa: S603 - the user's own command
-            UserCommand.of(directory.read()).argv(sys.executable),
-            env=rank_0_environment(program, settings, environment, self._scratch),
-            stdout=self._recorders[0].pipe,
-            stderr=self._recorders[-1].pipe,
-            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
-        )
-        for recorder in self._recorders:
-            recorder.start()
+        variables = {"OMP_NUM_THREADS": str(settings.threads), **os.environ}
+        super().__init__(directory, rank_0_environment(program, settings, variables, self._scratch))
 
     def end(self) -> None:
         """End all processes of a command that has not succeeded, and complete its output."""
         if self.process.poll() != 0:
-            self._is_ending = True
-            for process in self._processes():  # a shell would not pass the signal on
-                with contextlib.suppress(OSError):
-                    os.kill(process, signal.SIGTERM)
+            self.terminate(self._processes())
             if not self._exits_within(_EXIT_NOTE_S):
                 print_stderr(f"Waiting up to {RANK_EXIT_S:.0f} s for rank 0 to exit ...")
                 self._exits_within(RANK_EXIT_S - _EXIT_NOTE_S)
             self.process.kill()
             kill_command(self._scratch)
-        for recorder in self._recorders:
-            recorder.finish()
-        for recorder in self._recorders:
-            recorder.detach()
+        self.finish_output()
         for note in self.files.finish():
             print_stderr(f"note: {note}")
         shutil.rmtree(self._scratch, ignore_errors=True)
@@ -160,7 +133,10 @@ class _RankSupervisor:
         match message:
             case protocol.RankSettings():
                 print_stderr(_start_text(message))
-                self._rank, self.rank_status = _RankZero(self._directory, message, program), 0
+                try:
+                    self._rank, self.rank_status = _RankZero(self._directory, message, program), 0
+                except OSError as error:
+                    raise start_error("command", error) from error
             case protocol.StopRank():
                 self._end_rank()
             case protocol.FileCall(number, rank, payload) if self._rank is not None:
@@ -199,15 +175,12 @@ def _start_text(settings: protocol.RankSettings) -> str:
 
 def supervise_ranks(directory: RunDirectory) -> int:
     """Run a command as ranks, record its end, and return its exit code."""
-    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(PREEMPTED_EXIT))
-    for number in PREEMPTION_SIGNALS if directory.read().shared else ():
-        signal.signal(number, lambda _number, _frame: None)  # Slurm signals the script itself
+    handle_sigterm(directory.read(), lambda: sys.exit(PREEMPTED_EXIT))
     supervisor, code = _RankSupervisor(directory), 0
     try:
         supervisor.run()
     except (GreedwError, OSError) as error:
         report_error(str(error), getattr(error, "hint", ""))
-        status = supervisor.rank_status
-        code = 128 - status if status < 0 else status or int(Exit.FAILED)
+        code = exit_code_of(supervisor.rank_status) or int(Exit.FAILED)
     directory.update(exit_code=code, has_failed=code != 0)
     return code

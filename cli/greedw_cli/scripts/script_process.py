@@ -12,7 +12,7 @@ from typing import BinaryIO, Final, Self
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.jobs.program_environment import interpreter_for
-from greedw_cli.scripts.user_command import UserCommand
+from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_cli.setup.user_session import outliving_logout
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
@@ -64,8 +64,7 @@ def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[byt
             )
         directory.record_process(process.pid)
     except OSError as error:
-        name = f": {os.fsdecode(error.filename)}" if error.filename else ""
-        raise DaemonError(f"the script cannot be started: {error.strerror}{name}") from error
+        raise start_error("script", error) from error
     finally:
         os.close(lock)
     return process

@@ -7,16 +7,15 @@ import contextlib
 import os
 import shlex
 import signal
-import subprocess
 import sys
 import time
-from functools import partial
 from pathlib import Path
 from typing import Final
 
 import psutil
 
 from greedw_cli.console import print_stderr, report_error
+from greedw_cli.scripts.command_process import CommandProcess, exit_code_of, handle_sigterm
 from greedw_cli.scripts.execution import (
     CommandExecution,
     ExecutionSettings,
@@ -24,20 +23,17 @@ from greedw_cli.scripts.execution import (
     checksum_of,
     stdin_identity,
 )
-from greedw_cli.scripts.output_recorder import OutputRecorder
 from greedw_cli.scripts.script_clock import finish_times
 from greedw_cli.scripts.submitted_files import changed_files
-from greedw_cli.scripts.user_command import UserCommand
+from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
-from greedw_daemon.runs.disk_waits import clear_waits
+from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
 from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.clock import process_age_s
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.adapters.library_imports import MODULES_MAX
-from greedw_p2p.disk_limit import SUBJECTS, release_spares, set_aside
 from greedw_p2p.errors import Exit, GreedwError, MalformedMessageError
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.shipping.bundle import unpack as unpack_bundle
@@ -56,7 +52,6 @@ class _Supervisor:
         self._directory = directory
         record = self._record = directory.read()
         self._command, self._imports = UserCommand.of(record), tuple[str, ...]()
-        self._is_terminated = False
         changed = self._changed_files() if record.job else {}
         settings = ExecutionSettings(
             supervisor=os.getpid(),
@@ -71,53 +66,29 @@ class _Supervisor:
             submitted=list(changed),
         )
         self._execution = CommandExecution.create(directory.path, settings, list(changed.values()))
-        clear_waits(directory.path)
-        for subject in SUBJECTS:
-            set_aside(directory.path, subject)
-        self._recorders = [
-            OutputRecorder(directory.path, target, lambda: self._is_terminated)
-            for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))
-        ]
+        hooked = self._execution.path
+        environment = with_hook(os.environ | {"PATH": path_with_wrappers(hooked)}, hooked)
+        self._child = CommandProcess(directory, environment)
         # The parent is the user's ``greedw`` command, unless that has ended already.
         launch_s = min(process_age_s(os.getppid()), time.time() - record.started_s + _LAUNCH_S_MAX)
         self._start = max(launch_s, 0.0), time.monotonic()
-        self._process = subprocess.Popen(  # noqa: S603 - the user's own command
-            self._command.argv(sys.executable),
-            env=with_hook(
-                os.environ | {"PATH": path_with_wrappers(self._execution.path)},
-                self._execution.path,
-            ),
-            stdout=self._recorders[0].pipe,
-            stderr=self._recorders[-1].pipe,
-            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
-        )
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        for recorder in self._recorders:
-            recorder.start()
 
     def run(self) -> int:
         """Wait for the command, and return its exit code. If that ends the run, record it."""
-        if self._record.shared:  # the training process saves a checkpoint first
-            for number in PREEMPTION_SIGNALS:
-                signal.signal(number, signal.SIG_IGN)
-        else:
-            signal.signal(signal.SIGTERM, self._terminate)
+        handle_sigterm(self._record, self._terminate)
         self._watch_setup()
-        status = self._process.wait()
+        status = self._child.process.wait()
         while self._execution.training_process() is not None:
             time.sleep(_POLL_S)
-        for recorder in self._recorders:
-            recorder.finish()
-        release_spares(self._directory.path)
-        code = 128 - status if status < 0 else status
+        self._child.finish_output()
+        code = exit_code_of(status)
         if code == 0 and self._execution.is_marked("failed"):
             code = int(Exit.FAILED)
         outcome = self._execution.outcome()
         is_killed = outcome == 0 or (status < 0 and outcome is None) or status == -signal.SIGKILL
-        if not (is_killed or self._is_terminated or self._directory.is_stopped):
+        if not (is_killed or self._child.is_terminated or self._directory.is_stopped):
             self._end_run(code, outcome or TrainingOutcome(0))
-        for recorder in self._recorders:
-            recorder.detach()
         return code
 
     def _end_run(self, code: int, outcome: TrainingOutcome) -> None:
@@ -146,23 +117,20 @@ class _Supervisor:
 
         RemoteJob.of_restart(self._directory).close()
 
-    def _terminate(self, number: int, _frame: object) -> None:
+    def _terminate(self) -> None:
         """End the command without ending the job: the machine may be shutting down."""
-        self._is_terminated = True
         self._execution.mark("terminated")
         training = self._execution.training_process()
         # The training process ends its own children. A loader reports a killed worker as an error.
         processes = {one.pid for one in _descendants(os.getpid())}
         if training is not None:
             processes = (processes | {training}) - {one.pid for one in _descendants(training)}
-        for process in sorted(processes, key=lambda one: one != self._process.pid):
-            with contextlib.suppress(OSError):
-                os.kill(process, number)
+        self._child.terminate(processes)
 
     def _watch_setup(self) -> None:
         """Pass imports to the workers and look for unhooked processes, until the training call."""
         next_scan_s = time.monotonic() + _SCAN_INTERVAL_S
-        while self._process.poll() is None and not self._execution.is_claimed():
+        while self._child.process.poll() is None and not self._execution.is_claimed():
             if (imports := self._execution.imports()[:MODULES_MAX]) != self._imports:
                 self._imports = imports
                 self._expect_job()
@@ -229,8 +197,7 @@ def _supervise(directory: RunDirectory) -> int:
     try:
         supervisor = _Supervisor(directory)
     except OSError as error:
-        name = f": {os.fsdecode(error.filename)}" if error.filename else ""
-        report_error(f"the command cannot be started: {error.strerror}{name}")
+        report_error(str(start_error("command", error)))
         if not record.job:
             directory.update(exit_code=int(Exit.FAILED), has_failed=True)
         return Exit.FAILED

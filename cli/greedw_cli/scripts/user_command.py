@@ -11,6 +11,7 @@ from typing import Final, Self
 
 from greedw_cli.console import print_stderr
 from greedw_daemon.runs.directory import RunRecord
+from greedw_p2p.errors import DaemonError
 
 _PYTHON: Final = re.compile(r"python(3(\.\d+)?)?")
 _PYTHON_OPTIONS: Final = "bBdEIOPqRsSuvxc:m:W:X:"
@@ -81,6 +82,12 @@ class UserCommand:
             return [interpreter, *self.python_arguments]
         first, *rest = self.words
         return [os.path.abspath(first) if os.path.isfile(first) else first, *rest]
+
+
+def start_error(subject: str, error: OSError) -> DaemonError:
+    """Return the error for a script or a command that cannot be started."""
+    name = f": {os.fsdecode(error.filename)}" if error.filename else ""
+    return DaemonError(f"the {subject} cannot be started: {error.strerror}{name}")
 
 
 def _is_beside(program: str, interpreter: str) -> bool:
