@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+import uvloop
 
 from greedw_cli import waiting
 from greedw_cli.waiting import WaitingClient, reporting_wait
@@ -27,7 +28,7 @@ Answer = Callable[[str, dict[str, Any]], dict[str, Any]]
 @contextmanager
 def serving(directory: Path, answer: Answer) -> Generator[None]:
     """Serve calls in a separate thread; ``answer`` may block."""
-    loop, is_open, stop = asyncio.new_event_loop(), threading.Event(), asyncio.Event()
+    loop, is_open, stop = uvloop.new_event_loop(), threading.Event(), asyncio.Event()
 
     async def handle(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         return await asyncio.to_thread(answer, name, arguments)

@@ -1,9 +1,9 @@
 import asyncio
+import contextlib
 import json
 import os
 import socket
 import stat
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ import uvloop
 
 from greedw_daemon.cluster.state_dir import CONTROL_SOCKET, StateDir
 from greedw_daemon.control import calls, offline
+from greedw_daemon.control import client as control_client
 from greedw_daemon.control import server as control_server
 from greedw_daemon.control.call import Call
 from greedw_daemon.control.job_calls import SubmitTraining
@@ -54,7 +55,7 @@ def serve(directory: Path, scenario: Scenario) -> None:
     assert not (directory / CONTROL_SOCKET).exists()
 
 
-async def call(directory: Path, name: str, timeout_s: float = 10, **arguments: object) -> Any:
+async def call(directory: Path, name: str, timeout_s: float = 30, **arguments: object) -> Any:
     client = RawClient(directory, timeout_s)
     return await asyncio.to_thread(lambda: client.call(name, **arguments))
 
@@ -80,7 +81,7 @@ def error_of_a_close_during(directory: Path, request: Call[Any]) -> DaemonError:
         await server.open()
         async with asyncio.timeout(20):
             calling = asyncio.ensure_future(
-                raises(asyncio.to_thread(RawClient(directory, 10).send, request))
+                raises(asyncio.to_thread(RawClient(directory, 30).send, request))
             )
             await started.wait()
             await server.close()
@@ -136,18 +137,22 @@ def test_socket_is_private_and_works_below_a_path_longer_than_a_socket_address(
 
 def test_slow_call_does_not_block_other_calls(tmp_path: Path) -> None:
     async def scenario(_: ControlServer) -> None:
-        slow = asyncio.ensure_future(raises(call(tmp_path, "slow", timeout_s=1.0)))
+        error = await raises(call(tmp_path, "slow", timeout_s=0.2))
+        assert error.exit_code == 4
+        assert "did not answer 'slow' within 0.2 s" in str(error)
+        _reader, writer = await asyncio.open_unix_connection(str(tmp_path / CONTROL_SOCKET))
+        writer.write(b'{"call": "slow"}\n')
         for number in range(5):
             assert await call(tmp_path, "echo", number=number) == {"number": number}
-        assert not slow.done()
-        error = await slow
-        assert error.exit_code == 4
-        assert "did not answer 'slow' within 1 s" in str(error)
+        writer.close()
 
     serve(tmp_path, scenario)
 
 
-def test_timeout_during_startup_reports_the_daemons_progress(tmp_path: Path) -> None:
+def test_timeout_during_startup_reports_the_daemons_progress(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(control_client, "_PROGRESS_TIMEOUT_S", 30.0)
     progress = ["greedwd is compiling its kernels, the first time only: 2 of 5"]
 
     async def work(name: str, _: dict[str, Any]) -> dict[str, Any]:
@@ -176,6 +181,23 @@ def test_closing_the_server_cancels_calls_and_fails_their_clients(tmp_path: Path
         "the daemon closed the connection before responding",
         3,
     )
+
+
+@pytest.mark.parametrize("turns", range(1, 6))
+def test_closing_the_server_closes_a_connection_that_has_just_arrived(
+    tmp_path: Path, turns: int
+) -> None:
+    async def scenario(server: ControlServer) -> None:
+        with socket.socket(socket.AF_UNIX) as client:
+            client.setblocking(False)
+            client.connect(str(tmp_path / CONTROL_SOCKET))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            await server.close()
+            with contextlib.suppress(ConnectionResetError):  # it had not been accepted
+                assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
+
+    serve(tmp_path, scenario)
 
 
 @pytest.mark.parametrize(
@@ -331,12 +353,13 @@ def test_offline_init_is_refused_while_a_process_holds_the_directory(
         prepare_init(tmp_path, "lab")
 
 
-def test_join_with_a_mistyped_token_fails_quickly_and_writes_no_cluster(tmp_path: Path) -> None:
-    begin = time.monotonic()
+def test_join_with_a_mistyped_token_fails_without_waiting_and_writes_no_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(asyncio.BaseEventLoop, "call_at")  # any sleep or timeout then raises
     with pytest.raises(DaemonError) as caught:
         prepare_join(tmp_path, "gw1-qqqq")
     assert caught.value.exit_code == 5
-    assert time.monotonic() - begin < 5
     with StateDir.open(tmp_path) as directory:
         assert directory.cluster() is None
 
@@ -375,10 +398,10 @@ def test_long_running_call_sends_keepalives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control_server, "KEEPALIVE_S", 0.05)
-    wait_s = 1.0
+    may_end = asyncio.Event()
 
     async def take_long(name: str, _: dict[str, Any]) -> dict[str, Any]:
-        await asyncio.sleep(1.5 * wait_s)
+        await may_end.wait()
         return {"called": name}
 
     async def main() -> None:
@@ -386,10 +409,19 @@ def test_long_running_call_sends_keepalives(
             tmp_path, take_long, [SubmitTraining, calls.Stop, calls.LeaveCluster]
         )
         await server.open()
-        assert await call(tmp_path, "train", timeout_s=wait_s) == {"called": "train"}
-        assert await call(tmp_path, "stop", timeout_s=wait_s) == {"called": "stop"}
-        silent = await raises(call(tmp_path, "init", timeout_s=wait_s))
-        assert "did not answer" in str(silent)
+        async with asyncio.timeout(20):
+            streams = {}
+            for name in ("init", "train", "stop"):
+                streams[name] = await asyncio.open_unix_connection(str(tmp_path / CONTROL_SOCKET))
+                streams[name][1].write(json.dumps({"call": name}).encode() + b"\n")
+            calling = asyncio.ensure_future(call(tmp_path, "train"))
+            for name in ("train", "stop"):
+                assert await streams[name][0].readexactly(10) == 10 * b" "
+            may_end.set()
+            assert await calling == {"called": "train"}
+            assert await streams["init"][0].readexactly(1) == b"{"
+        for _, writer in streams.values():
+            writer.close()
         await server.close()
 
     uvloop.run(main())

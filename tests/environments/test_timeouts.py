@@ -2,9 +2,12 @@
 
 import asyncio
 import itertools
+import threading
+from types import SimpleNamespace
 
 import msgspec
 import pytest
+import uvloop
 
 from greedw_cli import waiting
 from greedw_daemon.control.job_calls import SubmitTraining
@@ -46,10 +49,26 @@ def test_daemons_timeout_restarts_with_each_sign_of_progress():
 def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, reason):
     monkeypatch.setattr(waiting, "REPORT_AFTER_S", 0.01)
     monkeypatch.setattr(waiting, "REPORT_INTERVAL_S", 0.01)
+    monkeypatch.setattr(waiting, "_POLL_TIMEOUT_S", 60.0)
+    timeout_s, timeouts, polled = 0.05, [], threading.Event()
+    clock = SimpleNamespace(monotonic=lambda: 2 * timeout_s * len(timeouts))
+    monkeypatch.setattr(waiting, "time", clock)
     ids = map(str, itertools.count(step=reason == "other jobs"))
 
+    class Client(waiting.WaitingClient):
+        def _keeps_waiting(self):
+            """Let the earlier progress expire, and wait until the client has compared two polls."""
+            timeouts.append(None)
+            for _ in range(3):
+                polled.clear()
+                assert polled.wait(60)
+            return super()._keeps_waiting()
+
     async def respond(name, _arguments):
-        await asyncio.sleep(1.2 if name == "train" else 0)
+        while name == "train" and len(timeouts) < 3:  # noqa: ASYNC110 - set by another thread
+            await asyncio.sleep(0.01)
+        if name == "jobs":
+            polled.set()
         job = msgspec.to_builtins(job_with(id=next(ids), state="preparing", reason=reason))
         return {"text": "", "jobs": [job], "job": "j"}
 
@@ -57,15 +76,14 @@ def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, r
         server = ControlServer(tmp_path, respond)
         await server.open()
         try:
-            return await asyncio.to_thread(
-                waiting.WaitingClient(tmp_path, 0.5).send,
-                SubmitTraining(JobRequest(kind="mnist-2nn")),
-            )
+            call = SubmitTraining(JobRequest(kind="mnist-2nn"))
+            return await asyncio.to_thread(Client(tmp_path, timeout_s).send, call)
         finally:
             await server.close()
 
     if reason != "waiting for b":
-        assert asyncio.run(main()).job == "j"
+        assert uvloop.run(main()).job == "j"
     else:
         with pytest.raises(DaemonError, match="did not answer"):
-            asyncio.run(main())
+            uvloop.run(main())
+        assert len(timeouts) == 1

@@ -8,7 +8,6 @@ The handler receives the data as the argument ``body``.
 """
 
 import asyncio
-import contextlib
 import json
 import os
 import socket
@@ -60,6 +59,7 @@ class ControlServer:
         self._cancel_on_disconnect = {call.NAME for call in calls if call.CANCELS_ON_DISCONNECT}
         self._with_keepalives = {call.NAME for call in calls if call.SENDS_KEEPALIVES}
         self._server: asyncio.Server | None = None
+        self._is_closed = False
         self._tasks = TaskSet()
         self._file: tuple[int, int] | None = None
 
@@ -83,6 +83,7 @@ class ControlServer:
 
     async def close(self) -> None:
         """Stop serving, cancel the requests in progress, and remove the socket."""
+        self._is_closed = True
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -95,6 +96,9 @@ class ControlServer:
         return self._file is not None and _file_id(self._path) == self._file
 
     def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self._is_closed:  # the loop accepted the connection just before
+            writer.close()
+            return
         uid = peer_uid(writer.get_extra_info("socket"))
         if uid not in {os.geteuid(), ROOT}:
             log.warning("control connection refused", uid=uid)
@@ -104,7 +108,9 @@ class ControlServer:
             log.warning("control connection refused", reason="too many", limit=CONNECTIONS_MAX)
             writer.close()
             return
-        self._tasks.start(self._serve(reader, writer), "control connection")
+        task = self._tasks.start(self._serve(reader, writer), "control connection")
+        # A task that is canceled before its first step runs no ``finally`` block.
+        task.add_done_callback(lambda _: writer.close())
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         next_line = asyncio.ensure_future(_read_request(reader))
@@ -125,8 +131,6 @@ class ControlServer:
             pass  # the command was interrupted
         finally:
             next_line.cancel()
-            with contextlib.suppress(OSError):
-                writer.close()
 
     async def _respond(
         self, line: bytes, next_line: "asyncio.Future[bytes]", writer: asyncio.StreamWriter

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+import uvloop
 
 from greedw_daemon.control.server import ControlServer
 from greedw_p2p.errors import DaemonError, Exit
@@ -27,7 +28,7 @@ def served(directory: Path, error: DaemonError | None = None) -> Generator[list[
     """Serve ``recover`` in a thread; yield a list of the calls' ``confirmed`` flags."""
     calls: list[bool] = []
     is_open = threading.Event()
-    loop = asyncio.new_event_loop()
+    loop = uvloop.new_event_loop()
     ended = asyncio.Event()
 
     async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -49,11 +50,11 @@ def served(directory: Path, error: DaemonError | None = None) -> Generator[list[
     thread = threading.Thread(target=loop.run_until_complete, args=(serve(),))
     thread.start()
     try:
-        assert is_open.wait(10)
+        assert is_open.wait(30)
         yield calls
     finally:
         loop.call_soon_threadsafe(ended.set)
-        thread.join(10)
+        thread.join(30)
         loop.close()
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import structlog.testing
+import uvloop
 
 from greedw_cli.observation import event_text
 from greedw_cli.observation import events as events_command
@@ -39,7 +40,7 @@ class Daemon:
     def __init__(self, directory: Path, *, keep: int = 100) -> None:
         self.feed = EventFeed(keep=keep)
         self._directory = directory
-        self._loop = asyncio.new_event_loop()
+        self._loop = uvloop.new_event_loop()
         self._stop = asyncio.Event()
         self._is_open = threading.Event()
         self._thread = threading.Thread(target=self._loop.run_until_complete, args=(self._run(),))

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+import uvloop
 
 from greedw_daemon.control.call import routes_by_name
 from greedw_daemon.control.server import ControlServer
@@ -47,7 +48,7 @@ def serving(directory: Path, view: View) -> Generator[None]:
     """Serve the plan-related calls on a control socket, in a separate thread."""
     runtime = cast("NodeRuntime", FakeRuntime(snapshot_of(view)))
     routes = routes_by_name(NodeCalls(lambda: runtime).routes())
-    loop, stop, is_open = asyncio.new_event_loop(), asyncio.Event(), threading.Event()
+    loop, stop, is_open = uvloop.new_event_loop(), asyncio.Event(), threading.Event()
 
     async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         if name == "starting":

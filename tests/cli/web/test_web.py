@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
+import uvloop
 
 from greedw_cli.scale import Scale
 from greedw_cli.status_details import JobDetails, NodeDetails
@@ -365,7 +366,7 @@ def daemon(directory: Path, answers: Mapping[str, Any], feed: EventFeed) -> Gene
         await stop.wait()
         await server.close()
 
-    loop, stop, is_open = asyncio.new_event_loop(), asyncio.Event(), threading.Event()
+    loop, stop, is_open = uvloop.new_event_loop(), asyncio.Event(), threading.Event()
     thread = threading.Thread(target=loop.run_until_complete, args=(serve(),))
     thread.start()
     assert is_open.wait(LIMIT_S)
