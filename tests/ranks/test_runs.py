@@ -134,6 +134,24 @@ signal.signal(signal.SIGTERM, save if __import__("os").environ["RANK"] == "0" el
     assert Path("last.pt").exists()
 
 
+def test_a_command_that_cannot_be_started_is_named(run, trio):
+    Path("broken.sh").write_text("#!/missing/interpreter\n")
+    Path("broken.sh").chmod(0o700)
+
+    done = run(trio, "--ranks", 1, "./broken.sh")
+
+    assert done.code == 1, done
+    assert re.search("the command cannot be started: No such file .*broken.sh", done.err), done
+    assert not list(trio.first.state_dir.glob("runs/*/spare-*"))
+
+
+def test_disk_space_for_the_output_is_released_at_the_end(run, trio):
+    done = run(trio, "--ranks", 1, "sh", "-c", f"seq 30000; python {SCRIPT} 1")
+
+    assert done.code == 0, done.err
+    assert not list(trio.first.state_dir.glob("runs/*/spare-*"))
+
+
 def test_a_run_restarts_only_as_often_as_allowed(run, trio):
     once = run(trio, "--ranks", 2, "--max-restarts", 2, SCRIPT, 4, "crash-once")
     always = run(trio, "--ranks", 2, "--max-restarts", 1, SCRIPT, 4, "crash")

@@ -30,13 +30,17 @@ class CommandProcess:
             OutputRecorder(self._run, target, lambda: self.is_terminated)
             for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))
         ]
-        self.process: Final = subprocess.Popen(  # noqa: S603 - the user's own command
-            UserCommand.of(directory.read()).argv(sys.executable),
-            env=environment,
-            stdout=self._recorders[0].pipe,
-            stderr=self._recorders[-1].pipe,
-            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
-        )
+        try:
+            self.process: Final = subprocess.Popen(  # noqa: S603 - the user's own command
+                UserCommand.of(directory.read()).argv(sys.executable),
+                env=environment,
+                stdout=self._recorders[0].pipe,
+                stderr=self._recorders[-1].pipe,
+                preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
+            )
+        except OSError:
+            release_spares(self._run)
+            raise
         for recorder in self._recorders:
             recorder.start()
 
