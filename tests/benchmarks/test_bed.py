@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -23,15 +24,15 @@ SERVE: Final = """
 import socket, sys, time
 with socket.create_server((sys.argv[1], 7700)) as listening:
     print("ready", flush=True)
-    got = 0
     with listening.accept()[0] as accepted:
-        begin = time.monotonic()
+        got = 0
         while data := accepted.recv(65536):
             got += len(data)
-        print(got * 8 / 1e6 / (time.monotonic() - begin))
+        print(got, time.monotonic())
 """
 CALL: Final = """
-import socket, sys
+import socket, sys, time
+print(time.monotonic())
 with socket.create_connection((sys.argv[1], 7700), float(sys.argv[3])) as called:
     called.sendall(bytes(int(sys.argv[2])))
 """
@@ -60,27 +61,36 @@ def bed() -> Iterator[Bed]:
 
 
 def mbit_between(bed: Bed, source: int, target: int, nbytes: int = BYTES) -> float | None:
-    """Return the received bandwidth, or None if the target is unreachable."""
+    """Return the bandwidth, which load can only lower, or None if the target is unreachable."""
     python = [sys.executable, "-c"]
     serve = [*bed.command_prefix(target), *python, SERVE, bed.address(target)]
     with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
         assert server.stdout.readline() == "ready\n"
         call = [*bed.command_prefix(source), *python, CALL, bed.address(target), str(nbytes), "10"]
-        if subprocess.run(call, capture_output=True, check=False, timeout=30).returncode:
+        sent = subprocess.run(call, capture_output=True, check=False, timeout=30)
+        if sent.returncode:
             server.kill()
             return None
-        return float(server.stdout.readline())
+        received, end_s = map(float, server.stdout.readline().split())
+        return received * 8 / 1e6 / (end_s - float(sent.stdout))
+
+
+def assert_bandwidth(bed: Bed, source: int, target: int, low: float, high: float) -> None:
+    """Assert that no transfer reaches ``high`` Mbit/s, and that one exceeds ``low``."""
+    mbit: float | None = 0.0
+    deadline_s = time.monotonic() + 60
+    while mbit <= low:
+        assert time.monotonic() < deadline_s, mbit
+        mbit = mbit_between(bed, source, target)
+        assert mbit is not None
+        assert mbit < high
 
 
 @needs_namespaces
 def test_node_and_cut_bandwidths_are_enforced(bed: Bed) -> None:
-    inside = mbit_between(bed, 0, 1)
-    across = mbit_between(bed, 2, 0)
-    assert inside is not None
-    assert across is not None
-    assert 20 < inside < 45
-    assert 5 < across < 9
+    assert_bandwidth(bed, 0, 1, 20, 45)
+    assert_bandwidth(bed, 2, 0, 5, 9)
 
 
 @pytest.mark.slow
@@ -89,12 +99,8 @@ def test_bandwidth_changes_apply_immediately(bed: Bed) -> None:
     bed.set_node(0, up_mbit=4)
     bed.set_cut("a", "b", 20)
     try:
-        slowed = mbit_between(bed, 0, 1)
-        across = mbit_between(bed, 2, 1)
-        assert slowed is not None
-        assert across is not None
-        assert slowed < 5
-        assert across > 10
+        assert_bandwidth(bed, 0, 1, 0, 5)
+        assert_bandwidth(bed, 2, 1, 10, 23)
         assert bed.topology.nodes[0].up_mbit == 4
         assert bed.topology.cuts["b", "a"] == 20
     finally:
@@ -121,7 +127,7 @@ def test_close_removes_network_and_kills_its_processes(bed: Bed) -> None:
     with subprocess.Popen([*bed.command_prefix(2), "sleep", "60"]) as sleeper:
         assert subprocess.run([*bed.command_prefix(2), "true"], check=False).returncode == 0
         bed.close()
-        assert sleeper.wait(10) != 0
+        assert sleeper.wait(30) != 0
     for command in (["ip", "netns"], ["ip", "-brief", "link"]):
         output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         assert f"{PREFIX}-" not in output

@@ -27,7 +27,7 @@ from greedw_p2p.wire.messages import (
 
 CLUSTER = ClusterId("c" * 32)
 LINEAGE = LineageId("d" * 32)
-WAIT_S = 10.0
+WAIT_S = 30.0
 
 Event = tuple[str, Any]
 

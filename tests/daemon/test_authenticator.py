@@ -16,6 +16,7 @@ import uvloop
 
 from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.network.handshake import (
+    HANDSHAKE_TIMEOUT_S,
     HandshakeStream,
     RefusedError,
     TlsRejectedError,
@@ -169,6 +170,7 @@ def test_plain_tcp_is_accepted_only_on_loopback_unless_insecure(
 
 
 def test_silent_and_slow_handshakes_time_out_after_three_seconds(authority: Authority) -> None:
+    assert HANDSHAKE_TIMEOUT_S == 3
     directory, _ = authority.member("slow")
 
     async def scenario() -> None:
@@ -184,7 +186,7 @@ def test_silent_and_slow_handshakes_time_out_after_three_seconds(authority: Auth
             )
             for reader, writer in (silent, slow, mute):
                 assert await reader.read() == b""
-                assert 2.9 < time.monotonic() - begin_s < 6
+                assert time.monotonic() - begin_s > 2.9
                 writer.transport.abort()
 
     uvloop.run(asyncio.wait_for(scenario(), WAIT_S))

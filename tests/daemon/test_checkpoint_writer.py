@@ -19,7 +19,7 @@ from greedw_p2p.snapshot import Snapshot
 
 from .checkpoint_victim import JOB, LAYOUT_HOOKS, checkpoint_at, snapshot_at
 
-LIMIT_S = 10.0
+LIMIT_S = 30.0
 
 
 class BlockingHook:

@@ -24,6 +24,7 @@ from greedw_p2p.ids import Incarnation, MemberId, NodeId, StateDigest
 from greedw_p2p.snapshot import SnapshotArray, SnapshotContent
 from greedw_p2p.wire.messages import Bytes, ContentMessage, GetBytes
 from tests.daemon.snapshots import file_bytes
+from tests.support.idle_clock import run_on_idle_clock
 
 HOLDER = MemberId(NodeId("a" * 32), Incarnation(1))
 FETCHER = MemberId(NodeId("b" * 32), Incarnation(1))
@@ -65,7 +66,7 @@ def run(scenario: Coroutine[Any, Any, None]) -> None:
         async with asyncio.timeout(20):
             await scenario
 
-    asyncio.run(main())
+    run_on_idle_clock(main())
 
 
 @pytest.fixture(autouse=True)
@@ -153,10 +154,7 @@ def test_pending_content_outlasts_the_limits_on_refusals_and_timeouts() -> None:
 
 
 @pytest.mark.parametrize("nbytes", [1, 20_000, len(CONTENT)])
-def test_size_of_a_snapshot_is_learned_from_the_first_reply(
-    nbytes: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(content, "REPLY_TIMEOUT_S", 2.0)
+def test_size_of_a_snapshot_is_learned_from_the_first_reply(nbytes: int) -> None:
     array = SnapshotArray("a", "U8", (nbytes,), lambda: [memoryview(CONTENT)[:nbytes]])
     snapshot = store_snapshot(None, SnapshotContent([array]), StateDigest(DIGEST))
 

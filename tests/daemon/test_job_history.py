@@ -44,7 +44,7 @@ def history_with(directory: StateDir, *records: JobRecord) -> JobHistoryStore:
         history = JobHistoryStore(directory)
         for one in records:
             history.update([one])
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(30):
             await history.close()
         return history
 
@@ -164,7 +164,7 @@ def test_data_description_survives_a_restart(directory: StateDir) -> None:
             JobId("job-1"), ["24 texts in 2 classes", "read as Windows-1252"]
         )
         history.update([record("job-1"), record("job-2")])
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(30):
             await history.close()
 
     asyncio.run(begin())

@@ -9,6 +9,7 @@ from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import Incarnation, MemberId, NodeId
 from greedw_p2p.wire.messages import ContentMessage, DialBackRequest, DialBackResult
+from tests.support.idle_clock import run_on_idle_clock
 
 
 def member(number: int) -> Member:
@@ -56,7 +57,7 @@ class Pair:
             finally:
                 await self.responder.close()
 
-        return asyncio.run(main())
+        return run_on_idle_clock(main())
 
 
 def test_peer_dials_the_requester_back_and_reports_its_clock() -> None:
@@ -103,5 +104,5 @@ def test_repeated_requests_cause_only_one_dial_at_a_time() -> None:
         await asyncio.sleep(0)
         await pair.responder.close()
 
-    asyncio.run(main())
+    run_on_idle_clock(main())
     assert len(dialled) == 1

@@ -24,11 +24,12 @@ from greedw_p2p.wire.messages import (
     Welcome,
     parse_refusal_version,
 )
+from tests.support.idle_clock import run_on_idle_clock
 
 MEMBER = Member(NodeId("a" * 32), Incarnation(1), "lab-a", Address("127.0.0.1", 1))
 HELLO = Hello(PROTOCOL_VERSION, Channel.CONTROL, ClusterId("c" * 32), MEMBER, 0, b"process1")
-HANDSHAKE_S = 0.5
-WAIT_S = 10.0
+SHORT_HANDSHAKE_S = 0.5
+WAIT_S = 30.0
 
 
 class FakeAdmission:
@@ -54,18 +55,20 @@ class FakeAdmission:
 Scenario = Callable[[FakeAdmission, Address], Awaitable[None]]
 
 
-def run_scenario(scenario: Scenario) -> None:
-    async def main() -> None:
-        admission = FakeAdmission()
-        listener = Listener(admission, handshake_s=HANDSHAKE_S)
-        address = await listener.open("127.0.0.1", 0)
-        try:
-            async with asyncio.timeout(WAIT_S):
-                await scenario(admission, address)
-        finally:
-            await listener.close()
+async def listening(scenario: Scenario, handshake_s: float) -> None:
+    admission = FakeAdmission()
+    listener = Listener(admission, handshake_s=handshake_s)
+    address = await listener.open("127.0.0.1", 0)
+    try:
+        async with asyncio.timeout(WAIT_S):
+            await scenario(admission, address)
+    finally:
+        await listener.close()
 
-    uvloop.run(main())
+
+def run_scenario(scenario: Scenario) -> None:
+    """Run a scenario in which no handshake times out."""
+    uvloop.run(listening(scenario, 4 * WAIT_S))
 
 
 async def complete_handshake(address: Address) -> None:
@@ -113,12 +116,12 @@ def test_silent_or_malformed_client_is_dropped_in_time(first: bytes) -> None:
         reader, writer = await asyncio.open_connection(address.host, address.port)
         writer.write(first)
         await complete_handshake(address)
-        async with asyncio.timeout(HANDSHAKE_S * 4):
+        async with asyncio.timeout(SHORT_HANDSHAKE_S * 4):
             assert await has_ended(reader.read())
         writer.close()
         assert admission.admitted == 1
 
-    run_scenario(scenario)
+    run_on_idle_clock(listening(scenario, SHORT_HANDSHAKE_S))
 
 
 def test_flood_of_silent_clients_does_not_block_a_legitimate_peer(
@@ -130,8 +133,7 @@ def test_flood_of_silent_clients_does_not_block_a_legitimate_peer(
         opened = [await asyncio.open_connection(address.host, address.port) for _ in range(20)]
         await complete_handshake(address)
         # The oldest connections were evicted before their handshake timeout.
-        async with asyncio.timeout(HANDSHAKE_S / 2):
-            assert await has_ended(opened[0][0].read())
+        assert await has_ended(opened[0][0].read())
         for pair in opened:
             pair[1].close()
 

@@ -48,7 +48,7 @@ def write(state_dir: Path, *entries: Entry, wall_s: Callable[[], float] = lambda
         log = MetricsLog(state_dir, wall_s=wall_s)
         for one in entries:
             log.on_commit(one)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(30):
             await log.flush()
 
     asyncio.run(main())

@@ -81,7 +81,7 @@ def scrape(*statuses: Mapping[str, Any] | None, feed: EventFeed | None = None) -
 
 
 def _read(url: str) -> str:
-    with urllib.request.urlopen(url, timeout=10) as answer:  # noqa: S310 - the test's own endpoint
+    with urllib.request.urlopen(url, timeout=30) as answer:  # noqa: S310 - the test's own endpoint
         text: str = answer.read().decode()
         return text
 
@@ -170,7 +170,7 @@ def test_idle_connection_is_closed_silently(
         endpoint = MetricsEndpoint(EventFeed())
         address = await endpoint.open("127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(address.host, address.port)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(30):
             received = await reader.read()
         writer.close()
         await endpoint.close()

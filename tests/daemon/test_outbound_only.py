@@ -11,6 +11,7 @@ from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import Incarnation, MemberId, NodeId
 from greedw_p2p.wire.messages import ContentMessage, DialBackRequest, DialBackResult
+from tests.support.idle_clock import run_on_idle_clock
 
 PEERS = [
     Member(NodeId(f"{n:032x}"), Incarnation(1), f"lab-{n}", Address("192.0.2.1", 7000 + n))
@@ -65,12 +66,12 @@ def _no_check_interval(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_node_is_outbound_only_after_two_failed_checks_until_a_dial_back_succeeds() -> None:
     open_to_all = dict.fromkeys((peer.id for peer in PEERS), "")
     checker = ScriptedChecker([{}, {}, open_to_all, {}])
-    assert asyncio.run(checker.run_checks()) == [False, True, False, False]
+    assert run_on_idle_clock(checker.run_checks()) == [False, True, False, False]
 
 
 def test_one_successful_dial_back_suffices_and_all_peers_are_asked_in_turn() -> None:
     checker = ScriptedChecker([{peer.id: "" for peer in PEERS[:3]}] * 4)
-    assert asyncio.run(checker.run_checks()) == [False] * 4
+    assert run_on_idle_clock(checker.run_checks()) == [False] * 4
     assert {*checker.asked} == {peer.id for peer in PEERS}
 
 
@@ -99,5 +100,5 @@ def test_request_that_arrives_during_a_dial_back_is_also_answered() -> None:
             await all_answered.wait()
         await asked.close()
 
-    asyncio.run(main())
+    run_on_idle_clock(main())
     assert answered == [1, 2]

@@ -14,6 +14,7 @@ from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError, PeerError
 from greedw_p2p.ids import Incarnation, MemberId, NodeId
 from greedw_p2p.wire.messages import ContentMessage, TraceRequest, TraceResponse
+from tests.support.idle_clock import run_on_idle_clock
 
 
 def member(number: int) -> Member:
@@ -89,7 +90,7 @@ def traced(
         finally:
             running.cancel()
 
-    return asyncio.run(main())
+    return run_on_idle_clock(main())
 
 
 def test_spans_of_the_same_rounds_are_collected_and_aligned_to_the_requesters_clock() -> None:

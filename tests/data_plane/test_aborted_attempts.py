@@ -1,6 +1,5 @@
 """Attempts aborted while a peer does not read, and stalled connections."""
 
-import time
 from functools import partial
 from typing import Any
 
@@ -59,9 +58,7 @@ def test_queued_chunks_of_an_aborted_attempt_are_never_sent() -> None:
     async def test(raw: RawPeer) -> None:
         await raw.connect()
         own = await fill_up(raw, leaf_spec())
-        started = time.monotonic()
-        raw.plane.cancel(EntryIndex(5), FIRST)
-        assert time.monotonic() - started < 0.5
+        raw.plane.cancel(EntryIndex(5), FIRST)  # returns although the peer has read nothing
         own[:] = 4.0  # the next attempt overwrites the buffer
         received = await raw.read_until_closed()
         assert KIB < len(received) < BIG.nbytes

@@ -1,6 +1,7 @@
 """Several data planes in one event loop, over real sockets on loopback."""
 
 import asyncio
+import errno
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -16,6 +17,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Contribution, MetricSums
+from tests.support.idle_clock import run_on_idle_clock
 
 from .conftest import (
     LAYOUT,
@@ -265,10 +267,10 @@ def test_a_parent_that_cannot_be_reached_aborts_the_attempt_within_the_deadline(
             assert event.peer == node_id(0)
             assert event.phase == "connecting to lab-0"
             assert "no bulk connection within 0.3 s" in event.reason
-            assert "refused" in event.reason.lower()
+            assert f"[Errno {errno.ECONNREFUSED}]" in event.reason
             assert cluster.hosts[1].dials > 1
 
-    run(scenario())
+    run_on_idle_clock(asyncio.wait_for(scenario(), 30))
 
 
 @pytest.mark.parametrize("field", ["view_digest", "plan_digest"])

@@ -11,8 +11,9 @@ from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.network import bulk_connector
 from greedw_p2p.errors import PeerError
 from tests.daemon.conftest import Host, connected
+from tests.support.idle_clock import run_on_idle_clock
 
-from .conftest import Cluster, chain, run, star
+from .conftest import WAIT_S, Cluster, chain, run, star
 from .plans import PLANS, ring
 
 
@@ -95,7 +96,7 @@ def test_attempt_succeeds_when_a_port_closes_after_the_nodes_have_connected(rank
             await machines[rank].listener.close()
             await all_reduce(cluster, ring(3))
 
-    run(scenario())
+    run_on_idle_clock(asyncio.wait_for(scenario(), WAIT_S))
 
 
 @pytest.mark.usefixtures("_short_timeout")
@@ -109,7 +110,7 @@ def test_second_attempt_succeeds_when_a_firewall_starts_to_drop_dials(monkeypatc
                 assert (await cluster.hosts[0].aborted()).peer == machines[1].node
             await all_reduce(cluster, stripes, index=2)
 
-    run(scenario())
+    run_on_idle_clock(asyncio.wait_for(scenario(), WAIT_S))
 
 
 @pytest.mark.parametrize("turns", range(14))

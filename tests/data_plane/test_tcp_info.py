@@ -20,6 +20,7 @@ from greedw_daemon.system.tcp_info import (
 from greedw_p2p.ids import NodeId
 from greedw_p2p.links.flows import WINDOW_US
 from greedw_p2p.node.events import TrafficSeen
+from tests.support.idle_clock import loop_time_ns, run_on_idle_clock
 
 PEER = NodeId("0" * 32)
 
@@ -51,7 +52,7 @@ def test_byte_counts_and_rtt_of_a_real_connection_are_parsed_at_the_right_offset
     received = 0
     while received < 30_000:
         received += len(receiver.recv(65_536))
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 30
     while _info(sender).acked_bytes - before[0].acked_bytes < 30_000:
         assert time.monotonic() < deadline, "the bytes are not acknowledged"
     assert _info(sender).acked_bytes - before[0].acked_bytes == 30_000
@@ -66,7 +67,7 @@ def test_a_sender_whose_receiver_does_not_read_is_limited_by_its_window(
 ) -> None:
     sender, _ = connected
     sender.setblocking(False)
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 30
     # The socket buffers at both ends hold several megabytes before the transfer stalls.
     while _info(sender).window_limited_us < 20_000:
         assert time.monotonic() < deadline, "the window never closes"
@@ -141,6 +142,13 @@ class _Flow:
         return self.info
 
 
+@pytest.fixture(autouse=True)
+def _sampler_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "greedw_daemon.data_plane.sampler.monotonic_us", lambda: loop_time_ns() // 1000
+    )
+
+
 def _sampled(flow: _Flow, seconds: float, *, after_s: float = 0.0) -> list[TrafficSeen]:
     """Send for ``seconds`` in an attempt, wait ``after_s``, and return the traffic reports."""
     reports: list[TrafficSeen] = []
@@ -159,7 +167,7 @@ def _sampled(flow: _Flow, seconds: float, *, after_s: float = 0.0) -> list[Traff
         await asyncio.sleep(after_s)
         sampler.close()
 
-    asyncio.run(run())
+    run_on_idle_clock(run())
     return reports
 
 
@@ -175,7 +183,7 @@ def test_stalled_connection_with_queued_bytes_keeps_being_sampled() -> None:
         sampler.close()
         return before, stuck.reads
 
-    before, reads = asyncio.run(run())
+    before, reads = run_on_idle_clock(run())
     assert reads > before
 
 
@@ -192,7 +200,7 @@ def test_idle_connection_is_not_sampled_again_until_it_has_traffic() -> None:
         sampler.close()
         return reads_when_idle, idle.reads
 
-    reads_when_idle, reads = asyncio.run(run())
+    reads_when_idle, reads = run_on_idle_clock(run())
     assert reads_when_idle == 3, "two identical samples, and one for the series"
     assert reads > reads_when_idle
 
@@ -231,7 +239,7 @@ def test_sampling_is_deferred_after_a_short_attempt() -> None:
         sampler.close()
         return reads
 
-    first, second, third, fourth = asyncio.run(run())
+    first, second, third, fourth = run_on_idle_clock(run())
     assert first == second == third == 2, "one sample for the attempt, and one for the series"
     assert fourth > third + 1, "the previous attempt was long"
 
@@ -249,7 +257,7 @@ def test_attempts_too_short_to_measure_are_reported_as_a_series() -> None:
                 flow.received_bytes += 5_000
         sampler.close()
 
-    asyncio.run(run())
+    run_on_idle_clock(run())
     assert reports[0].is_lower_bound
     assert 0 < sum(window.received_bytes for window in reports[0].windows) <= flow.received_bytes
 
@@ -270,5 +278,5 @@ def test_attempt_without_traffic_is_not_reported() -> None:
         await asyncio.sleep(0.15)
         sampler.close()
 
-    asyncio.run(run())
+    run_on_idle_clock(run())
     assert reports == []

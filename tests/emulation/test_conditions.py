@@ -4,7 +4,6 @@ import fcntl
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from subprocess import PIPE
@@ -15,6 +14,8 @@ from greedw_daemon.emulation import conditions as module
 from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeConditions
 from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
 from greedw_p2p.errors import DaemonError
+
+from .conftest import Clock
 
 NODES = {"a": NodeConditions(100, 200, 2), "b": NodeConditions(0, 8, 1.5)}
 
@@ -93,25 +94,20 @@ def test_missing_file_is_named_in_the_error(tmp_path: Path) -> None:
         Conditions(tmp_path / "nowhere")
 
 
-def work(slowdown: CpuSlowdown, cpu_ns: int) -> float:
+def work(slowdown: CpuSlowdown, clock: Clock, cpu_ns: int) -> float:
     """Use ``cpu_ns`` of CPU time in ten pieces, and return the observed slowdown."""
-    waited_ns = 0
+    begin_ns = clock.monotonic_ns()
     slowdown.begin()
     for _ in range(10):
-        begin_ns = time.thread_time_ns()
-        while time.thread_time_ns() - begin_ns < cpu_ns // 10:
-            pass
-        before_ns = time.monotonic_ns()
+        clock.worked_ns += cpu_ns // 10
         slowdown.delay()
-        waited_ns += time.monotonic_ns() - before_ns
-    return 1 + waited_ns / cpu_ns
+    return (clock.monotonic_ns() - begin_ns) / cpu_ns
 
 
-def test_work_is_slowed_down_by_the_configured_factor(path: Path) -> None:
+def test_work_is_slowed_down_by_the_configured_factor(path: Path, clock: Clock) -> None:
     conditions = Conditions(path)
     slowdown = CpuSlowdown(LabNodeContext("a", conditions))
     conditions.set("a", NodeConditions(slowdown=3))
-    # The slowdown is a lower bound. A busy host can only lengthen the last sleep.
-    assert 2.9 < work(slowdown, 20_000_000) < 5
+    assert work(slowdown, clock, 20_000_000) == pytest.approx(3)
     conditions.set("a", NodeConditions())
-    assert work(slowdown, 5_000_000) < 1.5
+    assert work(slowdown, clock, 5_000_000) == 1

@@ -1,18 +1,18 @@
 """A transport that emulates a slow link over a real connection."""
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Final
 
 import pytest
-import uvloop
 
 from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeConditions
 from greedw_daemon.emulation.transport import SlowTransport
 from greedw_daemon.system.tcp_info import tcp_info_of
+from tests.support.idle_clock import IdleClockLoop, loop_time_ns, run_on_idle_clock
 
 WAIT_S: Final = 20.0
 MBIT: Final = 16.0
@@ -43,7 +43,9 @@ async def connection(path: Path) -> AsyncGenerator[tuple[SlowTransport, asyncio.
 
 
 @pytest.fixture
-def play(tmp_path: Path) -> Callable[[Scenario], None]:
+def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario], None]:
+    clock = SimpleNamespace(monotonic_ns=loop_time_ns)
+    monkeypatch.setattr("greedw_daemon.emulation.transport.time", clock)
     path = tmp_path / "conditions"
     conditions = Conditions.create(path, {"a": NodeConditions(MBIT, 0), "b": NodeConditions()})
 
@@ -52,7 +54,7 @@ def play(tmp_path: Path) -> Callable[[Scenario], None]:
             async with asyncio.timeout(WAIT_S), connection(path) as (slow, reader):
                 await scenario(slow, reader, conditions)
 
-        uvloop.run(bounded())
+        run_on_idle_clock(bounded())
 
     return run
 
@@ -62,12 +64,12 @@ def test_bytes_arrive_complete_in_order_and_at_the_configured_bandwidth(
 ) -> None:
     async def scenario(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
         data = bytes(range(250)) * (NBYTES // 250)
-        begin_s = time.monotonic()
+        begin_s = loop_time_ns() / 1e9
         slow.writelines((data[:1000], memoryview(data)[1000:]))
         assert slow.get_write_buffer_size() > NBYTES // 2
         slow.close()
         assert await reader.read(-1) == data
-        elapsed_s = time.monotonic() - begin_s
+        elapsed_s = loop_time_ns() / 1e9 - begin_s
         assert elapsed_s > 0.9 * (NBYTES * 8 / MBIT / 1e6)
 
     play(scenario)
@@ -77,16 +79,18 @@ def test_link_keeps_its_bandwidth_while_the_process_is_stalled(
     play: Callable[[Scenario], None],
 ) -> None:
     async def scenario(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
-        begin_s = time.monotonic()
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, IdleClockLoop)
+        begin_s = loop_time_ns() / 1e9
         slow.write(bytes(5 * NBYTES))  # 1 s
         for _part in range(4):
             await reader.readexactly(NBYTES)
-            time.sleep(0.15)  # noqa: ASYNC251 - blocks the loop on purpose
+            loop.stall(0.15)
         await reader.readexactly(NBYTES)
         info = tcp_info_of(slow)
         assert info is not None
         assert info.delivery_rate * 8 / 1e6 == pytest.approx(MBIT, rel=0.1)
-        assert time.monotonic() - begin_s < 1.35, (
+        assert loop_time_ns() / 1e9 - begin_s < 1.35, (
             "expected 1 s; 1.6 s if the link idled during stalls"
         )
 
@@ -95,10 +99,10 @@ def test_link_keeps_its_bandwidth_while_the_process_is_stalled(
 
 def test_tcp_info_reflects_the_emulated_link(play: Callable[[Scenario], None]) -> None:
     async def scenario(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
-        begin_s = time.monotonic()
+        begin_s = loop_time_ns() / 1e9
         slow.write(bytes(NBYTES))
         await reader.readexactly(NBYTES)
-        elapsed_s = time.monotonic() - begin_s
+        elapsed_s = loop_time_ns() / 1e9 - begin_s
         info = tcp_info_of(slow)
         assert info is not None
         assert info.acked_bytes >= NBYTES

@@ -14,7 +14,7 @@ from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import PROTOCOL_VERSION, Channel, Hello
 from tests.support.relay_network import RelayNetwork
 
-PASS_S: Final = 5.0
+PASS_S: Final = 30.0
 SILENCE_S: Final = 0.2
 
 Ends = tuple[socket.socket, socket.socket]
@@ -174,15 +174,15 @@ def test_delay_adds_latency_without_limiting_bandwidth(
     network: RelayNetwork, dial: Callable[[str], Ends]
 ) -> None:
     client, accepted = dial("a")
-    network.delay("a", "b", 0.1)
+    network.delay("a", "b", 1.0)
     begin_s = time.monotonic()
     client.sendall(bytes(2_000_000))
     assert receive(accepted, 1)
     # The relay's event loop has a clock resolution of 1 ms.
-    assert time.monotonic() - begin_s >= 0.09
+    assert time.monotonic() - begin_s >= 0.99
     assert len(receive(accepted, 1_999_999)) == 1_999_999
-    # If the delay accumulated over the 30 pieces of 64 KiB, they would take 3 s.
-    assert time.monotonic() - begin_s < 2.5
+    # If the delay accumulated over the 30 pieces of 64 KiB, they would take 30 s.
+    assert time.monotonic() - begin_s < 25
     accepted.sendall(b"at once")
     assert receive(client, 7) == b"at once"
 
@@ -199,4 +199,4 @@ def test_limit_of_a_node_is_shared_by_its_connections(
         assert len(receive(accepted, 100_000)) == 100_000
     # 0.2 s at 1 MB/s, minus the burst allowed after a pause. With separate limits it would be 0.1
     # s.
-    assert 0.15 <= time.monotonic() - begin_s < 3
+    assert 0.15 <= time.monotonic() - begin_s < PASS_S

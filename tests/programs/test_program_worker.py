@@ -94,7 +94,7 @@ def test_loaders_give_bit_identical_gradients_and_exit_with_the_worker(
                 await worker.stop()
             else:
                 os.kill(worker.pid, number)
-        assert psutil.wait_procs(loaders, timeout=10)[1] == []
+        assert psutil.wait_procs(loaders, timeout=30)[1] == []
 
     uvloop.run(main())
 

@@ -75,7 +75,7 @@ def test_export_takes_the_successor_of_a_checkpoint_that_is_replaced_while_it_is
     writer = replace_when_read(first / name, second, is_delivered=is_delivered)
     output = tmp_path / "model.npz"
     done = run_greedw("export", "--state-dir", tmp_path, "-o", output, "--json")
-    writer.join(10)
+    writer.join(30)
     (warning,) = done.stderr.splitlines()
     assert (done.returncode, "these weights are from round 2 of" in warning) == (0, True)
     assert json.loads(done.stdout)["round"] == 2

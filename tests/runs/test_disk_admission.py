@@ -98,7 +98,7 @@ def test_kernels_are_not_cached_in_a_full_state_directory(tmp_path):
 
 def test_last_output_of_a_finished_command_does_not_wait(tmp_path):
     publish_limit(tmp_path, 2**60)
-    deadline_s = time.monotonic() + 10
+    deadline_s = time.monotonic() + 30
     with (tmp_path / "stdout").open("wb", buffering=0) as file:
         file.write(bytes(RECORD_BYTES_MAX - 1))
         recorder = OutputRecorder(tmp_path, file.fileno(), lambda: time.monotonic() > deadline_s)

@@ -56,7 +56,7 @@ def test_unaligned_sizes_give_exact_results(three: LocalCluster, greedw: Run, nb
     answer = greedw("bench", "allreduce", *at, "--bytes", nbytes, "--rounds", 3, "--json").json()
     assert (answer["nodes"], answer["bytes"]) == (3, nbytes)
     plan = answer["plans"]["auto"]
-    assert 0 < plan["p25_s"] <= plan["median_s"] <= plan["p75_s"] < 10
+    assert 0 < plan["p25_s"] <= plan["median_s"] <= plan["p75_s"] < BENCH_S
     assert len(plan["times_s"]) == 3
     assert plan["depth"] >= 1
     assert plan["predicted_s"] > 0

@@ -21,7 +21,7 @@ MEMBERS: Final = "abc"
 FAST_MBIT: Final = 50.0
 """Low enough that rounds with the joiner are long compared with the jitter of a busy host."""
 
-NOTICE_S: Final = 5.0
+NOTICE_S: Final = 25.0
 
 Run = Callable[..., Any]
 

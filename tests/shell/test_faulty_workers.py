@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 DIGITS: Final = "/proc/self/cwd/digits"
 """A path that resolves to a different directory on each node."""
 
-END_S: Final = 10.0
+END_S: Final = 30.0
 
 Run = Callable[..., Any]
 

@@ -198,7 +198,7 @@ def test_signal_makes_a_daemon_leave_cleanly(form: Form) -> None:
     for name, number in (("b", signal.SIGTERM), ("a", signal.SIGINT)):
         leaver = cluster.daemons[name]
         leaver.signal(number)
-        assert leaver.wait(10) == 0
+        assert leaver.wait(30) == 0
         staying.remove(name)
         cluster.wait_for_members(staying)
         assert "Traceback" not in leaver.log()

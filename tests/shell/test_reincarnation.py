@@ -34,7 +34,7 @@ def test_killed_single_founder_is_a_member_again_after_a_restart(form: Form) -> 
     daemon.kill()
     cluster.start("a")
     is_back = partial(is_in_new_lineage, before["lineage"], daemon)
-    cluster.wait_for(is_back, 5.0, "a to be a member again", log_source=daemon)
+    cluster.wait_for(is_back, PROGRESS_S, "a to be a member again", log_source=daemon)
     after = daemon.status()
     assert after["incarnation"] == before["incarnation"] + 1
     assert [member["name"] for member in after["members"]] == ["a"]

@@ -35,7 +35,7 @@ def make_loaders() -> Iterator[MakeLoaders]:
     loaders = [child for child in psutil.Process().children() if child not in before]
     for one in pools:
         one.close()
-    assert psutil.wait_procs(loaders, timeout=10)[1] == []
+    assert psutil.wait_procs(loaders, timeout=30)[1] == []
 
 
 def parts(first: int, count: int = 4) -> list[MicroBatch]:

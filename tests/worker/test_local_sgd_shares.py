@@ -1,5 +1,6 @@
 """How a worker computes the shares of a local SGD job."""
 
+import time
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -72,15 +73,25 @@ def test_recomputed_share_starts_from_agreed_parameters(
 
 
 def test_throttled_worker_sleeps_between_steps_of_long_share(
-    opened: InProcessJob,
+    opened: InProcessJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    slept_s: list[float] = []
+    real_sleep = time.sleep
+
+    def sleep(seconds: float) -> None:
+        slept_s.append(seconds)
+        real_sleep(seconds)
+
     opened.reset()
-    run = 0, 400 * STEP
-    (unthrottled,) = only(opened.send(share(run, round_number=0)), Computed)
-    reports = opened.send(share(run, round_number=0, allowed_percent=20))
+    monkeypatch.setattr(time, "sleep", sleep)
+    started_s = time.perf_counter()
+    reports = opened.send(share((0, 400 * STEP), round_number=0, allowed_percent=20))
+    elapsed_s = time.perf_counter() - started_s
     (throttled,) = only(reports, Computed)
     assert only(reports, StageReached)
-    assert throttled.compute_us < 3 * unthrottled.compute_us  # duty-cycle sleep is not compute time
+    assert slept_s
+    # Sleep and compute time are disjoint parts of the elapsed time, under any load.
+    assert throttled.compute_us / 1e6 + sum(slept_s) <= elapsed_s
 
 
 @pytest.mark.parametrize(

@@ -1,11 +1,16 @@
-"""Run-queue wait, measured on real processes that are pinned to one core."""
+"""Run-queue wait, from injected counters and from real processes that are pinned to one core."""
 
 import os
 import subprocess
 import sys
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
 
+import pytest
+
+from greedw_daemon.worker import run_queue
 from greedw_daemon.worker.run_queue import CpuContention, RunQueueWait
 
 SPIN_SCRIPT = "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])})\nwhile True: pass"
@@ -15,10 +20,17 @@ def spinning(core: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-c", SPIN_SCRIPT, str(core)])
 
 
-def test_processes_sharing_a_core_are_contended_and_sleeping_process_is_not() -> None:
+@pytest.fixture
+def schedstat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Replace the kernel's counters: CPU time, run-queue wait and time slices."""
+    (path := tmp_path / "schedstat").write_text("0 0 0\n")
+    monkeypatch.setattr(run_queue, "schedstat_path", lambda *_: path)
+    return path
+
+
+def test_processes_sharing_a_core_are_contended() -> None:
     core = min(os.sched_getaffinity(0))
     first, second = spinning(core), spinning(core)
-    sleeper = subprocess.Popen(["sleep", "60"])
     try:
         monitors = [CpuContention(process.pid) for process in (first, second)]
         deadline_s = time.monotonic() + 30
@@ -26,16 +38,18 @@ def test_processes_sharing_a_core_are_contended_and_sleeping_process_is_not() ->
             while not contention.is_contended():
                 assert time.monotonic() < deadline_s
                 time.sleep(0.1)
-        in_a_lab = CpuContention(first.pid, lambda: 100.0)
-        time.sleep(0.3)
-        assert not in_a_lab.is_contended(), "the lab slows its work a hundredfold anyway"
-        contention = CpuContention(sleeper.pid)
-        contention.is_contended()  # its startup may have been contended
-        assert not contention.is_contended()
     finally:
-        for process in (first, second, sleeper):
+        for process in (first, second):
             process.kill()
             process.wait()
+
+
+def test_sleeping_process_is_not_contended_and_a_slowed_one_tolerates_more(schedstat: Path) -> None:
+    contention, in_a_lab = CpuContention(1), CpuContention(1, lambda: 100.0)
+    schedstat.write_text("1000 1000 5\n")
+    assert contention.is_contended()
+    assert not in_a_lab.is_contended(), "the lab slows its work a hundredfold anyway"
+    assert not contention.is_contended(), "the process has slept since the last check"
 
 
 def test_exited_process_is_not_contended() -> None:
@@ -44,35 +58,40 @@ def test_exited_process_is_not_contended() -> None:
     assert not CpuContention(process.pid).is_contended()
 
 
-def test_thread_run_queue_wait_excludes_sleep_time() -> None:
+def test_thread_run_queue_wait_excludes_sleep_time(
+    schedstat: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(perf_counter_ns=lambda: 5000)
+    monkeypatch.setattr(run_queue, "time", clock)
+    schedstat.write_text("100 700 1\n")
+    waits, uncounted = RunQueueWait(), RunQueueWait(is_counted=False)
+    started_ns = waits.begin()
+    ran_ns, waited_ns, slept_ns = 30, 50, 200
+    schedstat.write_text(f"{100 + ran_ns} {700 + waited_ns} 4\n")
+    clock.perf_counter_ns = lambda: started_ns + ran_ns + waited_ns + slept_ns
+    assert waits.wait_since_begin_ns() == waited_ns
+    assert waits.worked_ns(started_ns) == ran_ns + slept_ns
+    assert uncounted.total_ns() == 0
+
+
+def test_run_queue_wait_is_the_kernels_counter_of_the_creating_thread() -> None:
     core = min(os.sched_getaffinity(0))
-    rival = spinning(core)
-    worked: list[tuple[int, int]] = []
+
+    def kernel_wait_ns() -> int:
+        return int(Path("/proc/thread-self/schedstat").read_text().split()[1])
 
     def work() -> None:
         os.sched_setaffinity(0, {core})  # pins only this thread
-        waits, uncounted = RunQueueWait(), RunQueueWait(is_counted=False)
-        time.sleep(0.2)
-        started_ns, before_ns = time.perf_counter_ns(), waits.total_ns()
-        ran_ns = time.thread_time_ns()
-        while (
-            waits.total_ns() - before_ns < 50_000_000 and time.perf_counter_ns() < started_ns + 3e10
-        ):
-            pass
-        waited_ns, ran_ns = waits.total_ns() - before_ns, time.thread_time_ns() - ran_ns
-        worked.append((waited_ns + ran_ns, time.perf_counter_ns() - started_ns))
-        assert uncounted.total_ns() == 0
+        waits, deadline_s = RunQueueWait(), time.monotonic() + 30
+        while kernel_wait_ns() < 50_000_000:
+            assert time.monotonic() < deadline_s
+        assert kernel_wait_ns() <= waits.total_ns() <= kernel_wait_ns()
 
-    try:
-        thread = threading.Thread(target=work)
-        thread.start()
-        thread.join(60)
-    finally:
-        rival.kill()
-        rival.wait()
-    [(accounted_ns, elapsed_ns)] = worked
-    assert accounted_ns > 50_000_000
-    assert abs(accounted_ns - elapsed_ns) < elapsed_ns // 5
+    with spinning(core) as rival, ThreadPoolExecutor(1) as thread:
+        try:
+            thread.submit(work).result()
+        finally:
+            rival.kill()
 
 
 def test_run_queue_wait_of_thread_pool_is_mean_over_threads() -> None:

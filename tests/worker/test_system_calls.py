@@ -80,7 +80,7 @@ def test_pidfd_becomes_readable_when_the_process_ends() -> None:
         try:
             assert select.select([descriptor], [], [], 0)[0] == []
             process.send_signal(signal.SIGKILL)
-            assert select.select([descriptor], [], [], 10)[0] == [descriptor]
+            assert select.select([descriptor], [], [], 30)[0] == [descriptor]
         finally:
             os.close(descriptor)
 

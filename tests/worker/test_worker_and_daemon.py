@@ -1,12 +1,12 @@
 """The daemon keeps running whatever its worker does, and no worker outlives its daemon."""
 
 import asyncio
+import itertools
 import os
 import select
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,6 +16,7 @@ import uvloop
 
 from greedw_daemon.system.system_calls import pidfd_open
 from greedw_daemon.worker.fault import FAULT_VARIABLE
+from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.loading.registry import open_data
 from tests.compiled import keep_most_kernels, kernels_are_kept
@@ -25,7 +26,7 @@ from .conftest import compute, freeze
 if TYPE_CHECKING:
     from .conftest import RunLoop, StartWorker
 
-EXIT_TIMEOUT_S = 2.0
+EXIT_TIMEOUT_S = 30.0
 """Time within which a worker must exit after its daemon was killed."""
 
 
@@ -35,14 +36,17 @@ def environment_of(pid: int) -> dict[str, str]:
 
 
 async def lags_until(done: Callable[[], object], tick_s: float = 0.01) -> list[float]:
-    """Tick like a heartbeat until ``done``, and return how late each tick was, in seconds."""
-    loop = asyncio.get_running_loop()
+    """Tick like a heartbeat until ``done``, and return each tick's delay in seconds.
+
+    The wait for a core is excluded, because it depends on the host's load.
+    """
+    waits = RunQueueWait()
     lags: list[float] = []
     async with asyncio.timeout(60):
         while not done():
-            scheduled = loop.time() + tick_s
+            started_ns = waits.begin()
             await asyncio.sleep(tick_s)
-            lags.append(loop.time() - scheduled)
+            lags.append(waits.worked_ns(started_ns) / 1e9 - tick_s)
     return lags
 
 
@@ -65,14 +69,14 @@ def test_heartbeats_continue_while_worker_holds_its_gil(
     spec: JobSpec,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setenv(FAULT_VARIABLE, "hang:1")
+    monkeypatch.setenv(FAULT_VARIABLE, "hang:3")
 
     async def main() -> None:
         async with start_worker() as (worker, recorder):
             await worker.prepare(spec, initialise=True)
             compute(worker)
             assert_heartbeats_on_time(await lags_until(lambda: recorder.computed), 30)
-            assert recorder.computed[0].compute_us >= 1_000_000
+            assert recorder.computed[0].compute_us >= 3_000_000
 
     run_loop(main())
 
@@ -87,10 +91,10 @@ def test_heartbeats_continue_while_worker_is_suspended_and_worker_resumes(
             await worker.prepare(spec, initialise=True)
             freeze(worker)
             compute(worker)
-            started = time.monotonic()
+            ticks = itertools.count()
 
-            lags = await lags_until(lambda: time.monotonic() - started > 2.0)
-            assert_heartbeats_on_time(lags, 60)
+            lags = await lags_until(lambda: next(ticks) == 200)
+            assert_heartbeats_on_time(lags, 200)
             assert recorder.computed == []
             os.kill(worker.pid, signal.SIGCONT)
             await recorder.until(lambda: recorder.computed)

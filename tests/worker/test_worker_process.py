@@ -13,7 +13,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
@@ -63,7 +62,7 @@ def descriptors_left(spare: int) -> Generator[None, None, None]:
     # Otherwise leftovers of earlier tests could free descriptors during the test.
     for thread in threading.enumerate():
         if thread.name == "touch memory":
-            thread.join(10)
+            thread.join(30)
     gc.collect()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest = max(int(entry.split()[0]) for entry in open_descriptors())
@@ -355,18 +354,18 @@ def test_stop_leaves_no_process_no_descriptor_and_reports_no_failure(
 
 @pytest.mark.usefixtures("fork_workers")
 def test_stop_terminates_computing_worker_immediately(
-    start_worker: "StartWorker", spec: JobSpec
+    start_worker: "StartWorker", spec: JobSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("greedw_daemon.worker.hosting.host.HANG_UP_GRACE_S", 600.0)  # no SIGKILL
+
     async def main() -> None:
         async with start_worker() as (worker, recorder):
             await worker.prepare(spec, initialise=True)
             for _ in range(100):
                 worker.send(share((0, spec.samples)))
             await recorder.until(lambda: recorder.computed)
-            started = time.monotonic()
-            await worker.stop()
-            # Before SIGKILL would have been sent.
-            assert time.monotonic() - started < 1.0
+            async with asyncio.timeout(30):
+                await worker.stop()
         assert len(recorder.computed) < 100
 
     uvloop.run(main())

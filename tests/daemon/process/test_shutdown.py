@@ -2,6 +2,8 @@ import asyncio
 import signal
 import socket
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -22,6 +24,21 @@ def test_signal_cancels_a_restart_and_a_second_signal_forces_shutdown() -> None:
     assert shutdown.forced.is_set()
 
 
+def test_second_signal_ends_the_wait_for_the_leave() -> None:
+    shutdown = Shutdown()
+
+    async def leave_forever(*_: object) -> None:
+        shutdown._handle_signal(signal.SIGTERM)
+        await asyncio.Event().wait()
+
+    async def main() -> None:
+        runtime: Any = SimpleNamespace(ended=asyncio.Future(), leave=leave_forever)
+        shutdown._handle_signal(signal.SIGTERM)
+        await asyncio.wait_for(shutdown.leave_gracefully(runtime, Notifier({})), 30)
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize(
     ("limit_s", "expected"), [(60, [b"EXTEND_TIMEOUT_USEC=40000000"]), (0, [])]
 )
@@ -30,7 +47,7 @@ def test_stop_timeout_is_extended_only_within_the_limit(
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
-        manager.settimeout(5)
+        manager.settimeout(30)
         notifier = Notifier({"NOTIFY_SOCKET": str(tmp_path / "notify")})
 
         async def step() -> None:

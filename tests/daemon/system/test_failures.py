@@ -22,7 +22,7 @@ from greedw_daemon.system.notify import Notifier
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.system.throttle import CpuThrottle
 
-WAIT_S = 10.0
+WAIT_S = 30.0
 
 
 def run(test: Callable[[FailureTracker], Coroutine[Any, Any, None]]) -> FailureTracker:

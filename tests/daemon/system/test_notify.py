@@ -18,7 +18,7 @@ def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[so
         else:
             name = f"@greedw-test-{os.getpid()}"
             receiver.bind("\0" + name[1:])
-        receiver.settimeout(5)
+        receiver.settimeout(30)
         yield receiver, name
 
 
