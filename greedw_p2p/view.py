@@ -225,10 +225,8 @@ class Workload(Record, frozen=True):
         solo_units: the samples per round if the job permits single-node mode, else 0.
         standby_units: the samples per round if the job permits standby members, else 0.
         rounding_signatures: the members' signatures if they differ, so that rounds need a parameter
-            broadcast.
-        is_fallen_back: whether the fastest participant gets all samples of a training round
-            (``jobs.local_progress``). Only this field and ``rounding_signatures`` change during a
-            job.
+            broadcast. Only this field changes during a job.
+        is_fallen_back: reserved. A stored value is ignored.
         repair_interval: the mean number of rounds per parameter broadcast.
         overlap_units: the most samples in the backward pass during which buckets are sent; 0 if the
             planner expects no overlap.
@@ -258,8 +256,9 @@ class Workload(Record, frozen=True):
         same = msgspec.structs.replace(
             self,
             rounding_signatures=other.rounding_signatures,
+            # A stored view of an earlier release may have other values in these two fields.
             is_fallen_back=other.is_fallen_back,
-            overlap_units=other.overlap_units,  # a stored view of an earlier release has none
+            overlap_units=other.overlap_units,
         )
         return same == other
 
@@ -291,8 +290,8 @@ class View(Record, frozen=True, dict=True):
     """The input of the plan of ``entry``: members, link costs, speeds and current decisions.
 
     Members, links and speeds are sorted by node id, so that equal views have equal digests.
-    ``share_speeds``, ``next_share_speeds`` and ``stripes`` use hysteresis, so that measurement
-    noise does not change the plan.
+    ``share_speeds`` and ``stripes`` use hysteresis, so that measurement noise does not change the
+    plan.
 
     Attributes:
         link_updated_at: for each of ``links``, in the same order, the index of the entry that last
@@ -300,7 +299,7 @@ class View(Record, frozen=True, dict=True):
         speeds: the newest estimates, for the nodes that have trained.
         share_speeds: the speeds from which this round's shares are computed; the current or an
             earlier value of ``speeds``.
-        next_share_speeds: the speeds from which the next round's shares will be computed.
+        next_share_speeds: reserved. A stored value is ignored.
         stripes: the stripes among all members, selected for ``workload``. The first stripe is
             rooted at the preferred leader for a round of all members.
         solo_trainer: the solo trainer, which is also the next leader; None in data-parallel mode.

@@ -57,19 +57,13 @@ class LocalSgd(Record, frozen=True):
     """Local SGD: each node takes steps with its own optimizer state, and rounds average the models.
 
     A round has ``round_steps`` steps in total, which ``members`` nodes are expected to share.
-
-    ``overlap_steps`` is the number of the next round's steps that a node may take while a round's
-    deltas are exchanged and committed; 0 disables the overlap. Like the local steps per round, it
-    is a mean over ``members`` nodes, and faster nodes take more.
+    ``overlap_steps`` and ``fallback_noise`` are reserved. Their stored values are ignored.
     """
 
     round_steps: Annotated[int, msgspec.Meta(ge=1, lt=2**31)]
     members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = 1
     overlap_steps: Counter = 0
     fallback_noise: Counter = 0
-    """The noise fraction (``NoiseSums``) at which local SGD is as fast to a loss as its fastest
-    member. The job falls back to that member below it (``local_progress.py``); 0 never does."""
-
     scales_own_optimizer: bool = False
     """Whether the step scaling for Adam also applies to a program's own Adam optimizers."""
 
@@ -97,7 +91,15 @@ class OpenChoice(Record, frozen=True):
     """Whether a local step is one pass, so that batch normalization sees the user's batch."""
 
     rounds_min: Counter = 0
-    """The number of rounds that the user's warm-up needs."""
+    """The fewest rounds of the local SGD that the user has requested; 0 without ``--local-steps``.
+
+    A warm-up that is given in rounds needs more than one.
+    """
+
+    @property
+    def requests_local_sgd(self) -> bool:
+        """Whether the user accepts local SGD for any model, even if it raises the loss."""
+        return self.rounds_min > 0
 
 
 class ExecutionMode(Record, frozen=True):

@@ -59,10 +59,11 @@ def _with_local_sgd(plain: JobSpec, local: LocalSgd, choice: OpenChoice) -> JobS
 def _warmup_rounds(spec: JobSpec, local: LocalSgd, steps: int) -> int:
     """Convert a warm-up from the steps of one machine.
 
-    Each member has its own optimizer state, so each takes the warm-up's number of steps. That
-    multiplies the samples of the warm-up, which a long one does not need.
+    Each member has its own optimizer state, so each takes the warm-up's number of steps. With
+    whole batches, that multiplies the samples of the warm-up, which a long one does not need.
     """
-    per_member = min(-(-steps * local.members // local.round_steps), spec.rounds // WARMUP_DIVISOR)
+    round_parts = 1 if local.splits_batches else local.members
+    per_member = min(-(-steps * round_parts // local.round_steps), spec.rounds // WARMUP_DIVISOR)
     return min(max(per_member, spec.rounds_for(steps)), spec.rounds - 1)
 
 

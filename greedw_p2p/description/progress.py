@@ -7,7 +7,6 @@ from typing import Annotated, Self
 
 import msgspec
 
-from greedw_p2p.description.local_progress import LocalSgdProgress
 from greedw_p2p.description.spec import JobSpec, Text
 from greedw_p2p.ids import Counter, NodeId, NodeIdField, StateDigestField
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
@@ -15,7 +14,6 @@ from greedw_p2p.record import Record
 from greedw_p2p.reduction.faults import Fault, group_by_cause
 from greedw_p2p.reduction.parts import (
     METRICS_MAX,
-    Contribution,
     Evaluation,
     HeldOutLoss,
     MetricSums,
@@ -70,6 +68,16 @@ class Skip(Record, frozen=True):
         if self.is_whole_round:
             return f"round {self.round} was skipped: {self.fault}"
         return f"local steps were skipped in round {self.round}: {self.fault}"
+
+
+class LocalSgdProgress(Record, frozen=True):
+    """Reserved: releases up to 0.4.0 stored the measurements of local SGD in this form."""
+
+    noise: NoiseSums = NoiseSums()
+    recent_noise: NoiseSums = NoiseSums()
+    solo_samples: Counter = 0
+    largest_shares: Counter = 0
+    is_fallen_back: bool = False
 
 
 class JobState(Record, frozen=True):
@@ -213,21 +221,6 @@ class JobState(Record, frozen=True):
             skipped_samples=self.skipped_samples + samples,
             skips=self._skips_with(faults, is_whole_round=False),
         )
-
-    def with_local_round(
-        self, noise: NoiseSums, contributions: Sequence[Contribution]
-    ) -> "JobState":
-        """Return the state with the measurements of a round of local SGD added."""
-        if (local := self.spec.mode.local) is None:
-            return self
-        progress = self.local_progress.after_round(noise, contributions, local.fallback_noise)
-        return msgspec.structs.replace(self, local_progress=progress)
-
-    @property
-    def noise_scale(self) -> float | None:
-        """The gradient noise scale in samples, over the rounds so far; None if it is unknown."""
-        batches = self.local_progress.noise.batches
-        return None if batches is None else round(batches * self.spec.batch, 2)
 
     def with_skipped_held_out(self, samples: int, faults: Sequence[str]) -> "JobState":
         """Return the state with the latest evaluation's skipped samples and their causes."""

@@ -167,20 +167,6 @@ class JobSpec(Record, frozen=True):
         return mode.solo_enabled and is_automatic and is_free and not is_benchmark(self.kind)
 
     @property
-    def allows_overlap(self) -> bool:
-        """Whether local steps should continue during an exchange.
-
-        That needs a PyTorch program whose forward passes keep no state. With batch normalization,
-        the overlap gained only 4 %.
-        """
-        return self.has_flexible_micro_batch and not self.pass_samples_min
-
-    @property
-    def overlap_steps(self) -> int:
-        """``LocalSgd.overlap_steps``, or 0 without local SGD."""
-        return 0 if self.mode.local is None else self.mode.local.overlap_steps
-
-    @property
     def splits_local_batches(self) -> bool:
         """``LocalSgd.splits_batches``, or False without local SGD."""
         return self.mode.local is not None and self.mode.local.splits_batches

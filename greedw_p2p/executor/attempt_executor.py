@@ -5,21 +5,11 @@ Rules:
 1. This node's partial sum (its share) is kept for later attempts at the same entry. The vector that
    holds it changes while it is computed, so losing the worker aborts an attempt that may have sent
    part of it. With a complete share, the attempt continues without a worker.
-2. After computing its share, a worker may start the next round speculatively on the incoming
-   result, bucket by bucket. It assumes that the attempt's result will be committed and that the
-   next share starts with the expected samples. Correctness does not depend on either assumption.
-   Only built-in image models speculate.
-3. A speculative round writes only unused memory: the worker's buffer for the next state, and the
-   vector that does not hold the current share, which may be needed again.
-4. The request to apply a result carries the speculative round's *ticket* (its sequence number) only
-   if the round was started on exactly that result.
-5. An accepted result is stored, and is applied only once its entry is committed.
-6. With overlapped local SGD, a worker continues from its local parameters after its share. They
-   contain the share's progress, so they are discarded unless the committed result includes it.
+2. An accepted result is stored, and is applied only once its entry is committed.
 """
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 from greedw_p2p.description.spec import JobSpec
@@ -28,9 +18,6 @@ from greedw_p2p.executor.committed_state import CommittedState
 from greedw_p2p.executor.reports import Computed, SegmentTrained
 from greedw_p2p.executor.request_queue import WorkerQueue, WorkerState
 from greedw_p2p.executor.requests import (
-    BeginSpeculation,
-    BucketArrived,
-    CancelComputation,
     Compute,
     Evaluate,
     ShareBlocks,
@@ -46,14 +33,6 @@ from greedw_p2p.plan.costs.snapshots import is_large
 from greedw_p2p.plan.shares.stealable_blocks import split_into_blocks
 from greedw_p2p.reduction.parts import UnitRun
 
-SPECULATION_US_MIN: Final = 20_000
-"""Minimum compute time of a share, in microseconds, for starting the next round speculatively. With
-a shorter share, notifying the worker of each bucket costs more than speculation gains."""
-
-UNTHROTTLED_PERCENT: Final = 100
-"""The ``allowed_percent`` of an unthrottled host. A throttled host sleeps while the others compute,
-so it neither speculates nor overlaps local steps."""
-
 
 @dataclass(slots=True)
 class RunningAttempt:
@@ -65,16 +44,6 @@ class RunningAttempt:
     """The region that receives the result; None if there is no result or the region was released.
     """
 
-    next_run: UnitRun | None = None
-    """The samples that this node's next share probably starts with; None if speculation is not
-    allowed."""
-
-    arrived_buckets: list[int] = field(default_factory=list[int])
-    """The result buckets that have arrived completely."""
-
-    ticket: int = 0
-    """The ticket of the speculative round started on this result; 0 if none."""
-
     digest: ContentDigest | None = None
     """The digest of the result, once it is complete."""
 
@@ -84,12 +53,6 @@ class AttemptExecutor:
 
     def __init__(self, me: NodeId, queue: WorkerQueue, state: CommittedState) -> None:
         self.results = ResultRing(0)
-        self.can_speculate = False
-        """Whether the job supports speculative rounds, which start on a partial result."""
-
-        self.own_vector = 0
-        """The index (0 or 1) of the partial-sum vector that holds the share."""
-
         self._me: Final = me
         self._queue: Final = queue
         self._state: Final = state
@@ -99,9 +62,6 @@ class AttemptExecutor:
         self._active_fetch: tuple[FetchResult, int | None] | None = None
         self._accepted: ApplyResult | None = None
         self._last_ticket = 0
-        self._share_us = SPECULATION_US_MIN
-        """The compute time of the latest share. Until one is measured, shares are assumed long
-        enough for speculation."""
 
     @property
     def snapshots(self) -> frozenset[StateDigest]:
@@ -127,7 +87,7 @@ class AttemptExecutor:
         region = self._reserve_region() if attempt.kind.trains else None
         spans = attempt.plan.spans_of(self._me)
         runs = tuple(UnitRun(attempt.start + span.start, span.units) for span in spans)
-        running = self._running = RunningAttempt(attempt, runs, region)
+        self._running = RunningAttempt(attempt, runs, region)
         key = self._key_of(attempt)
         share = self._share if self._share is not None and self._share.key == key else None
         missing_ranges = None if share is None else missing_runs(share.runs, runs)
@@ -141,18 +101,13 @@ class AttemptExecutor:
             request = self._request(event, missing_ranges, extends=True)
         else:
             self._queue.cancel(self._share)
-            self.own_vector = self._next_own_vector
             share = self._share = Share(key, runs)
             request = self._request(event, runs, blocks=self._offer_for_stealing(event, share))
         if request is not None:
             # Start the worker first, because setting up a large attempt is slow.
             units = sum(run.units for run in request.ranges)
-            if attempt.spec.overlap_steps:  # the worker may have to finish a step first
-                units += attempt.spec.unit_samples
             self._queue.submit(request, share, units)
-        running.next_run = self._next_run(event, request)
-        may_speculate = running.next_run is not None
-        self._queue.out.append(ev.JoinAttempt(attempt, self.own_vector, region or 0, may_speculate))
+        self._queue.out.append(ev.JoinAttempt(attempt, region or 0))
         if share is None:
             self._queue.out.append(ev.OwnShareLost(attempt))
         elif request is None:
@@ -170,7 +125,7 @@ class AttemptExecutor:
             self.results.publish(running.region, event.digest)
             if self.results.find(event.digest) != running.region:
                 # Another region already holds this result, so this region was freed.
-                running.region, running.ticket = None, 0
+                running.region = None
 
     def _leave_attempt(self) -> None:
         """Release the previous attempt's resources; its region receives no more data."""
@@ -180,7 +135,7 @@ class AttemptExecutor:
         self._solo.cancel()
 
     def _start_segment(self, event: ev.AttemptStarted) -> None:
-        """Start a solo segment, which needs both partial-sum vectors and so discards the share."""
+        """Start a solo segment, which frees the partial sum's memory and so discards the share."""
         self._queue.cancel(self._share)
         self._share = None
         if self._can_compute:
@@ -209,11 +164,7 @@ class AttemptExecutor:
         if attempt.kind is not EntryKind.ROUND:
             return Evaluate(attempt.index, attempt.ballot, runs)
         share = attempt.index, attempt.ballot, attempt.round_number, runs
-        options = event.allowed_percent, self.own_vector, attempt.evaluation
-        overlaps = attempt.spec.overlap_steps and event.allowed_percent >= UNTHROTTLED_PERCENT
-        return Compute(
-            *share, extends, blocks, *options, attempt.next_samples if overlaps else None
-        )
+        return Compute(*share, extends, blocks, event.allowed_percent, attempt.evaluation)
 
     def _offer_for_stealing(self, event: ev.AttemptStarted, share: Share) -> ShareBlocks | None:
         """Offer a new share for work stealing and return its blocks; None if it is not split."""
@@ -271,93 +222,15 @@ class AttemptExecutor:
         if self._running is not None:
             self._queue.out.append(ev.OwnShareLost(self._running.attempt))
 
-    @property
-    def _next_own_vector(self) -> int:
-        """The vector for the next share: the other one if the job supports speculation."""
-        return (
-            1 - self.own_vector
-            if self.can_speculate and self._share is not None
-            else self.own_vector
-        )
-
     def _pass_metrics(self, share: Share) -> None:
-        """Pass a complete share's metrics to the attempt, and let the idle worker speculate."""
+        """Pass a complete share's metrics to the attempt."""
         running = self._running
         assert running is not None, "a share must belong to an attempt"
-        metrics = share.metrics
-        self._share_us = metrics.compute_us
-        self._speculate(running)
-        self._queue.out.append(ev.AddOwnMetrics(running.attempt, running.runs, metrics))
-
-    # -- speculative rounds ---------------------------------------------------------------------
-
-    def on_result_bucket(self, bucket: int) -> None:
-        """Record a complete result bucket, and notify the worker if it is speculating."""
-        running = self._running
-        if running is not None:
-            running.arrived_buckets.append(bucket)
-            if running.ticket:
-                self._queue.submit(BucketArrived(running.ticket, bucket))
-
-    def _speculation_for(self, digest: ContentDigest) -> tuple[int, int]:
-        """Return the ticket and sample count of this result's speculative round, or (0, 0)."""
-        running = self._running
-        if running is None or running.digest != digest or running.next_run is None:
-            return 0, 0
-        return (running.ticket, running.next_run.units) if running.ticket else (0, 0)
+        self._queue.out.append(ev.AddOwnMetrics(running.attempt, running.runs, share.metrics))
 
     def on_worker_lost(self) -> None:
-        """Discard the speculative round and the solo segment of a worker that has exited."""
+        """Discard the solo segment of a worker that has exited."""
         self._solo.on_worker_lost()
-        self.discard_speculation()
-
-    def discard_speculation(self, ticket: int | None = None) -> None:
-        """Discard the speculative round; if ``ticket`` is given, only if it matches."""
-        running = self._running
-        if running is not None and ticket in (None, running.ticket):
-            running.ticket = 0
-
-    def _next_run(
-        self, event: ev.AttemptStarted, request: Compute | Evaluate | None
-    ) -> UnitRun | None:
-        """Return the samples to compute speculatively, or None if speculation is not allowed.
-
-        With work stealing, the speculative round is limited to the size of the share's last block.
-        That many samples can be computed while gradients are in transit, and the other samples
-        remain stealable.
-        """
-        samples = event.attempt.next_samples
-        if samples is None or not self.can_speculate or event.allowed_percent < UNTHROTTLED_PERCENT:
-            return None
-        if self._share_us < SPECULATION_US_MIN:
-            return None  # this share will most likely be too short as well
-        blocks = request.blocks if isinstance(request, Compute) else None
-        return (
-            samples
-            if blocks is None
-            else UnitRun(samples.start, min(samples.units, blocks.last_block_units))
-        )
-
-    def _speculate(self, running: RunningAttempt) -> None:
-        """Start the next round speculatively on the partial result, if that delays nothing."""
-        queue, region, samples = self._queue, running.region, running.next_run
-        if (
-            samples is None
-            or region is None
-            or running.ticket
-            or self._share_us < SPECULATION_US_MIN
-        ):
-            return
-        if queue.state is WorkerState.READY and not self._state.is_pending and not queue.has_unsent:
-            self._last_ticket += 1
-            running.ticket = self._last_ticket
-            args = (
-                running.ticket,
-                running.attempt.round_number,
-                region,
-                tuple(running.arrived_buckets),
-            )
-            queue.submit(BeginSpeculation(*args, samples, self._next_own_vector))
 
     # -- results --------------------------------------------------------------------------------
 
@@ -387,10 +260,7 @@ class AttemptExecutor:
             region = self.results.find(effect.digest)
             assert region is not None, "an accepted result is never evicted"
             includes_share = self._running is not None and self._running.digest == effect.digest
-            if effect.spec.overlap_steps and not includes_share and self._queue.has_worker:
-                self._queue.send_immediately(CancelComputation())
-            ticket, units = self._speculation_for(effect.digest)
-            self._state.apply(effect, region, ticket, units, includes_share=includes_share)
+            self._state.apply(effect, region, includes_share=includes_share)
         self._solo.on_committed(effect.digest, self._state.version)
         self.results.commit()
 
@@ -438,5 +308,5 @@ class AttemptExecutor:
         region = self.results.reserve(self._state.applied_region)
         running = self._running
         if running is not None and running.region == region:
-            running.region, running.ticket = None, 0
+            running.region = None
         return region

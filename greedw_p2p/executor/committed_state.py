@@ -90,17 +90,12 @@ class CommittedState:
         if self.digest is None:
             self.digest, self._rounds_done = state, rounds_done
 
-    def apply(
-        self, effect: ApplyResult, region: int, ticket: int, units: int, *, includes_share: bool
-    ) -> None:
+    def apply(self, effect: ApplyResult, region: int, *, includes_share: bool) -> None:
         """Ask the worker to apply the result of a committed round.
 
         Args:
             effect: the result and its entry.
             region: the region that holds the result.
-            ticket: the ticket of the speculative round started on exactly this result; 0 if none.
-            units: the speculative round's sample count. The watchdog needs it because a speculating
-                worker replies only between two layers of the model.
             includes_share: whether the result is known to include this node's newest share.
         """
         assert not self.is_pending, "a result may only be applied to a complete state"
@@ -114,9 +109,8 @@ class CommittedState:
         )
         if effect.repair_from is not None:
             self._queue.out.append(FetchParameters(effect.entry_id, effect.repair_from))
-            ticket = 0  # the speculative round used parameters that may be replaced
         if self._queue.has_worker:
-            self._request_apply(pending, ticket, units)
+            self._request_apply(pending)
 
     def on_parameters_fetched(self, entry_id: EntryId) -> None:
         """Release the result that waited for the reference member's parameters."""
@@ -152,19 +146,18 @@ class CommittedState:
         if self.snapshot is not None:
             self._queue.submit(Adopt(self.snapshot))
 
-    def _request_apply(self, pending: PendingApply, ticket: int, units: int) -> None:
+    def _request_apply(self, pending: PendingApply) -> None:
         effect = pending.effect
         request = Apply(
             effect.entry_id,
             effect.round_number,
             pending.region,
-            ticket,
             effect.evaluation,
             effect.publishes,
             pending.includes_share,
             effect.defers_repair,
         )
-        self._queue.submit(request, pending, units, is_held=pending.awaits_parameters)
+        self._queue.submit(request, pending, 0, is_held=pending.awaits_parameters)
 
     # -- snapshots ------------------------------------------------------------------------------
 
@@ -227,4 +220,4 @@ class CommittedState:
         """Restore the committed state in a worker that has opened the job."""
         self._request_adopt()
         if self._pending is not None:
-            self._request_apply(self._pending, 0, 0)
+            self._request_apply(self._pending)

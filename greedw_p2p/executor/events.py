@@ -39,15 +39,13 @@ from greedw_p2p.plan.shares.stealable_blocks import StealableBlocks
 class Opened(msgspec.Struct, frozen=True):
     """A worker has opened the job; it is the first worker or a replacement.
 
-    ``results`` is the number of result regions. ``can_speculate`` is whether the job can start a
-    round speculatively on a partial result. ``round_us`` is the measured time of a whole round, or
-    0. ``rounding_signature`` is the signature of the optimizer's rounding
+    ``results`` is the number of result regions. ``round_us`` is the measured time of a whole round,
+    or 0. ``rounding_signature`` is the signature of the optimizer's rounding
     (``Replica.rounding_signature``).
     """
 
     spec: JobSpec
     results: int
-    can_speculate: bool = False
     round_us: int = 0
     rounding_signature: int = 0
 
@@ -68,12 +66,6 @@ class AttemptStarted(msgspec.Struct, frozen=True):
     attempt: BeginAttempt
     fixed_units: int = 0
     allowed_percent: int = 100
-
-
-class ResultBucket(msgspec.Struct, frozen=True):
-    """A bucket of the running attempt's result is complete in its region."""
-
-    bucket: int
 
 
 class ShareClosed(msgspec.Struct, frozen=True):
@@ -101,12 +93,6 @@ class ParametersFetched(msgspec.Struct, frozen=True):
     entry_id: EntryId
 
 
-class SpeculationSkipped(msgspec.Struct, frozen=True):
-    """``BeginSpeculation`` was not sent to the worker, because the host's cores are contended."""
-
-    ticket: int
-
-
 class WorkerExited(msgspec.Struct, frozen=True):
     """The worker exited, or its replacement could not be started.
 
@@ -132,12 +118,10 @@ Event = (
     Opened
     | Loaded
     | AttemptStarted
-    | ResultBucket
     | ShareClosed
     | StateReceived
     | SnapshotWanted
     | ParametersFetched
-    | SpeculationSkipped
     | WorkerExited
     | TimePassed
     | Report
@@ -155,16 +139,13 @@ Event = (
 
 
 class JoinAttempt(msgspec.Struct, frozen=True):
-    """Join an attempt's all-reduce, with ``own_vector`` as input and ``region`` as output.
+    """Join an attempt's all-reduce, with the partial sum as input and ``region`` as output.
 
-    With ``reports_buckets``, each completed bucket of the result causes a ``ResultBucket``.
     An evaluation writes no result, so its region is arbitrary.
     """
 
     attempt: BeginAttempt
-    own_vector: int
     region: int
-    reports_buckets: bool
 
 
 class OfferShare(msgspec.Struct, frozen=True):

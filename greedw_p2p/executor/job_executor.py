@@ -29,7 +29,6 @@ from greedw_p2p.executor.reports import (
     Report,
     SegmentTrained,
     SnapshotSaved,
-    SpeculationReport,
     Stage,
     StageReached,
 )
@@ -96,11 +95,6 @@ class JobExecutor:
         """The snapshots that the caller must hold."""
         return self._attempts.snapshots
 
-    @property
-    def own_vector(self) -> int:
-        """The index of the vector that holds this node's partial sum."""
-        return self._attempts.own_vector
-
     def region_of(self, digest: bytes) -> int | None:
         """Return the region that holds a complete result, or None."""
         return self._attempts.results.find(digest)
@@ -119,11 +113,8 @@ class JobExecutor:
                 | SnapshotSaved()
                 | StageReached()
                 | SegmentTrained()
-                | SpeculationReport()
             ):
                 self._on_report(event)
-            case ev.ResultBucket(bucket):
-                attempts.on_result_bucket(bucket)
             case ev.AttemptStarted():
                 attempts.begin(event)
             case AttemptFinished():
@@ -149,8 +140,6 @@ class JobExecutor:
                 self._state.on_snapshot_wanted()
             case ev.ParametersFetched(entry_id):
                 self._state.on_parameters_fetched(entry_id)
-            case ev.SpeculationSkipped(ticket):
-                attempts.discard_speculation(ticket)
             case ev.Opened():
                 self._open(event)
             case ev.Loaded(state):
@@ -193,7 +182,7 @@ class JobExecutor:
                 if not self._state.on_saved(queue.on_reply(), report):
                     self._fail(f"it cannot save the snapshot that single-node mode needs: {error}")
                     return
-            case StageReached() | SpeculationReport():
+            case StageReached():
                 pass  # only a liveness signal
         if was_silent or (queue.state is WorkerState.BEHIND and not self._state.is_pending):
             self._on_worker_available()
@@ -227,7 +216,6 @@ class JobExecutor:
         if self._spec is None:
             self._spec = event.spec
             self._attempts.results = ResultRing(event.results)
-            self._attempts.can_speculate = event.can_speculate
             if event.spec.allows_solo:
                 self._queue.watchdog.calibrate(event.spec.round_samples, event.round_us)
         self._queue.state = WorkerState.READY

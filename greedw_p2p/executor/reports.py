@@ -108,23 +108,4 @@ class SegmentTrained(Record, frozen=True, tag="trained-alone"):
     weights: Losses = b""
 
 
-class SpeculationReport(Record, frozen=True, tag="worked-early"):
-    """The time spent on a speculative round, and whether its work was kept.
-
-    ``busy_intervals`` holds (start, duration) pairs in microseconds on the host's clock. The worker
-    was idle between these intervals.
-    """
-
-    busy_intervals: tuple[tuple[Counter, Counter], ...]
-    is_kept: bool
-
-
-Report = (
-    StageReached
-    | SnapshotSaved
-    | BucketReady
-    | Computed
-    | Applied
-    | SegmentTrained
-    | SpeculationReport
-)
+Report = StageReached | SnapshotSaved | BucketReady | Computed | Applied | SegmentTrained

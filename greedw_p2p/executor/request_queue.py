@@ -78,11 +78,6 @@ class WorkerQueue:
         return self.state in _CONNECTED_STATES
 
     @property
-    def has_unsent(self) -> bool:
-        """Whether any request is waiting to be sent."""
-        return bool(self._unsent)
-
-    @property
     def unsent_snapshots(self) -> list[StateDigest]:
         """The snapshots that unsent ``Adopt`` requests name."""
         return [q.request.state for q in self._unsent if isinstance(q.request, Adopt)]

@@ -25,8 +25,6 @@ from greedw_p2p.view import Percent
 RANGES_MAX: Final = CONTRIBUTIONS_MAX
 """Maximum number of sample ranges in one request."""
 
-VectorField = Annotated[int, msgspec.Meta(ge=0, lt=2)]
-"""The index of one of the two vectors that hold partial sums."""
 
 ResultField = Annotated[int, msgspec.Meta(ge=0, lt=ENTRIES_KEPT)]
 """The index of a result region."""
@@ -49,13 +47,10 @@ class ShareBlocks(Record, frozen=True):
 class Compute(Record, frozen=True, tag="compute"):
     """Compute the gradient of a share; answered by BucketReady for each bucket, then Computed.
 
-    With ``extends`` the gradient is added to the vector ``own_vector``, and the reply's metrics
-    cover only the added samples. The other partial-sum vector may be overwritten as scratch memory.
-    Without ``blocks`` each range is computed in one piece. The worker enforces the CPU limit
-    ``allowed_percent`` with duty-cycle sleeps. ``evaluation`` is the job's newest held-out loss.
-
-    ``next_share`` is the expected share of the next round of local SGD. The worker may take its
-    first steps after the reply, and keeps them if the next ``Compute`` starts with their samples.
+    With ``extends`` the gradient is added to the partial sum, and the reply's metrics cover only
+    the added samples. Without ``blocks`` each range is computed in one piece. The worker enforces
+    the CPU limit ``allowed_percent`` with duty-cycle sleeps. ``evaluation`` is the job's newest
+    held-out loss.
     """
 
     index: EntryIndexField
@@ -65,15 +60,7 @@ class Compute(Record, frozen=True, tag="compute"):
     extends: bool
     blocks: ShareBlocks | None = None
     allowed_percent: Percent = 100
-    own_vector: VectorField = 0
     evaluation: HeldOutLoss | None = None
-    next_share: UnitRun | None = None
-
-    def ranges_after(self, units: int) -> tuple[UnitRun, ...]:
-        """Return the ranges without the first ``units`` samples of the first range."""
-        first = self.ranges[0]
-        rest = UnitRun(first.start + units, first.units - units)
-        return (rest, *self.ranges[1:]) if rest.units else self.ranges[1:]
 
 
 class Evaluate(Record, frozen=True, tag="evaluate"):
@@ -87,8 +74,7 @@ class Evaluate(Record, frozen=True, tag="evaluate"):
 class Apply(Record, frozen=True, tag="apply"):
     """Apply the result of the committed round ``entry_id`` to the state; answered by Applied.
 
-    ``result`` is the region that holds the result. ``speculation_ticket`` is the ticket of the
-    speculative round that was started on this result, or 0.
+    ``result`` is the region that holds the result.
 
     An optimizer's rounding may depend on the device. With ``publishes``, the reply carries a
     snapshot of the new parameters, for the members that round differently. If another member's
@@ -102,7 +88,6 @@ class Apply(Record, frozen=True, tag="apply"):
     entry_id: EntryIdField
     round_number: Counter
     result: ResultField
-    speculation_ticket: Counter = 0
     evaluation: HeldOutLoss | None = None
     publishes: bool = False
     includes_share: bool = True
@@ -127,44 +112,6 @@ class SaveSnapshot(Record, frozen=True, tag="save-snapshot"):
     """
 
     round_number: Counter
-
-
-class BeginSpeculation(Record, frozen=True, tag="begin-early"):
-    """Start the round after ``round_number`` speculatively, while that round's result arrives.
-
-    The result's buckets in ``arrived`` are complete, and ``BucketArrived`` announces the others.
-    The worker computes the gradient of ``samples`` on the resulting state, into the vector
-    ``own_vector``. No reply. Any request that does not continue this round cancels it.
-    """
-
-    ticket: Annotated[int, msgspec.Meta(ge=1)]
-    round_number: Counter
-    result: ResultField
-    arrived: tuple[Counter, ...]
-    samples: UnitRun
-    own_vector: VectorField
-
-    def is_prefix_of(self, share: Compute) -> bool:
-        """Return whether a share belongs to the speculative round and starts with its samples."""
-        return (
-            not share.extends
-            and share.own_vector == self.own_vector
-            and share.round_number == self.round_number + 1
-            and bool(share.ranges)
-            and share.ranges[0].start == self.samples.start
-            and share.ranges[0].units >= self.samples.units
-        )
-
-    def remainder_of(self, share: Compute) -> tuple[UnitRun, ...]:
-        """Return a share's ranges without the speculative samples; requires ``is_prefix_of``."""
-        return share.ranges_after(self.samples.units)
-
-
-class BucketArrived(Record, frozen=True, tag="bucket-arrived"):
-    """Announce a complete bucket of the result that ``BeginSpeculation`` refers to. No reply."""
-
-    ticket: Counter
-    bucket: Counter
 
 
 class TrainSegment(Record, frozen=True, tag="train-alone"):
@@ -193,7 +140,7 @@ class CancelComputation(Record, frozen=True, tag="call-off"):
     """Cancel the worker's current computation. No reply.
 
     A solo segment ends immediately, as on any other request. A long share ends after the current
-    step. Overlapped local steps are discarded.
+    step.
     """
 
 
@@ -203,8 +150,6 @@ Request = (
     | Apply
     | Adopt
     | SaveSnapshot
-    | BeginSpeculation
-    | BucketArrived
     | TrainSegment
     | FinishSegment
     | CancelComputation

@@ -190,7 +190,6 @@ def hypothetical_view(
         link_updated_at=updated_at,
         speeds=_speeds_after(view, present, added),
         share_speeds=(),
-        next_share_speeds=(),
         stripes=stripes,
         active_set=None,
     )

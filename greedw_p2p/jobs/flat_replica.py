@@ -15,7 +15,7 @@ from greedw_p2p.jobs.formats.number_format import (
     NumberFormat,
 )
 from greedw_p2p.jobs.formats.selection import number_format
-from greedw_p2p.jobs.job import Gradient, Job, SpeculativeJob, StateArray, StateBytes
+from greedw_p2p.jobs.job import Gradient, Job, StateArray, StateBytes
 from greedw_p2p.jobs.local_sgd.flat import LocalSgdFlatReplica
 from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.jobs.state_arrays import describe_arrays, load_arrays
@@ -40,10 +40,7 @@ def flat_replica(
     """
     if spec.mode.local is not None:
         return LocalSgdFlatReplica(spec, job, arrays, unquantized)
-    sums = number_format(spec, job.layout, unquantized)
-    if isinstance(job, SpeculativeJob):
-        return SpeculativeFlatReplica(spec, job, arrays, sums)
-    return FlatReplica(spec, job, arrays, sums)
+    return FlatReplica(spec, job, arrays, number_format(spec, job.layout, unquantized))
 
 
 class FlatReplica:
@@ -159,42 +156,6 @@ class FlatReplica:
 
         thread_pool.run(len(runs), write)
         return all(are_finite)
-
-
-class SpeculativeFlatReplica(FlatReplica):
-    """Implements :class:`greedw_p2p.jobs.replica.SpeculativeReplica`."""
-
-    def __init__(
-        self, spec: JobSpec, job: SpeculativeJob, arrays: Sequence[StateArray], sums: NumberFormat
-    ) -> None:
-        """Start with a state of zeros."""
-        super().__init__(spec, job, arrays, sums)
-        self._speculative_job = job
-
-    def apply_bucket(self, round_number: int, result: Gradient, bucket: int) -> None:
-        """Write one bucket of the next state."""
-        mean = self._format.bucket_mean_of(result, bucket)
-        self._speculative_job.apply_bucket(self.state, round_number, mean, self._next_state, bucket)
-
-    def compute_ahead(
-        self,
-        round_number: int,
-        start: int,
-        count: int,
-        *,
-        gradient: Gradient,
-        ready: Callable[[int], None],
-        needs: Callable[[int], None],
-    ) -> MetricSums:
-        """Compute on the next state, whose buckets may not all be applied yet."""
-        compute = partial(self._speculative_job.compute, self._next_state, needs=needs)
-        return self._format.write_sum(
-            compute, round_number, range(start, start + count), gradient, ready
-        )
-
-    def advance(self) -> None:
-        """Make the next state the current one."""
-        self.state, self._next_state = self._next_state, self.state
 
 
 def _ignore(_bucket: int) -> None:

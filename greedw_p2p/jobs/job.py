@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -160,49 +160,6 @@ class Job(Protocol):
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate ``count`` held-out samples from ``start``. A count of 0 gives zeros."""
-        ...
-
-
-@runtime_checkable
-class SpeculativeJob(Job, Protocol):
-    """A job that can start a speculative round while the previous result is still arriving.
-
-    The new state is written bucket by bucket, and a computation waits for each bucket before
-    reading it. Only jobs of the built-in image models support this.
-    """
-
-    def apply_bucket(
-        self,
-        state: StateBytes,
-        round_number: int,
-        result: Gradient,
-        new_state: StateBytes,
-        bucket: int,
-    ) -> None:
-        """Apply one bucket of the result without reading the other buckets.
-
-        After all buckets are applied, in any order, the new state equals the output of ``apply``
-        byte for byte.
-        """
-        ...
-
-    def compute(
-        self,
-        state: StateBytes,
-        round_number: int,
-        start: int,
-        count: int,
-        *,
-        gradient: Gradient,
-        ready: Callable[[int], None],
-        needs: Callable[[int], None] = ...,
-    ) -> MetricSums:
-        """Run ``Job.compute`` on a state whose buckets may not all be applied yet.
-
-        ``needs(bucket)`` is called before reading anything that ``apply_bucket`` writes for that
-        bucket, and blocks until the bucket is applied. An exception from ``needs`` or ``ready``
-        aborts the computation and does not affect the next one.
-        """
         ...
 
 

@@ -79,8 +79,7 @@ class Replica(Protocol):
             samples: the expected size of the share; work stealing may shrink or grow it.
             step_done: called after each local SGD step, when it is safe to pause. It may raise
                 an exception to abort the share.
-            extends: whether the share continues the current local SGD trajectory: the previous
-                share's, or overlapped steps that have been merged (``OverlappingReplica``).
+            extends: whether the share continues the previous share's local SGD trajectory.
         """
         ...
 
@@ -126,56 +125,9 @@ class Replica(Protocol):
 
 
 @runtime_checkable
-class OverlappingReplica(Replica, Protocol):
-    """A local SGD replica that can take steps while a round's deltas are exchanged."""
-
-    def begin_overlap(self, samples: int) -> None:
-        """Start the next round's trajectory at the local parameters that ended the last share.
-
-        ``samples`` is the expected size of the next share. ``compute`` takes the steps, without a
-        gradient. ``apply`` then merges the local parameters with the new agreed ones, and
-        ``evaluate`` preserves them. ``begin_share`` discards the trajectory, unless it is merged
-        and the share ``extends`` it.
-        """
-        ...
-
-
-@runtime_checkable
 class CompressibleReplica(Replica, Protocol):
     """A replica whose job could use low-rank compression. Only PyTorch programs support this."""
 
     def compression_pass(self) -> Callable[[], None]:
         """Return a function that does a round's compression work without changing the state."""
-        ...
-
-
-@runtime_checkable
-class SpeculativeReplica(Replica, Protocol):
-    """A replica that can start the next round while the previous result is still arriving.
-
-    It builds the next state in a second buffer. Only the built-in image models support this.
-    """
-
-    def apply_bucket(self, round_number: int, result: Gradient, bucket: int) -> None:
-        """Write one bucket of the next state. The current state does not change."""
-        ...
-
-    def compute_ahead(
-        self,
-        round_number: int,
-        start: int,
-        count: int,
-        *,
-        gradient: Gradient,
-        ready: Callable[[int], None],
-        needs: Callable[[int], None],
-    ) -> MetricSums:
-        """Compute on the next state, as ``SpeculativeJob.compute`` does.
-
-        The callbacks may call ``apply_bucket``, ``advance`` and ``digest``.
-        """
-        ...
-
-    def advance(self) -> None:
-        """Make the next state the current one. All its buckets must have been applied."""
         ...

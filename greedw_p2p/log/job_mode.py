@@ -16,11 +16,7 @@ from greedw_p2p.log.workload import workload_after
 from greedw_p2p.plan.mode_choice import choose_mode
 from greedw_p2p.plan.mode_records import ChosenMode, ModeName, ModeOptions, StepTime
 from greedw_p2p.plan.split_steps import SPLIT_MEMBERS_MAX
-from greedw_p2p.reduction.parts import NOISE_UNIT
 from greedw_p2p.view import RoundingSignatures, View
-
-AUTO_ROUNDS_MIN: Final = 30
-"""Minimum number of rounds with ``--local-steps auto``, whose users give a warm-up in rounds."""
 
 _FASTEST: Final = OpenChoice(may_quantize=True)
 
@@ -31,12 +27,10 @@ def choose_job_mode(
     config: Config,
     times: Mapping[NodeId, StepTime],
     origin: NodeId | None,
-    noise_scale: int = 0,
     rounding_signatures: RoundingSignatures | None = None,
 ) -> ChosenMode | None:
     """Return the best mode for a job's open choice, or else the one that ``--fastest`` would use.
 
-    ``noise_scale`` is the gradient noise scale in samples, or 0 if it is unknown.
     ``rounding_signatures`` is None unless they differ. The other arguments are those of
     ``choose_mode``.
 
@@ -46,7 +40,6 @@ def choose_job_mode(
     if spec.mode.choice is None and not _could_use_fastest(spec):
         return None
     choice = spec.mode.choice or _FASTEST
-    is_fastest = spec.mode.is_fastest or spec.mode.choice is None
     round_steps_max = min(spec.steps_per_round_max, spec.samples // spec.batch, LOCAL_STEPS_MAX)
     options = ModeOptions(
         batch=spec.round_samples,
@@ -56,10 +49,7 @@ def choose_job_mode(
         round_steps_max=0 if local_sgd_obstacle(spec, len(times)) else round_steps_max,
         dense_bytes=spec.gradient_bytes,
         compressed_bytes=tuple(spec.compressed_bytes.values()) if choice.may_quantize else (),
-        may_overlap=spec.allows_overlap,
-        noise=NOISE_UNIT * noise_scale // (noise_scale + spec.batch) if noise_scale else None,
-        rounds_min=max(choice.rounds_min, AUTO_ROUNDS_MIN),
-        splits_batches=is_fastest,
+        rounds_min=choice.rounds_min,
     )
     workload = replace(
         workload_after(JobState.started(spec, NO_STATE)), rounding_signatures=rounding_signatures
@@ -69,28 +59,22 @@ def choose_job_mode(
 
 def with_mode(spec: JobSpec, chosen: ChosenMode) -> JobSpec:
     """Return the spec of a job in the mode that was chosen for it."""
-    mode, members = chosen.mode, chosen.members
+    mode = chosen.mode
     return with_chosen_mode(
         spec.with_mode(rank=mode.rank),
         Reduction.INT8 if mode.is_int8 else spec.mode.reduction,
-        LocalSgd(
-            chosen.round_steps,
-            members,
-            mode.overlap_steps,
-            mode.fallback_noise,
-            splits_batches=mode.splits_batches,
-        ),
+        LocalSgd(chosen.local_steps, chosen.members, splits_batches=True),
         is_local=mode.name is ModeName.LOCAL_SGD,
     )
 
 
 def local_sgd_obstacle(spec: JobSpec, members: int) -> str:
     """Return why ``choose_job_mode`` does not consider local SGD for a job; empty if it does."""
-    is_auto = spec.mode.choice is not None and not spec.mode.is_fastest
-    if is_auto or spec.averaging_obstacle:
+    if spec.averaging_obstacle:
         return spec.averaging_obstacle
+    is_allowed = spec.script is not None or (spec.mode.choice or _FASTEST).requests_local_sgd
     obstacles = {
-        "--fastest uses it only for scripts that train adapters, such as LoRA": not spec.script,
+        "--fastest uses it only for scripts that train adapters, such as LoRA": not is_allowed,
         "the model has batch normalization": spec.pass_samples_min > 0,
         f"it may raise the loss on over {SPLIT_MEMBERS_MAX} machines": members > SPLIT_MEMBERS_MAX,
         "a batch cannot be split among all machines": spec.batch_parts_max < members,

@@ -26,7 +26,7 @@ class QueuedJob(Record, frozen=True):
             then is the submission of a job that waits acknowledged.
         is_immediate: whether the job found the cluster idle. Its user then waits for the start, so
             the job is not stored, and fails if any member refuses it.
-        noise_scale: the gradient noise scale in samples that an earlier job measured, or 0.
+        noise_scale: reserved. A stored value is ignored.
     """
 
     spec: JobSpec

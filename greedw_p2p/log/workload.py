@@ -15,13 +15,11 @@ def workload_after(job: JobState | None) -> Workload:
     """Return the workload of the rounds that follow an entry with this job state."""
     if job is None or job.phase is not JobPhase.RUNNING:
         return Workload()
-    return _workload_of(
-        job.spec, job.excluded_nodes, is_fallen_back=job.local_progress.is_fallen_back
-    )
+    return _workload_of(job.spec, job.excluded_nodes)
 
 
 @lru_cache(4)  # called for every entry
-def _workload_of(spec: JobSpec, excluded: tuple[NodeId, ...], *, is_fallen_back: bool) -> Workload:
+def _workload_of(spec: JobSpec, excluded: tuple[NodeId, ...]) -> Workload:
     return Workload(
         sent_bytes(spec),
         spec.mode.plan,
@@ -30,7 +28,6 @@ def _workload_of(spec: JobSpec, excluded: tuple[NodeId, ...], *, is_fallen_back:
         spec.mode.shares,
         spec.round_size * spec.allows_solo,
         spec.round_size * (spec.allows_solo and not excluded),
-        is_fallen_back=is_fallen_back,
         repair_interval=mean_repair_interval(spec),
         overlap_units=overlap_units(spec),
         excluded_nodes=excluded,

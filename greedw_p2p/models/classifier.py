@@ -11,7 +11,7 @@ from greedw_p2p.kernels.contraction import multiply
 from greedw_p2p.kernels.softmax import Labels, softmax_cross_entropy
 from greedw_p2p.kernels.transposition import transpose
 from greedw_p2p.models.layout import Layout
-from greedw_p2p.models.model import InputT_contra, Score, no_wait
+from greedw_p2p.models.model import InputT_contra, Score
 
 
 class Classifier(ABC, Generic[InputT_contra]):
@@ -86,7 +86,6 @@ class Classifier(ABC, Generic[InputT_contra]):
         gradient: Floats,
         *,
         ready: Callable[[int], None],
-        needs: Callable[[int], None] = no_wait,
         accumulate: bool = False,
     ) -> Score:
         """Write the batch's summed gradient, or add it if ``accumulate`` is set.
@@ -97,15 +96,13 @@ class Classifier(ABC, Generic[InputT_contra]):
             labels: shape (n,).
             gradient: flat output vector.
             ready: called with each bucket's index, in order, as soon as its gradient is final.
-            needs: called with a bucket's index before its parameters are read.
             accumulate: whether ``gradient`` already holds the sum of other batches.
         """
         weights, sums = self._layout.views(parameters), self._gradient_layout.views(gradient)
         if not accumulate:
             for span in self._accumulated:
                 gradient[span] = 0
-        hidden = self._forward(weights, inputs, needs, training=True)
-        needs(0)
+        hidden = self._forward(weights, inputs, training=True)
         logits = self._logits_of(hidden, weights[0])
         score = Score(*softmax_cross_entropy(logits, weights[1], labels, sums[1]))
         # Compute the transposed product: with so few columns, FMA latency would limit the
@@ -124,17 +121,13 @@ class Classifier(ABC, Generic[InputT_contra]):
     def score(self, parameters: Floats, inputs: InputT_contra, labels: Labels) -> Score:
         """Evaluate a batch of 1 to ``samples_max`` samples without computing a gradient."""
         weights = self._layout.views(parameters)
-        logits = self._logits_of(
-            self._forward(weights, inputs, no_wait, training=False), weights[0]
-        )
+        logits = self._logits_of(self._forward(weights, inputs, training=False), weights[0])
         return Score(*softmax_cross_entropy(logits, weights[1], labels, self._unused_bias_gradient))
 
     def classify(self, parameters: Floats, inputs: InputT_contra, count: int) -> Floats:
         """Return the class probabilities for a batch of ``count`` samples."""
         weights = self._layout.views(parameters)
-        logits = self._logits_of(
-            self._forward(weights, inputs, no_wait, training=False), weights[0]
-        )
+        logits = self._logits_of(self._forward(weights, inputs, training=False), weights[0])
         assert len(logits) == count
         logits += weights[1]
         # These results need not be bit-identical across hosts, so numpy's exp is sufficient.
@@ -149,14 +142,7 @@ class Classifier(ABC, Generic[InputT_contra]):
         return logits
 
     @abstractmethod
-    def _forward(
-        self,
-        weights: list[Floats],
-        inputs: InputT_contra,
-        needs: Callable[[int], None],
-        *,
-        training: bool,
-    ) -> Floats:
+    def _forward(self, weights: list[Floats], inputs: InputT_contra, *, training: bool) -> Floats:
         """Return the last hidden layer's output, shape (n, hidden), in scratch memory."""
 
     @abstractmethod

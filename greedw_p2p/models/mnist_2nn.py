@@ -107,22 +107,13 @@ class Mnist2NN(Classifier[Floats]):
         self._input_gradient = InputGradient(samples_max, HIDDEN, HIDDEN)
         self._thread_pool = PROCESS_DEFAULTS.thread_pool
 
-    def _forward(
-        self,
-        weights: list[Floats],
-        inputs: Floats,
-        needs: Callable[[int], None],
-        *,
-        training: bool,
-    ) -> Floats:
+    def _forward(self, weights: list[Floats], inputs: Floats, *, training: bool) -> Floats:
         """Return the second hidden layer's output, shape (n, 200)."""
         del training
         params, samples = Mnist2nnArrays(*weights), len(inputs)
         assert inputs.shape == (samples, PIXELS)
         assert 1 <= samples <= self.samples_max
         hidden1, hidden2 = self._hidden1[:samples], self._hidden2[:samples]
-        for bucket in range(_W2_BUCKET, len(BUCKETS)):
-            needs(bucket)
         layer_inputs = LayerInputs(inputs)
         parts = split_range(
             samples, useful_threads(self._thread_pool, samples * PARAMETERS), _TILE_ROWS

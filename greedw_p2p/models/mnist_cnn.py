@@ -7,9 +7,7 @@ Source: H. B. McMahan et al., AISTATS 2017, where it is named CNN.
 
 The parameters are one flat vector in backward order, ``W4 b4 | W3 rows | ... | W3 rows b3 | W2 b2 |
 W1 b1``, where bars separate the buckets. W3 holds 97 % of the parameters. Its gradient is computed
-before that of the convolutions, in blocks of rows that can be sent one by one. With speculative
-rounds, which start while the reduced buckets are still arriving (``SPECULATIVE_ORDER``), half of
-the blocks are computed after the convolutions.
+before that of the convolutions, in blocks of rows that can be sent one by one.
 
 All images are channels-last. A few images at a time pass through a convolution and its pooling, so
 that the intermediate values stay in the L2 cache. The backward pass through pooling visits only the
@@ -35,7 +33,6 @@ from greedw_p2p.kernels.pooling import add_bias_gradient
 from greedw_p2p.kernels.relu import add_bias_relu, relu_backward
 from greedw_p2p.kernels.summation import sum_slots
 from greedw_p2p.kernels.thread_pool import (
-    MULTIPLY_ADDS_MIN,
     PROCESS_DEFAULTS,
     split_guided,
     split_range,
@@ -44,7 +41,6 @@ from greedw_p2p.kernels.transposition import transpose
 from greedw_p2p.models.classifier import Classifier
 from greedw_p2p.models.dense import InputGradient, LayerInputs
 from greedw_p2p.models.layout import Layout, Shapes
-from greedw_p2p.models.model import no_wait
 
 SIDE: Final = 28
 PIXELS: Final = SIDE * SIDE
@@ -95,20 +91,6 @@ BUCKETS: Final = (
 )
 ELEMENTS: Final = sum(BUCKETS)
 
-_W3_BLOCKS_FIRST: Final = _W3_BLOCKS // 2
-SPECULATIVE_ORDER: Final = (
-    0,
-    *range(_W3_FIRST_BUCKET, _W3_FIRST_BUCKET + _W3_BLOCKS_FIRST),
-    _W2_BUCKET,
-    _W1_BUCKET,
-    *range(_W3_FIRST_BUCKET + _W3_BLOCKS_FIRST, _W2_BUCKET),
-)
-"""Bucket order for speculative rounds, which start on a partial result of the previous round.
-
-The forward pass needs the convolutions first, and they take nearly half the time of each pass. Part
-of W3 is therefore transferred during the convolutions' backward pass, and the rest during their
-next forward pass.
-"""
 
 SAMPLES_MAX: Final = 512
 """Maximum batch size of one pass; each sample needs 0.1 MB of scratch memory. A larger share is
@@ -181,9 +163,8 @@ class MnistCnn(Classifier[Floats]):
     better held-out accuracy after training on 8,000 digits.
     """
 
-    def __init__(self, samples_max: int = SAMPLES_MAX, *, speculative: bool = False) -> None:
-        """Allocate the model; with ``speculative``, buckets follow ``SPECULATIVE_ORDER``."""
-        self._w3_blocks_first = _W3_BLOCKS_FIRST if speculative else _W3_BLOCKS
+    def __init__(self, samples_max: int = SAMPLES_MAX) -> None:
+        """Allocate the model's scratch memory."""
         super().__init__(
             _LAYOUT, BUCKETS, accumulated=_ACCUMULATED, bounds=_BOUNDS, samples_max=samples_max
         )
@@ -206,35 +187,22 @@ class MnistCnn(Classifier[Floats]):
         self._thread_pool = PROCESS_DEFAULTS.thread_pool
         self._scratch = [_Scratch() for _ in range(self._thread_pool.threads)]
 
-    def _forward(
-        self,
-        weights: list[Floats],
-        inputs: Floats,
-        needs: Callable[[int], None],
-        *,
-        training: bool,
-    ) -> Floats:
+    def _forward(self, weights: list[Floats], inputs: Floats, *, training: bool) -> Floats:
         """Return the fully connected hidden layer's output, shape (n, 512)."""
         del training
         params, samples = MnistCnnArrays(*weights), len(inputs)
         assert inputs.shape == (samples, PIXELS)
         assert 1 <= samples <= self.samples_max
-        needs(_W2_BUCKET)
         transpose(params.w2.reshape(CHANNELS2, -1), self._packed_w2.reshape(-1, CHANNELS2))
-        needs(_W1_BUCKET)
         groups = _groups(samples, self._thread_pool.threads)
         self._thread_pool.run(
             len(groups),
             lambda thread_index, number: self._convolve(
                 params, inputs, groups[number], self._scratch[thread_index]
             ),
-            lambda _: needs(_W1_BUCKET),
         )
         hidden = self._hidden[:samples]
-        for blocks in self._block_runs(samples, needs):
-            for block in blocks:
-                needs(_W3_FIRST_BUCKET + block)
-            self._hidden_forward(params.w3, blocks, hidden)
+        self._hidden_forward(params.w3, hidden)
         add_bias_relu(hidden, params.b3)
         return hidden
 
@@ -253,8 +221,8 @@ class MnistCnn(Classifier[Floats]):
             pooled1, self._packed_w2, weights.b2, values2, pooled2, argmax2, scratch.lists
         )
 
-    def _hidden_forward(self, w3: Floats, blocks: range, hidden: Floats) -> None:
-        """Accumulate the product of the features with some row blocks of W3 into ``hidden``."""
+    def _hidden_forward(self, w3: Floats, hidden: Floats) -> None:
+        """Write the product of the features with W3 to ``hidden``, block by block."""
         features = LayerInputs(self._pooled2[: len(hidden)].reshape(len(hidden), FEATURES))
         samples, threads = len(hidden), self._thread_pool.threads
         by_samples = samples >= _SAMPLES_MIN * threads
@@ -266,24 +234,11 @@ class MnistCnn(Classifier[Floats]):
 
         def forward_part(_thread_index: int, number: int) -> None:
             own, columns = (parts[number], _ALL) if by_samples else (_ALL, parts[number])
-            for block in blocks:
-                rows, out = _W3_ROWS[block], hidden[own, columns]
+            out = hidden[own, columns]
+            for block, rows in enumerate(_W3_ROWS):
                 features.write_outputs((own, rows), w3[rows, columns], out, accumulate=block > 0)
 
         self._thread_pool.run(len(parts), forward_part)
-
-    def _block_runs(self, samples: int, needs: Callable[[int], None]) -> list[range]:
-        """Group the blocks of W3 into runs with enough work to justify waking threads.
-
-        While blocks are still arriving, runs are short: a single block if the batch is large
-        enough.
-        """
-        products = samples * _W3_BLOCK_ELEMENTS
-        size = _W3_BLOCKS
-        if needs is not no_wait:
-            size = -(-(self._thread_pool.threads - 1) * MULTIPLY_ADDS_MIN // products) or 1
-        firsts = range(0, _W3_BLOCKS, size)
-        return [range(first, min(first + size, _W3_BLOCKS)) for first in firsts]
 
     def _backward(
         self,
@@ -300,41 +255,13 @@ class MnistCnn(Classifier[Floats]):
         self._input_gradient.set_gradient(gradient)
         pooled2_gradient = self._pooled2_gradient[:samples]
         features_gradient = pooled2_gradient.reshape(samples, FEATURES)
-
-        def backpropagate_rows(rows: slice) -> None:
-            self._input_gradient.write_inputs(params.w3, rows, features_gradient)
-
-        first, others = range(self._w3_blocks_first), range(self._w3_blocks_first, _W3_BLOCKS)
-        self._w3_backward(
-            first, gradient, grads.w3, ready, backpropagate_rows, accumulate=accumulate
-        )
-        rest = _w3_runs(others, self._thread_pool.threads)
-        self._thread_pool.run(len(rest), lambda _, number: backpropagate_rows(rest[number][0]))
-        self._convolutions_backward(params, pooled2_gradient, grads, ready)
-        self._w3_backward(others, gradient, grads.w3, ready, None, accumulate=accumulate)
-
-    def _w3_backward(
-        self,
-        blocks: range,
-        gradient: Floats,
-        sums: Floats,
-        ready: Callable[[int], None],
-        backpropagate_rows: Callable[[slice], None] | None,
-        *,
-        accumulate: bool,
-    ) -> None:
-        """Write blocks of W3's gradient, given the hidden layer's gradient, shape (n, 512).
-
-        If ``backpropagate_rows`` is given, it is called with each range of rows.
-        """
-        features = LayerInputs(self._pooled2[: len(gradient)].reshape(len(gradient), FEATURES))
-        runs = _w3_runs(blocks, self._thread_pool.threads)
+        features = LayerInputs(self._pooled2[:samples].reshape(samples, FEATURES))
+        runs = _w3_runs(self._thread_pool.threads)
 
         def write(_thread_index: int, number: int) -> None:
             rows, _ = runs[number]
-            features.write_gradient(rows, gradient, sums, accumulate=accumulate)
-            if backpropagate_rows is not None:
-                backpropagate_rows(rows)
+            features.write_gradient(rows, gradient, grads.w3, accumulate=accumulate)
+            self._input_gradient.write_inputs(params.w3, rows, features_gradient)
 
         def on_done(number: int) -> None:
             _, bucket = runs[number]
@@ -342,6 +269,7 @@ class MnistCnn(Classifier[Floats]):
                 ready(bucket)
 
         self._thread_pool.run(len(runs), write, on_done)
+        self._convolutions_backward(params, pooled2_gradient, grads, ready)
 
     def _convolutions_backward(
         self,
@@ -409,12 +337,12 @@ def _groups(samples: int, threads: int) -> tuple[slice, ...]:
 
 
 @cache
-def _w3_runs(blocks: range, threads: int) -> tuple[tuple[slice, int | None], ...]:
-    """Split blocks of W3 into row ranges; the last range of a block has the block's bucket."""
+def _w3_runs(threads: int) -> tuple[tuple[slice, int | None], ...]:
+    """Split the blocks of W3 into row ranges; the last range of a block has the block's bucket."""
     runs: list[tuple[slice, int | None]] = []
-    for block in blocks:
+    for block in range(_W3_BLOCKS):
         start, stop = _W3_ROWS[block].start, _W3_ROWS[block].stop
-        remaining_rows = (blocks.stop - block) * W3_BLOCK_ROWS
+        remaining_rows = (_W3_BLOCKS - block) * W3_BLOCK_ROWS
         length = split_guided(remaining_rows, threads, W3_BLOCK_ROWS, _ROWS_MIN)[0].stop
         for part in split_range(W3_BLOCK_ROWS, W3_BLOCK_ROWS // length):
             rows = slice(start + part.start, start + part.stop)

@@ -19,10 +19,6 @@ class Score:
     correct: int
 
 
-def no_wait(bucket: int) -> None:
-    """Do nothing: the default ``needs`` callback, for parameters that are all available."""
-
-
 class Model(Protocol[InputT_contra]):
     """Forward and backward passes over a flat parameter vector, with private scratch memory.
 
@@ -58,15 +54,12 @@ class Model(Protocol[InputT_contra]):
         gradient: Floats,
         *,
         ready: Callable[[int], None],
-        needs: Callable[[int], None] = no_wait,
         accumulate: bool = False,
     ) -> Score:
         """Write the batch's summed gradient to ``gradient``, or add it if ``accumulate``.
 
         ``ready(bucket)`` is called for each bucket, in order, once its gradient is final.
-        ``needs(bucket)`` is called before the bucket's parameters are first read, and possibly
-        again later. An exception from either callback aborts the computation and does not affect
-        the next one.
+        An exception from it aborts the computation and does not affect the next one.
         """
         ...
 

@@ -196,17 +196,8 @@ class TextCnn(Classifier[Texts]):
         """Clip the norm of each class's weights in the output layer to ``NORM_MAX``."""
         limit_columns(self._layout.views(parameters)[0], NORM_MAX)
 
-    def _forward(
-        self,
-        weights: list[Floats],
-        inputs: Texts,
-        needs: Callable[[int], None],
-        *,
-        training: bool,
-    ) -> Floats:
+    def _forward(self, weights: list[Floats], inputs: Texts, *, training: bool) -> Floats:
         """Return the pooled features, shape (n, 300)."""
-        for bucket in range(len(self._buckets)):
-            needs(bucket)  # all parameters are needed from the first word on
         params, spans = TextCnnArrays(*weights), inputs.spans
         assert params.embedding is not None
         assert 1 <= len(spans) <= self.samples_max

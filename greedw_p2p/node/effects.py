@@ -29,7 +29,7 @@ from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.job_queue import QueuedJob
 from greedw_p2p.plan.mode_records import ChosenMode
 from greedw_p2p.plan.plan import Plan
-from greedw_p2p.reduction.parts import HeldOutLoss, UnitRun
+from greedw_p2p.reduction.parts import HeldOutLoss
 from greedw_p2p.view import Speed
 from greedw_p2p.wire.messages import ControlMessage, RequestFault
 
@@ -165,8 +165,6 @@ class BeginAttempt(msgspec.Struct, frozen=True):
         round_us: the duration of the newest round on this node; also sent with the report.
         speeds: the speeds that participants use to detect stragglers; empty if work stealing is
             off.
-        next_samples: this node's likely samples in the next round; None if it has none, or if
-            another kind of entry comes first and would cancel the work on them.
         min_duration_us: the minimum duration of a solo segment, unless the job pauses earlier.
         evaluation: the job's newest held-out loss, for a scheduler that depends on it.
     """
@@ -184,7 +182,6 @@ class BeginAttempt(msgspec.Struct, frozen=True):
     links: tuple[LinkCell, ...]
     round_us: int = 0
     speeds: tuple[Speed, ...] = ()
-    next_samples: UnitRun | None = None
     min_duration_us: int = 0
     evaluation: HeldOutLoss | None = None
 

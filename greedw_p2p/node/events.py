@@ -355,9 +355,8 @@ class Restart(msgspec.Struct, frozen=True):
 class SubmitJob(msgspec.Struct, frozen=True):
     """A user submits a job. ``spec`` is complete, because the local worker has loaded it.
 
-    ``step_time``, ``rounding_signature`` and ``device`` are the same as in ``JobLoaded``, and
-    ``noise_scale`` as in ``QueuedJob``. Without ``may_queue``, a job that would have to wait for
-    other jobs is refused.
+    ``step_time``, ``rounding_signature`` and ``device`` are the same as in ``JobLoaded``. Without
+    ``may_queue``, a job that would have to wait for other jobs is refused.
     """
 
     request: int
@@ -367,7 +366,6 @@ class SubmitJob(msgspec.Struct, frozen=True):
     rounding_signature: int = 0
     device: str = ""
     may_queue: bool = False
-    noise_scale: int = 0
 
 
 class StopJob(msgspec.Struct, frozen=True):

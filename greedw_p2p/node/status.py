@@ -191,23 +191,6 @@ class LiveStatus(msgspec.Struct, frozen=True):
     loss: float | None
 
 
-class EfficiencyStatus(msgspec.Struct, frozen=True):
-    """The estimated statistical efficiency of a local SGD job so far.
-
-    ``noise_scale`` is the gradient noise scale and ``batch`` the size of a local step, in samples.
-    The ``steps`` of all members have made about the progress of ``one_machine_steps`` steps on one
-    machine. The job is ``wasteful`` if its fastest member has taken that many steps itself.
-    While the job has ``fallen_back``, only that member trains.
-    """
-
-    noise_scale: float
-    batch: int
-    steps: int
-    one_machine_steps: int
-    wasteful: bool
-    fallen_back: bool
-
-
 class TimeComparison(msgspec.Struct, frozen=True):
     """The time of a job or a run, and the estimate for the machine ``best`` alone.
 
@@ -299,8 +282,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     position: int | None = None
     """The job's position in the queue, from 1 for the next job to start; None if it has none."""
 
-    efficiency: EfficiencyStatus | None = None
-    """None without local SGD, and until the job has measured its gradient noise scale."""
+    efficiency: dict[str, float | bool] | None = None
+    """A released JSON key. Only daemons up to release 0.4.0 give it a value."""
 
     waits_for: str = ""
     """The resource that a running job is waiting for, such as "disk space on desk and shed"."""

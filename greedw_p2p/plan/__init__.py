@@ -3,7 +3,7 @@
 - ``trees``: construction of the trees and stripes that carry the all-reduce.
 - ``costs``: the network cost model, lower bounds, and chunk and buffer sizes.
 - ``shares``: agreed compute speeds, and the allocation of work units to nodes.
-- ``mode``, ``mode_choice``, ``goodput``: the costs of the execution modes, and the choice of one.
+- ``mode``, ``mode_choice``: the costs of the execution modes, and the choice of one.
 
 See docs/planner.md.
 """

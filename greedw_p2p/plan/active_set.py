@@ -177,9 +177,9 @@ def active_view(view: View) -> View:
         for cell, entry in zip(view.links, view.link_updated_at, strict=True)
         if cell.writer in active_nodes and cell.peer in active_nodes
     ]
-    speeds, share_speeds, next_share_speeds = (
+    speeds, share_speeds = (
         tuple(speed for speed in known if speed.node in active_nodes)
-        for known in (view.speeds, view.share_speeds, view.next_share_speeds)
+        for known in (view.speeds, view.share_speeds)
     )
     return View(
         view.entry,
@@ -188,7 +188,7 @@ def active_view(view: View) -> View:
         tuple(entry for _, entry in links),
         speeds,
         share_speeds,
-        next_share_speeds,
+        (),
         view.workload,
         active_set.stripes,
         view.solo_trainer,

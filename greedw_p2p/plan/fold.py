@@ -32,18 +32,6 @@ UNEVEN_PERCENT: Final = 5
 """Share difference above which nodes of indistinguishable speed get equal shares again, regardless
 of the gain. Such differences come from the noise of the first rounds."""
 
-IMMEDIATE_GAIN_PERCENT: Final = 25
-"""Minimum gain for which new shares apply in the next round instead of the one after it.
-
-When an entry is chosen, nodes that train a built-in image model have already started the next round
-speculatively with their expected samples. Discarding that work was measured at 25 % to 100 % of a
-round. If the change is delayed by one round, no work is discarded.
-"""
-
-
-_ShareSpeeds = tuple[tuple[Speed, ...], tuple[Speed, ...]]
-"""The speeds that determine the shares of this round and of the next round."""
-
 
 def genesis_view(config: Config) -> View:
     """Return the view from which entry 1 is planned. It has no measurements."""
@@ -97,14 +85,10 @@ def next_view(
             before, config, all_members, member_links, speeds, delta.reports, workload, remaining
         )
     active_nodes = members if mode.active_set is None else mode.active_set.nodes
-    share_speeds: _ShareSpeeds = ((), ())  # without any speeds, shares are equal
+    share_speeds: tuple[Speed, ...] = ()  # without any speeds, shares are equal
     if workload.shares is Shares.ADAPTIVE:
-        previous_share_speeds = (
-            share_speeds if before is None else (before.share_speeds, before.next_share_speeds)
-        )
-        share_speeds = _next_share_speeds(
-            previous_share_speeds, speeds, delta.reports, active_nodes, workload
-        )
+        previous = view.share_speeds if same_job else ()
+        share_speeds = _next_share_speeds(previous, speeds, delta.reports, active_nodes, workload)
     index = EntryIndex(view.entry + 1)
     after = View(
         index,
@@ -112,7 +96,8 @@ def next_view(
         links,
         link_updated_at,
         speeds,
-        *share_speeds,
+        share_speeds,
+        (),
         workload,
         stripes,
         mode.solo,
@@ -171,31 +156,29 @@ def _fold_links(
 
 
 def _next_share_speeds(
-    before: _ShareSpeeds,
+    before: tuple[Speed, ...],
     speeds: tuple[Speed, ...],
     reports: Iterable[RoundReport],
     members: tuple[NodeId, ...],
     workload: Workload,
-) -> _ShareSpeeds:
-    """Return the speeds that determine the shares of the next two rounds.
+) -> tuple[Speed, ...]:
+    """Return the speeds that determine the shares of the next round.
 
     Shares are whole micro-batches. A changed CPU limit applies immediately, regardless of the gain.
     """
     present = frozenset(members)
-    current, scheduled = (
-        tuple(s for s in round_speeds if s.node in present) for round_speeds in before
-    )
+    current = tuple(speed for speed in before if speed.node in present)
     units = sum(report.units for report in reports if report.node in present)
     if not units:
-        return current, scheduled
-    allowed = {speed.node: speed.allowed_percent for speed in scheduled}
+        return current
+    allowed = {speed.node: speed.allowed_percent for speed in current}
     if any(speed.allowed_percent != allowed.get(speed.node, 100) for speed in speeds):
-        return speeds, speeds
+        return speeds
     micro_batch_size, max_share_percent = workload.micro_batch_size, workload.max_share_percent
     micro_batches = count_micro_batches(units, micro_batch_size)
     timings = timings_of(members, per_micro_batch(speeds, micro_batch_size))
     shares = split(
-        timings_of(members, per_micro_batch(scheduled, micro_batch_size)),
+        timings_of(members, per_micro_batch(current, micro_batch_size)),
         micro_batches,
         max_share_percent,
     )
@@ -203,8 +186,8 @@ def _next_share_speeds(
     rebalanced_ns = makespan_ns(timings, split(timings, micro_batches, max_share_percent))
     gain = (current_ns - rebalanced_ns) * 100
     if gain < REBALANCE_GAIN_PERCENT * current_ns and not _are_uneven(timings, shares):
-        return scheduled, scheduled
-    return (speeds if gain >= IMMEDIATE_GAIN_PERCENT * current_ns else scheduled), speeds
+        return current
+    return speeds
 
 
 def _are_uneven(timings: Sequence[tuple[int, int]], shares: Sequence[int]) -> bool:

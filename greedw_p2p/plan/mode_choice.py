@@ -19,7 +19,6 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.active_set import ActiveSet
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.fold import next_view
-from greedw_p2p.plan.goodput import best_local_sgd, break_even_noise, mean_step_ns
 from greedw_p2p.plan.mode import MARGIN_PERCENT, RemainingWork, estimate_modes, is_faster
 from greedw_p2p.plan.mode_records import ChosenMode, ModeCandidate, ModeName, ModeOptions, StepTime
 from greedw_p2p.plan.rank_choice import permitted_ranks, with_compression
@@ -80,8 +79,7 @@ def choose_mode(
         default.progress_ns,
         len(times),
         estimator.solo_trainer(started),
-        mean_step_ns(estimator.step_ns) if timed else 0,
-        options.noise is not None,
+        estimator.mean_step_ns if timed else 0,
     )
 
 
@@ -99,8 +97,8 @@ def first_reports(
     if chosen is not None:
         times = {node: with_compression(time, chosen.mode.rank) for node, time in times.items()}
     if chosen is not None and chosen.mode.local_steps:
-        batch *= chosen.round_steps
-        times = {node: _of_local_round(time, chosen) for node, time in times.items()}
+        batch *= chosen.local_steps
+        times = {node: _of_local_round(time, chosen.local_steps) for node, time in times.items()}
     return tuple(
         RoundReport(
             node,
@@ -118,10 +116,9 @@ def first_reports(
     )
 
 
-def _of_local_round(time: StepTime, chosen: ChosenMode) -> StepTime:
-    parts_us = (time.fixed_us, time.solo_us) if chosen.mode.splits_batches else ()
-    limit_us = TIME_NS_MAX // 1_000
-    return StepTime(*(min(chosen.round_steps * us, limit_us) for us in (time.step_us, *parts_us)))
+def _of_local_round(time: StepTime, steps: int) -> StepTime:
+    parts_us, limit_us = (time.step_us, time.fixed_us, time.solo_us), TIME_NS_MAX // 1_000
+    return StepTime(*(min(steps * us, limit_us) for us in parts_us))
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,8 +132,12 @@ class _Estimator:
     origin: NodeId | None
 
     @property
-    def step_ns(self) -> list[int]:
-        return [min(1_000 * time.step_us, TIME_NS_MAX) for time in self.times.values()]
+    def mean_step_ns(self) -> int:
+        """The time of a step on a machine with the members' mean throughput."""
+        step_ns = [min(1_000 * time.step_us, TIME_NS_MAX) for time in self.times.values()]
+        fastest_ns = min(step_ns)
+        speedup_permille = sum(1_000 * fastest_ns // ns for ns in step_ns)
+        return 1_000 * fastest_ns * len(step_ns) // speedup_permille
 
     def first_view(self, workload: Workload, rank: int = 0) -> View:
         """Return the view after the entry that would start a job with this workload."""
@@ -169,13 +170,8 @@ class _Estimator:
         # The deltas of local SGD have no zero rows.
         delta_bytes = options.int8_bytes if is_int8 else dense_bytes
         view = replace(view, workload=replace(workload, nbytes=delta_bytes))
-        if options.splits_batches:
-            if found := best_split_steps(options, self.times.values(), _exchange_ns(view)):
-                yield replace(found, is_int8=is_int8)
-        elif options.round_steps_max >= len(view.members):
-            local = best_local_sgd(options, self.step_ns, _exchange_ns(view))
-            noise = break_even_noise(local, self.step_ns) if workload.solo_units else 0
-            yield replace(local, is_int8=is_int8, fallback_noise=noise)
+        if found := best_split_steps(options, self.times.values(), _exchange_ns(view)):
+            yield replace(found, is_int8=is_int8)
 
     def _low_rank(self, workload: Workload, *, is_int8: bool) -> Iterator[ModeCandidate]:
         """Yield the highest permitted rank that is not clearly slower than the lowest, if any."""

@@ -8,9 +8,6 @@ import msgspec
 from greedw_p2p.ids import Counter, NodeIdField
 from greedw_p2p.limits import MEMBERS_MAX, RANK_MAX, RANKS
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import NOISE_UNIT
-
-NoiseFraction = Annotated[int, msgspec.Meta(ge=0, le=NOISE_UNIT)]
 
 
 class ModeName(StrEnum):
@@ -50,10 +47,7 @@ class ModeOptions(Record, frozen=True):
         int8_bytes: the size of the gradient in int8; 0 if the number format is fixed.
         round_steps_max: the most steps, of all members together, that fit into a round of local
             SGD; 0 if local SGD is not possible.
-        may_overlap: whether local steps may continue during the all-reduce.
-        noise: the noise fraction (``NoiseSums``) that an earlier job measured, if any.
-        rounds_min: the fewest rounds of local SGD, if the job has that many steps per member.
-        splits_batches: whether local SGD must split batches, which keeps one machine's steps.
+        rounds_min: the fewest rounds of local SGD that the user needs.
         dense_bytes: the size of the gradient with its untouched embedding rows, which
             ``int8_bytes`` includes too; 0 if it is the workload's size.
         compressed_bytes: ``ProgramFindings.compressed_bytes``; empty if the format is fixed.
@@ -64,10 +58,7 @@ class ModeOptions(Record, frozen=True):
     state_bytes: Counter
     int8_bytes: Counter = 0
     round_steps_max: Counter = 0
-    may_overlap: bool = False
-    noise: NoiseFraction | None = None
-    rounds_min: Annotated[int, msgspec.Meta(ge=1, lt=2**32)] = 1
-    splits_batches: bool = False
+    rounds_min: Counter = 0
     dense_bytes: Counter = 0
     compressed_bytes: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=len(RANKS))] = ()
 
@@ -75,18 +66,15 @@ class ModeOptions(Record, frozen=True):
 class ModeCandidate(Record, frozen=True):
     """One way to run a job, and its estimated cost.
 
+    ``overlap_steps``, ``samples_permille``, ``fallback_noise`` and ``splits_batches`` are reserved.
+
     Attributes:
         progress_ns: the time for the progress that one machine makes in one step.
         round_ns: the duration of a round.
         exchange_ns: the duration of an all-reduce among all members, with its consensus.
         is_int8: whether int8 replaces the job's number format.
-        local_steps: the mean steps per member and round; 0 without local SGD.
-        overlap_steps: the steps that a member takes during the all-reduce.
-        samples_permille: the samples needed for a loss, relative to one machine.
-        fallback_noise: the noise fraction below which local SGD is slower to a loss than rounds of
-            its fastest member; 0 if the job must keep all members.
+        local_steps: the batches of a round, and thus the steps of each member; 0 without local SGD.
         rank: the rank of the compressed gradient matrices; 0 without that compression.
-        splits_batches: ``LocalSgd.splits_batches``.
     """
 
     name: ModeName
@@ -97,7 +85,7 @@ class ModeCandidate(Record, frozen=True):
     local_steps: Counter = 0
     overlap_steps: Counter = 0
     samples_permille: Counter = 1_000
-    fallback_noise: NoiseFraction = 0
+    fallback_noise: Counter = 0
     rank: Annotated[int, msgspec.Meta(ge=0, le=RANK_MAX)] = 0
     splits_batches: bool = False
 
@@ -112,7 +100,7 @@ class ChosenMode(Record, frozen=True):
         members: the number of participants.
         fastest: the member that would train in single-node mode.
         step_ns: the time of a step at the members' mean throughput; 0 if no member was timed.
-        is_noise_measured: whether the estimate of local SGD rests on a measured noise scale.
+        is_noise_measured: reserved.
     """
 
     mode: ModeCandidate
@@ -121,12 +109,7 @@ class ChosenMode(Record, frozen=True):
     members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)]
     fastest: NodeIdField
     step_ns: Counter
-    is_noise_measured: bool
-
-    @property
-    def round_steps(self) -> int:
-        """``LocalSgd.round_steps``: the batches of all members in a round of local SGD."""
-        return self.local_steps * (1 if self.mode.splits_batches else self.members)
+    is_noise_measured: bool = False
 
     @property
     def local_steps(self) -> int:

@@ -80,7 +80,6 @@ def make_plan(
             view.share_speeds,
             view.workload.micro_batch_size,
             view.workload.max_share_percent,
-            to_fastest=view.workload.is_fallen_back and gradient_bytes > 0,
         ),
         chunk_bytes=parameters.chunk_bytes,
         window_chunks=parameters.window_chunks,

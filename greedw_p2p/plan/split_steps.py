@@ -1,4 +1,4 @@
-"""The cost of local SGD on split batches, the only form of local SGD that ``--fastest`` chooses.
+"""The cost of local SGD on split batches, the only form of local SGD that greedw chooses.
 
 Each member takes all steps of a round, so a step's fixed cost is not divided. The limits enclose
 the cases in which ``benchmarks/local_sgd_methods.py`` has kept the loss of one machine.
@@ -27,7 +27,8 @@ def best_split_steps(
     options: ModeOptions, times: Collection[StepTime], exchange_ns: int
 ) -> ModeCandidate | None:
     """Return the best length of a round; None if no round has a batch for every member."""
-    steps_max = min(ROUND_STEPS_MAX, options.steps // ROUNDS_MIN, options.round_steps_max)
+    rounds_min = max(ROUNDS_MIN, options.rounds_min)
+    steps_max = min(ROUND_STEPS_MAX, options.steps // rounds_min, options.round_steps_max)
     # Rounds divide the steps between two kept states evenly.
     counts = {-(-options.round_steps_max // steps) for steps in range(len(times), steps_max + 1)}
     lengths = sorted(-(-options.round_steps_max // count) for count in counts)
@@ -41,12 +42,7 @@ def _estimate(times: Collection[StepTime], exchange_ns: int, steps: int) -> Mode
     timings = [(_ns(steps * t.fixed_us), _ns(max(t.step_us - t.fixed_us, 1))) for t in times]
     round_ns = makespan_ns(timings, split(timings, steps)) + exchange_ns
     return ModeCandidate(
-        ModeName.LOCAL_SGD,
-        round_ns // steps,
-        round_ns,
-        exchange_ns,
-        local_steps=steps,
-        splits_batches=True,
+        ModeName.LOCAL_SGD, round_ns // steps, round_ns, exchange_ns, local_steps=steps
     )
 
 

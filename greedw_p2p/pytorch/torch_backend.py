@@ -89,10 +89,8 @@ class TorchBackend:
         )
         self.initialises: Final = dry_run.writes.initialises
         self.has_global_state: Final = dry_run.has_global_state
-        self.is_repeatable: Final = dry_run.writes.is_repeatable and not dry_run.writes.unreplicated
-        """Whether an additional call of the loss leaves all later calls unchanged."""
-
-        self.allows_any_size: Final = self.is_repeatable and all(
+        is_repeatable = dry_run.writes.is_repeatable and not dry_run.writes.unreplicated
+        self.allows_any_size: Final = is_repeatable and all(
             map(is_of_batch_norm, dry_run.writes.written)
         )
         self.buffers: Final[Shapes] = tuple(

@@ -4,11 +4,10 @@ All sizes are counted in float32 elements. An int64 occupies two elements, and a
 (``kernels.quantization``) occupies 16. No boundary splits either: bucket and stripe boundaries are
 multiples of ``ALIGNMENT``, and chunks are whole cache lines.
 
-A *bucket* is a range that the backward pass finishes at one time. Buckets are sent in the order in
-which they finish, which may differ from their order in memory. A *stripe* consists of one range of
-every bucket and is reduced independently, along its own trees. A *chunk* is the unit of
-transmission and summation. Chunks never span buckets, so a chunk can be sent as soon as its bucket
-is ready.
+A *bucket* is a range that the backward pass finishes at one time. Buckets finish and are sent in
+their order in memory. A *stripe* consists of one range of every bucket and is reduced
+independently, along its own trees. A *chunk* is the unit of transmission and summation. Chunks
+never span buckets, so a chunk can be sent as soon as its bucket is ready.
 """
 
 from collections.abc import Sequence
@@ -98,15 +97,10 @@ class StripePart(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class BucketLayout:
-    """The element count of each bucket in memory order; empty if the job reduces nothing.
-
-    ``order`` lists the bucket numbers in the order in which the backward pass finishes them, which
-    is the transmission order. If it is empty, the memory order applies.
-    """
+    """The element count of each bucket in memory order; empty if the job reduces nothing."""
 
     buckets: tuple[int, ...]
     kind: ElementKind = ElementKind.FLOAT32
-    order: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         for number, elements in enumerate(self.buckets):
@@ -115,18 +109,11 @@ class BucketLayout:
                     f"bucket {number} has {elements} elements, not a multiple of {ALIGNMENT} from"
                     f" {ALIGNMENT} up"
                 )
-        if self.order and sorted(self.order) != list(range(len(self.buckets))):
-            raise ValueError(f"{self.order} is not an order of {len(self.buckets)} buckets")
 
     @property
     def send_order(self) -> tuple[int, ...]:
         """The bucket numbers in the order in which the buckets become final and are sent."""
-        return self.order or tuple(range(len(self.buckets)))
-
-    @property
-    def send_positions(self) -> tuple[int, ...]:
-        """The position of each bucket in the transmission order, indexed by bucket number."""
-        return tuple(map(self.send_order.index, range(len(self.buckets))))
+        return tuple(range(len(self.buckets)))
 
     @property
     def elements(self) -> int:

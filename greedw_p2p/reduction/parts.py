@@ -52,39 +52,11 @@ class Contribution(Record, frozen=True):
     units: Counter
 
 
-NOISE_UNIT: Final = 1000
-"""The integer that represents a noise fraction of 1."""
-
-_PROBES_MIN: Final = 4
-"""Probes that an estimate needs. One probe's noise fraction has a standard deviation near 0.15."""
-
-_NOISE_BATCHES_MAX: Final = 100
-"""Limit of an estimate. Probes cannot distinguish larger noise scales."""
-
-
 class NoiseSums(Record, frozen=True):
-    """The number of probes of the gradient noise, and the sum of their noise fractions.
-
-    A probe has the gradients g and h of two batches at the same parameters. Its *noise fraction* is
-    ``|g - h|² / (|g|² + |h|²)``, in units of ``1 / NOISE_UNIT``. That is about b / (b + 1) for a
-    noise scale of b batches. The samples that local SGD needs are linear in this fraction, so its
-    mean describes a whole run.
-    """
+    """Reserved: releases up to 0.4.0 stored their probes of the gradient noise in this form."""
 
     probes: Counter = 0
     fractions: Counter = 0
-
-    @property
-    def batches(self) -> float | None:
-        """The gradient noise scale in batches; None with too few probes."""
-        if self.probes < _PROBES_MIN:
-            return None
-        signal = NOISE_UNIT * self.probes - self.fractions
-        return min(self.fractions / max(signal, 1), _NOISE_BATCHES_MAX)
-
-    def plus(self, other: "NoiseSums") -> "NoiseSums":
-        """Return the field-wise sum."""
-        return NoiseSums(self.probes + other.probes, self.fractions + other.fractions)
 
 
 class MetricSums(Record, frozen=True):
@@ -102,7 +74,7 @@ class MetricSums(Record, frozen=True):
 
     ``named`` has a finite (sum, weight) for each of a program's named metrics, in the order of
     ``ProgramFindings.metric_names``. It is empty unless held-out samples were evaluated.
-    ``noise`` is empty without local SGD. ``step_values`` is empty except in a script's round.
+    ``noise`` is reserved. ``step_values`` is empty except in a script's round.
     """
 
     samples: Counter
@@ -150,8 +122,7 @@ class MetricSums(Record, frozen=True):
             self.skipped + other.skipped,
             self.fault or other.fault,
             _add_named(self.named, other.named) if other.named else self.named,
-            self.noise.plus(other.noise) if other.noise.probes else self.noise,
-            add_rows(self.step_values, other.step_values),
+            step_values=add_rows(self.step_values, other.step_values),
         )
 
 

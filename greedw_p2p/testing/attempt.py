@@ -10,7 +10,7 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import BeginAttempt
 from greedw_p2p.reduction.attempt import StripeAttempt, StripeShape
 from greedw_p2p.reduction.parts import MetricSums, SumMetadata, UnitRun
-from greedw_p2p.testing.arithmetic import BUCKET_VALUES, BUCKETS, SIM_VALUES, Sums
+from greedw_p2p.testing.arithmetic import SIM_VALUES, Sums
 
 AttemptKey = tuple[LineageId, EntryIndex, Ballot]
 """Identifier of an attempt. It includes the lineage, because two lineages can use the same entry
@@ -76,9 +76,6 @@ class SimAttempt:
     runs: tuple[UnitRun, ...] = ()
     """The samples that this host computed; empty until its share is finished."""
 
-    missing: list[int] = field(default_factory=lambda: [BUCKET_VALUES] * BUCKETS)
-    """Number of values in each bucket of the result that are not final yet."""
-
     @property
     def key(self) -> AttemptKey:
         """The identifier of this attempt."""
@@ -118,16 +115,6 @@ class SimAttempt:
     def stripe(self, number: int) -> SimStripe:
         """Return the stripe with the given number."""
         return next(stripe for stripe in self.stripes if stripe.number == number)
-
-    def mark_final(self, start: int, stop: int) -> list[int]:
-        """Mark the result values [start, stop) as final; return the buckets they complete."""
-        completed: list[int] = []
-        for position in range(start, stop):
-            bucket = position // BUCKET_VALUES
-            self.missing[bucket] -= 1
-            if not self.missing[bucket]:
-                completed.append(bucket)
-        return completed
 
     def combine(self, stripe: SimStripe, chunk: int) -> None:
         """Add the children's partial sums to the local one for a chunk, in tree order."""

@@ -208,6 +208,7 @@ class SimCluster:
         if local is not None:
             local = msgspec.structs.replace(local, round_steps=-(-batch // micro_batch_size))
             batch = micro_batch_size
+        choice = OpenChoice(may_quantize=fastest, rounds_min=int(auto_steps))
         spec = JobSpec(
             id=JobId(f"sim-{self._last_request_id}"),
             kind="mnist-2nn",
@@ -224,7 +225,7 @@ class SimCluster:
                 plan=style,
                 solo_enabled=alone,
                 stealing=stealing,
-                choice=OpenChoice(may_quantize=True) if fastest or auto_steps else None,
+                choice=choice if fastest or auto_steps else None,
                 is_fastest=fastest,
             ),
             sizes=JOB_SIZES,

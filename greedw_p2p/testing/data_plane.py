@@ -94,7 +94,6 @@ class SimDataPlane:
         self._host = host
         self._attempt: SimAttempt | None = None
         self._worker: BulkWorker | None = None
-        self._streams_result = False
         self._stealing: SimStealing | None = None
         self._early_items: deque[tuple[NodeId, AttemptKey, BulkItem]] = deque(
             maxlen=EARLY_ITEMS_MAX
@@ -114,10 +113,10 @@ class SimDataPlane:
     def join(self, worker: BulkWorker, effect: work.JoinAttempt) -> None:
         """Join an attempt, and process the items that arrived before it started."""
         memory, attempt_spec = worker.memory, effect.attempt
-        regions = memory.sums[effect.own_vector], memory.results[effect.region]
+        regions = memory.own_sum, memory.results[effect.region]
         me = self._host.node_id
         self._attempt = SimAttempt.create(me, attempt_spec, worker.current, *regions)
-        self._worker, self._streams_result = worker, effect.reports_buckets
+        self._worker = worker
         early, self._early_items = list(self._early_items), deque(maxlen=EARLY_ITEMS_MAX)
         for sender, key, item in early:
             self.on_item(sender, key, item)
@@ -261,7 +260,6 @@ class SimDataPlane:
         if isinstance(item.content, tuple):
             start, stop = stripe.chunks[stripe.machine.next_result]
             attempt.result[start:stop] = item.content
-            self._mark_final(attempt, start, stop)
             self._advance(attempt, stripe, reduction.ResultChunkArrived())
         elif isinstance(item.content, MetricSums):
             self._advance(attempt, stripe, reduction.ResultFinished(item.content))
@@ -311,17 +309,10 @@ class SimDataPlane:
         if stripe.up_children or stripe.up_parent is None:
             attempt.combine(stripe, chunk)
         if stripe.up_parent is None:
-            self._mark_final(attempt, *stripe.chunks[chunk])
             self._send_result(attempt, stripe, chunk)
         else:
             values = attempt.result if stripe.up_children else attempt.own
             self._send_up(attempt, stripe, tuple(values[slice(*stripe.chunks[chunk])]))
-
-    def _mark_final(self, attempt: SimAttempt, start: int, stop: int) -> None:
-        """Mark result values as final, and notify the executor of completed buckets."""
-        for bucket in attempt.mark_final(start, stop):
-            if self._streams_result and self._worker is not None:
-                self._worker.post(work.ResultBucket(bucket))
 
     def _send_result(self, attempt: SimAttempt, stripe: SimStripe, chunk: int) -> None:
         values = attempt.result[slice(*stripe.chunks[chunk])]

@@ -72,10 +72,6 @@ class LivenessCheck:
         """Return whether every hanging worker has been killed."""
         return not any(worker.hangs for host in self._hosts for worker in host.workers.values())
 
-    def has_warm_up_hang(self) -> bool:
-        """Return whether a worker hangs that the watchdog kills only after ``FIRST_TIMEOUT_US``."""
-        return any(w.has_warm_up_hang for host in self._hosts for w in host.workers.values())
-
     def capable_quorum(self) -> frozenset[MemberId]:
         """Return a quorum of members that could continue the running job now, or an empty set.
 

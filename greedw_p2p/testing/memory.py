@@ -1,4 +1,4 @@
-"""A simulated job's shared memory on one host: partial sums and results, as lists of integers.
+"""A simulated job's shared memory on one host: a partial sum and results, as lists of integers.
 
 Like the real shared memory, it outlives the worker process. A region holds garbage while it is
 being written, so reading it too early or overwriting a region that is still needed produces wrong
@@ -22,7 +22,7 @@ class SimMemory:
     """One job's numbered regions, and its current share, which work stealing may change."""
 
     results: list[list[int]]
-    sums: list[list[int]] = field(default_factory=lambda: [garbage(), garbage()])
+    own_sum: list[int] = field(default_factory=garbage)
     share: SimShare | None = None
     parameters: dict[EntryId, StateDigest] = field(default_factory=dict[EntryId, StateDigest])
     """The reference parameters that the host has fetched, and attaches to their entry's ``Apply``.

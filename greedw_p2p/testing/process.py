@@ -2,9 +2,8 @@
 
 It mirrors ``greedw_daemon.worker``, with integers in place of tensors. It has one live state,
 which is lost when the process exits and which solo training overwrites. It loads an adopted
-snapshot only when it needs the state. It starts a speculative round on a result that is still
-arriving, serves the requests that match that round, and discards the round on any other request. It
-can slow down, stall, raise an exception or die between any two work units.
+snapshot only when it needs the state. It can slow down, stall, raise an exception or die between
+any two work units.
 """
 
 import math
@@ -27,8 +26,6 @@ from greedw_p2p.executor.reports import (
 from greedw_p2p.executor.requests import (
     Adopt,
     Apply,
-    BeginSpeculation,
-    BucketArrived,
     CancelComputation,
     Compute,
     Evaluate,
@@ -41,7 +38,6 @@ from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, JobId, NodeId, S
 from greedw_p2p.log.entry import EVALUATIONS_MAX
 from greedw_p2p.reduction.parts import Evaluation, MetricSums, UnitRun
 from greedw_p2p.testing.arithmetic import (
-    BUCKET_VALUES,
     BUCKETS,
     UNREPAIRED,
     Sums,
@@ -112,35 +108,6 @@ class ProcessHost(Protocol):
 
 
 @dataclass(slots=True)
-class _SimSpeculativeRound:
-    """A speculative round, started before it was requested."""
-
-    request: BeginSpeculation
-    applied_buckets: dict[int, list[int]] = field(default_factory=dict[int, list[int]])
-    """Values of the result buckets applied so far, by bucket index."""
-
-    next_state: StateDigest = NO_STATE
-    """The state after the result, once all buckets are applied."""
-
-    is_committed: bool = False
-    pending_compute: Compute | None = None
-    elapsed_us: int = FIXED_US
-
-    def has_applied(self, request: Apply) -> bool:
-        """Return whether this round has already computed the requested state."""
-        is_complete = len(self.applied_buckets) == BUCKETS
-        return (
-            request.speculation_ticket == self.request.ticket
-            and is_complete
-            and not self.is_committed
-        )
-
-    def is_prefix_of(self, request: Compute) -> bool:
-        """Return whether a share starts with this round's samples, on the same state."""
-        return self.is_committed and self.request.is_prefix_of(request)
-
-
-@dataclass(slots=True)
 class _SimSoloTraining:
     """State of solo training. The rounds [first, next) have not been reported yet."""
 
@@ -199,8 +166,7 @@ class SimProcess:
         self._is_faulty = False
         """Whether a sample of the current share raised an exception."""
 
-        self._has_computed = self._has_applied = False
-        self._speculative: _SimSpeculativeRound | None = None
+        self._has_computed = False
         self._solo: _SimSoloTraining | None = None
         self._inbox: deque[Request] = deque()
         self._is_asleep = True
@@ -210,15 +176,6 @@ class SimProcess:
     def intact_state(self) -> StateDigest:
         """The committed state that the process could save before it exits; empty if it has none."""
         return NO_STATE if self._is_stale else self._live
-
-    @property
-    def is_warming_up(self) -> bool:
-        """Whether the process speculates before its first ``Apply`` has finished.
-
-        The watchdog allows ``FIRST_TIMEOUT_US`` for that request, and cannot distinguish a hang in
-        the speculative round from a slow first optimizer step.
-        """
-        return self._speculative is not None and not self._has_applied
 
     def submit(self, request: Request) -> None:
         """Queue a request, to be executed after all earlier ones."""
@@ -279,21 +236,17 @@ class SimProcess:
             case Apply():
                 yield from self._apply(request)
             case Adopt(state):
-                self._speculative = None
                 self._snapshot, self._is_stale = state, True
                 if self._solo is not None and self._solo.delivered != state:
                     self._solo = None
             case SaveSnapshot():
-                self._speculative = None
                 yield from self._load()
                 yield from self._transfer_snapshot()
                 self._snapshot = self._live
                 self._report(SnapshotSaved(self._live))
-            case BeginSpeculation():
-                yield from self._speculate(request)
             case TrainSegment():
                 yield from self._train_segment(request)
-            case BucketArrived() | CancelComputation() | FinishSegment():
+            case CancelComputation() | FinishSegment():
                 pass  # the computation that the request refers to has already ended
 
     # -- the state --------------------------------------------------------------------------------
@@ -316,19 +269,10 @@ class SimProcess:
         yield rest_us
 
     def _apply(self, request: Apply) -> ProcessCoroutine:
-        speculative = self._speculative
-        if speculative is not None and speculative.has_applied(request):
-            self._commit_speculation(speculative, request)
-            return
-        self._speculative = None
         yield from self._load()
         self._is_stale, self._snapshot = True, NO_STATE  # a half-applied state cannot be saved
         yield self._host.apply_us
         self._advance(request, next_state(self._live, tuple(self._memory.results[request.result])))
-
-    def _commit_speculation(self, speculative: _SimSpeculativeRound, request: Apply) -> None:
-        speculative.is_committed = True
-        self._advance(request, speculative.next_state)
 
     def _advance(self, request: Apply, exact: StateDigest) -> None:
         """Make the state after a round the live one, with this host's rounding or a repair."""
@@ -339,35 +283,20 @@ class SimProcess:
             state, memory.corrupts_next_state = corrupted(state), False
         self._live = memory.parameters.get(request.entry_id, state)
         self._is_stale, self._snapshot = False, NO_STATE
-        self._has_applied = True
         self._report(Applied(request.entry_id, self._live))
 
     # -- shares -----------------------------------------------------------------------------------
 
     def _compute(self, request: Compute) -> ProcessCoroutine:
-        speculative = (
-            self._speculative
-            if self._speculative is not None and self._speculative.is_prefix_of(request)
-            else None
-        )
-        self._speculative = None
-        units = 0 if speculative is None else speculative.request.samples.units
-        elapsed_us = FIXED_US if speculative is None else speculative.elapsed_us
-        if speculative is None:
-            self._is_faulty = False
-            yield from self._load()
-            yield FIXED_US
-            if not request.extends:
-                self._memory.sums[request.own_vector][:] = garbage()
+        units, elapsed_us, self._is_faulty = 0, FIXED_US, False
+        yield from self._load()
+        yield FIXED_US
+        if not request.extends:
+            self._memory.own_sum[:] = garbage()
         share = self._memory.share
         if share is not None and (request.blocks is None or request.blocks.ticket != share.ticket):
             share = None  # abandoned before it started, so no peer can steal from it
-        if share is not None:
-            share.skip(units)
-        runs = deque(
-            request.ranges if speculative is None else speculative.request.remainder_of(request)
-        )
-        accumulate = request.extends or speculative is not None
+        runs, accumulate = deque(request.ranges), request.extends
         is_complete = share is None and not runs
         while not is_complete:
             run = runs.popleft() if share is None else share.next_run()
@@ -398,13 +327,9 @@ class SimProcess:
 
     def _add(self, request: Compute, run: UnitRun, *, accumulate: bool) -> None:
         """Write the gradient of a run of samples, or add it to the partial sum."""
-        own, other = (
-            self._memory.sums[request.own_vector],
-            self._memory.sums[1 - request.own_vector],
-        )
+        own = self._memory.own_sum
         values = self._gradient(self._live, request.round_number, run)
         if accumulate:
-            other[:] = values
             own[:] = [one + more for one, more in zip(own, values, strict=True)]
         else:
             own[:] = values
@@ -418,7 +343,7 @@ class SimProcess:
         faulty_rounds = self._program.faulty_rounds
         if self._is_faulty:
             faulty_rounds.add(request.round_number)
-            self._memory.sums[request.own_vector][:] = garbage()
+            self._memory.own_sum[:] = garbage()
         elif not request.extends:
             faulty_rounds.discard(request.round_number)
         for bucket in range(BUCKETS):
@@ -457,7 +382,6 @@ class SimProcess:
 
     def _train_segment(self, request: TrainSegment) -> ProcessCoroutine:
         """Train until the segment is complete, a request arrives or a round is not finite."""
-        self._speculative = None
         memory, spec = self._memory, self._spec
         solo, previous_ticket, min_duration_us = (
             self._solo,
@@ -472,7 +396,7 @@ class SimProcess:
             yield from self._load()
             solo = _SimSoloTraining(request.round_number, request.round_number)
         solo.ticket, self._solo = request.ticket, solo
-        memory.sums[0][:] = memory.sums[1][:] = garbage()
+        memory.own_sum[:] = garbage()
         while solo.next_round < spec.rounds and (
             solo.next_round == solo.first_round
             or (solo.elapsed_us < min_duration_us and len(solo.evaluations) < EVALUATIONS_MAX)
@@ -515,64 +439,6 @@ class SimProcess:
         evaluations, solo.evaluations = tuple(solo.evaluations), []
         self._has_computed |= rounds > 0
         self._report(SegmentTrained(rounds, metric_sums, result, elapsed_us, 0, evaluations))
-
-    # -- speculative rounds -----------------------------------------------------------------------
-
-    def _speculate(self, request: BeginSpeculation) -> ProcessCoroutine:
-        yield from self._load()
-        speculative = self._speculative = _SimSpeculativeRound(request)
-        self._memory.sums[request.own_vector][:] = garbage()
-        for bucket in request.arrived:
-            self._apply_bucket(speculative, bucket)
-        while len(speculative.applied_buckets) < BUCKETS:
-            if not self._inbox:
-                yield None
-            elif not self._handle_while_speculating(speculative):
-                return
-        self._is_faulty = False
-        failure_mode = self._program.failure_for(request.samples)
-        if failure_mode is not None:
-            yield from self._simulate_failure(failure_mode, request.round_number + 1)
-        for count in _step_sizes(request.samples.units):
-            speculative.elapsed_us += count * self._host.unit_us
-            yield count * self._host.unit_us
-            while speculative.pending_compute is None and self._inbox:
-                if not self._handle_while_speculating(speculative):
-                    return
-        self._memory.sums[request.own_vector][:] = self._gradient(
-            speculative.next_state, request.round_number + 1, request.samples
-        )
-        if speculative.pending_compute is not None:
-            yield from self._compute(speculative.pending_compute)
-
-    def _apply_bucket(self, speculative: _SimSpeculativeRound, bucket: int) -> None:
-        """Apply a bucket of the result, with the values that are currently in memory."""
-        span = slice(bucket * BUCKET_VALUES, (bucket + 1) * BUCKET_VALUES)
-        speculative.applied_buckets[bucket] = self._memory.results[speculative.request.result][span]
-        if len(speculative.applied_buckets) == BUCKETS:
-            buckets = (speculative.applied_buckets[number] for number in range(BUCKETS))
-            result = tuple(value for values in buckets for value in values)
-            speculative.next_state = next_state(self._live, result)
-
-    def _handle_while_speculating(self, speculative: _SimSpeculativeRound) -> bool:
-        """Handle the next request during a speculative round.
-
-        Return False if the request cancels the round; it is then put back in the queue.
-        """
-        request = self._inbox.popleft()
-        match request:
-            case BucketArrived(ticket, bucket):
-                if ticket == speculative.request.ticket:
-                    self._apply_bucket(speculative, bucket)
-            case Apply() if speculative.has_applied(request):
-                self._commit_speculation(speculative, request)
-            case Compute() if speculative.is_prefix_of(request):
-                speculative.pending_compute = request
-            case _:
-                self._inbox.appendleft(request)
-                self._speculative = None
-                return False
-        return True
 
 
 def _step_sizes(units: int) -> Iterator[int]:

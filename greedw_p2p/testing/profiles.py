@@ -131,9 +131,6 @@ class RunProfile:
     worker_restarts_max: int = UNLIMITED_RESTARTS
     """Maximum number of worker restarts per job and host."""
 
-    allowed_percent: int = 100
-    """CPU limit of each host, in percent. A limit below 100 disables speculative rounds."""
-
     roundings: tuple[int, ...] = (0,)
     """Choices for the rounding of a host's optimizer. Hosts that differ need parameter repair."""
 
@@ -437,7 +434,6 @@ LONG_ROUNDS: Final = RunProfile(
     unit_us_choices=(SECOND, 2 * SECOND),
     share=(8, 16),
     recomputed_shares_max=1,
-    allowed_percent=99,  # no speculative rounds, as with local SGD
     stall_us=1500 * SECOND,
 )
 """Not part of the default cycle, because one run takes as long as ten other runs."""

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from greedw_p2p.config import secondary_name
-from greedw_p2p.executor.watchdog import FIRST_TIMEOUT_US
 from greedw_p2p.ids import MemberId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.testing.cluster import SimCluster
@@ -72,7 +71,6 @@ class Run:
         ):
             host.unit_us, host.program.rounding = unit_us, rounding
             host.snapshot_us = planned.snapshot_us
-            host.allowed_percent = profile.allowed_percent
             host.program.restarts_max = profile.worker_restarts_max
         if profile.solo_enabled:  # inject faults while a slow member loads the job, too
             cluster.hosts[planned.seed % total].load_us += planned.seed % 7 * SECOND
@@ -206,8 +204,6 @@ class Run:
         for one, other in plan.bad_link:
             cluster.block(one, other)
         deadline_us = cluster.agenda.now_us + plan.profile.stall_us
-        if cluster.oracle.liveness.has_warm_up_hang():
-            deadline_us += FIRST_TIMEOUT_US
         rounds_at_start: int | None = None
         while cluster.agenda.now_us < deadline_us:
             self._advance()
@@ -267,8 +263,7 @@ class Run:
     def _submit(self, number: int, epochs: int, *, may_queue: bool) -> None:
         plan, rng = self._plan, self.cluster.rng
         fastest = plan.profile.chooses_modes and rng.randrange(2) == 0
-        # Such short jobs gain from local SGD only if their batches cannot be split.
-        is_unsplittable = fastest and not any(plan.profile.roundings) and rng.randrange(3) > 0
+        is_auto = fastest and not any(plan.profile.roundings) and rng.randrange(3) > 0
         left_out = self._draw_left_out(number) if plan.profile.excludes_members else []
         unsuitable = [n for n in left_out if n != number and rng.randrange(2)]
         self.cluster.submit(
@@ -277,11 +272,11 @@ class Run:
             epochs=epochs,
             batch=plan.batch,
             style=plan.style,
-            micro_batch_size=plan.batch if is_unsplittable else plan.micro_batch_size,
+            micro_batch_size=plan.micro_batch_size,
             alone=plan.profile.solo_enabled,
             may_queue=may_queue,
-            fastest=fastest and not is_unsplittable,
-            auto_steps=is_unsplittable,
+            fastest=fastest and not is_auto,
+            auto_steps=is_auto,
             without=[n for n in left_out if n not in unsuitable],
             unsuitable=unsuitable,
         )

@@ -52,12 +52,6 @@ class SimShare:
         self._opened_us = self._block_started_us = now_us()
         self._unit_ns = 0
 
-    def skip(self, units: int) -> None:
-        """Mark the first ``units`` units of the first run as already computed."""
-        if units:
-            self._remaining[0] = _drop_prefix(self._remaining[0], units)
-            self._done_units = units
-
     def next_run(self) -> UnitRun | None:
         """Start the next block and return its samples, or None if no block is available."""
         units = self.next()

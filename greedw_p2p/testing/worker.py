@@ -13,7 +13,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor import events as work
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
 from greedw_p2p.executor.reports import Applied, Report, SegmentTrained, SnapshotSaved
-from greedw_p2p.executor.requests import Adopt, Apply, BeginSpeculation, Request
+from greedw_p2p.executor.requests import Adopt, Apply, Request
 from greedw_p2p.executor.results import RESULTS_MIN
 from greedw_p2p.ids import NO_STATE, EntryId, JobId, StateDigest
 from greedw_p2p.node import effects, events
@@ -26,9 +26,6 @@ from greedw_p2p.testing.programs import SimProgram
 
 PUBLISHED_KEPT: Final = 3
 """Number of newest rounds whose published parameters a host serves."""
-
-CONTENDED_ROUND_INTERVAL: Final = 8
-"""One in this many speculative rounds is declined, to simulate contention for the host's cores."""
 
 
 class WorkerHost(ProcessHost, Protocol):
@@ -112,11 +109,6 @@ class SimWorker:
     def hangs(self) -> bool:
         """Whether the process hangs permanently and has not been killed yet."""
         return self._process is not None and self._process.is_alive and self._process.hangs
-
-    @property
-    def has_warm_up_hang(self) -> bool:
-        """Whether the process hangs at a point at which the watchdog's timeout is very long."""
-        return self._process is not None and self.hangs and self._process.is_warming_up
 
     @property
     def has_undetected_hang(self) -> bool:
@@ -206,11 +198,7 @@ class SimWorker:
             host, self.spec, self.memory, state, self._on_report, host.program
         )
         regions = len(self.memory.results)
-        self.post(
-            work.Opened(
-                self.spec, regions, can_speculate=True, rounding_signature=host.program.rounding
-            )
-        )
+        self.post(work.Opened(self.spec, regions, rounding_signature=host.program.rounding))
 
     def _restart(self) -> None:
         """Load the job in a new process, which has no state."""
@@ -389,8 +377,6 @@ class SimWorker:
                 host.deliver_later(0, effect)
             case events.ResultFetched() | events.ResultNotFetched() | events.WorkerLost():
                 host.deliver_later(0, effect)
-            case BeginSpeculation(ticket=ticket) if not ticket % CONTENDED_ROUND_INTERVAL:
-                self.post(work.SpeculationSkipped(ticket))
             case _:
                 assert isinstance(effect, Request), "all other effects are handled above"
                 assert self._process is not None, "a worker request requires a process"

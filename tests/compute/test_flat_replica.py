@@ -1,4 +1,4 @@
-"""The replica of a built-in job: its rounds, its snapshots and its speculative rounds."""
+"""The replica of a built-in job: its rounds and its snapshots."""
 
 import math
 from typing import Any
@@ -12,7 +12,6 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.replica import SpeculativeReplica
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.loading.registry import open_data, open_job
 from greedw_p2p.reduction.content import state_digest
@@ -88,26 +87,6 @@ def test_snapshot_of_another_model_is_rejected() -> None:
     other = snapshot_of(Rounds(spec_of(MNIST_CNN)).replica)
     with pytest.raises(CheckpointError, match="array"):
         Rounds(spec_of()).replica.load(other, no_progress)
-
-
-def test_speculative_round_changes_the_state_only_when_it_advances() -> None:
-    spec = spec_of()
-    plain, replica = Rounds(spec), Rounds(spec).replica
-    assert isinstance(replica, SpeculativeReplica)
-    before, result = replica.digest(), plain.mean()
-    plain.step()
-    gradient, applied = aligned_floats(len(result)), set[int]()
-
-    def needs(bucket: int) -> None:
-        applied.add(bucket)
-        replica.apply_bucket(0, result, bucket)
-
-    replica.compute_ahead(1, 16, 16, gradient=gradient, ready=ignore_bucket, needs=needs)
-    assert applied == set(replica.layout.gradient.send_order)
-    assert gradient.tobytes() == plain.sum().tobytes()
-    assert replica.digest() == before
-    replica.advance()
-    assert replica.digest() == plain.replica.digest()
 
 
 def test_extended_share_continues_its_local_sgd_trajectory() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.description.kinds import MNIST_2NN
-from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.mode import LocalSgd, Reduction
 from greedw_p2p.description.optimizer_settings import ScheduleKind, ScheduleSettings
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import JobError
@@ -76,6 +76,33 @@ def test_share_split_into_three_computations_has_same_sum() -> None:
         expected = run_trajectory(whole, round_number, (start, 5 * STEP))
         cut = (start, STEP), (start + STEP, 3 * STEP), (start + 4 * STEP, STEP)
         assert_near(run_trajectory(parts, round_number, *cut), expected)
+
+
+def test_stored_overlap_and_fallback_do_not_change_a_trajectory() -> None:
+    spec = spec_of()
+    stored = spec.with_mode(local=LocalSgd(8, 2, overlap_steps=2, fallback_noise=500))
+    expected, found = (run_trajectory(open_local_sgd(s), 0, (0, 8 * STEP)) for s in (spec, stored))
+    assert found.tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize(("optimizer", "scale"), [("sgd", 1), ("adam", 2**0.5)])
+def test_node_with_half_a_round_takes_all_steps_on_halves_of_its_batches(
+    optimizer: str, scale: float
+) -> None:
+    options = {"optimizer": optimizer, "members": 1}
+    split = spec_of(learning_rate=0.01, **options).with_mode(
+        local=LocalSgd(4, 2, splits_batches=True)
+    )
+    halves = spec_of(batch=STEP // 2, learning_rate=0.01 * scale, **options)
+    expected, found = (run_trajectory(open_local_sgd(s), 0, (0, 2 * STEP)) for s in (halves, split))
+    assert np.linalg.norm(found - expected) < 1e-3 * np.linalg.norm(expected)
+
+
+def test_node_with_a_whole_round_of_split_batches_follows_the_schedule_of_one_machine() -> None:
+    alone = spec_of(optimizer="adam", members=1, schedule="cosine", warmup_rounds=2)
+    split = alone.with_mode(local=LocalSgd(4, 3, splits_batches=True))
+    expected, found = (run_trajectory(open_local_sgd(s), 0, (0, 4 * STEP)) for s in (alone, split))
+    assert found.tobytes() == expected.tobytes()
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adam"])

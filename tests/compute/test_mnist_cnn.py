@@ -14,7 +14,6 @@ from greedw_p2p.models.mnist_cnn import (
     BUCKETS,
     ELEMENTS,
     SHAPES,
-    SPECULATIVE_ORDER,
     MnistCnn,
     arrays_of,
 )
@@ -154,11 +153,8 @@ def test_accumulate_adds_to_existing_gradient(model: MnistCnn, parameters: Float
 
 
 @pytest.mark.parametrize("accumulate", [False, True])
-@pytest.mark.parametrize("speculative", [False, True])
-def test_buckets_are_announced_in_order_when_final(
-    parameters: Floats, accumulate: bool, speculative: bool
-) -> None:
-    model = MnistCnn(5, speculative=speculative)
+def test_buckets_are_announced_in_order_when_final(parameters: Floats, accumulate: bool) -> None:
+    model = MnistCnn(5)
     gradient = aligned_floats(ELEMENTS)
     gradient[...] = 0
     offsets = [sum(BUCKETS[:bucket]) for bucket in range(len(BUCKETS) + 1)]
@@ -168,8 +164,7 @@ def test_buckets_are_announced_in_order_when_final(
         seen.append((bucket, gradient[offsets[bucket] : offsets[bucket + 1]].tobytes()))
 
     model.gradient(parameters, *batch(2, 5), gradient, ready=ready, accumulate=accumulate)
-    order = SPECULATIVE_ORDER if speculative else tuple(range(len(BUCKETS)))
-    assert tuple(bucket for bucket, _ in seen) == order
+    assert tuple(bucket for bucket, _ in seen) == tuple(range(len(BUCKETS)))
     assert b"".join(content for _, content in sorted(seen)) == gradient.tobytes()
     same = aligned_floats(ELEMENTS)
     MnistCnn(5).gradient(parameters, *batch(2, 5), same, ready=ignore_bucket)

@@ -1,4 +1,4 @@
-"""Int8-quantized sums: every job kind converges as with float32 and can still speculate."""
+"""Int8-quantized sums: every job kind converges as with float32."""
 
 import math
 from collections.abc import Callable
@@ -14,7 +14,6 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, Job
-from greedw_p2p.jobs.replica import SpeculativeReplica
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
@@ -92,44 +91,11 @@ def test_loss_after_same_samples_is_within_half_a_percent_of_float32(
     assert quantized != floats
 
 
-@pytest.mark.parametrize("kind", [MNIST_2NN, MNIST_CNN])
-def test_speculative_round_is_bit_identical_to_normal_round(
-    kind: str,
-) -> None:
-    job = ReplicaJob(spec_of(kind))
-    ahead = ReplicaJob(spec_of(kind)).replica
-    ahead.initialize()
-    state, after = initial_state(job), new_state(job)
-    result = mean_of(job, [share(job, state, 0, 0, BATCH)[1]], BATCH)
-    job.apply(state, 0, result, after)
-    expected = share(job, after, 1, BATCH, 9)
-    missing = list(reversed(job.layout.gradient.send_order))
-
-    def needs(bucket: int) -> None:
-        while bucket in missing:
-            ahead.apply_bucket(0, result, missing.pop())
-
-    gradient = aligned_floats(job.layout.gradient.elements)
-    found = ahead.compute_ahead(
-        1, BATCH, 9, gradient=gradient, ready=lambda _bucket: None, needs=needs
-    )
-    assert not missing
-    ahead.advance()
-    assert ahead.state.tobytes() == after.tobytes()
-    assert (found, gradient.tobytes()) == (expected[0], expected[1].tobytes())
-
-
-def test_job_that_needs_whole_result_is_not_speculative() -> None:
-    clipped = changed_spec(spec_of(MNIST_2NN), optimizer=OptimizerSettings(clip_norm=1.0))
-    assert not isinstance(open_replica(clipped), SpeculativeReplica)
-
-
 @pytest.mark.parametrize("kind", [MNIST_2NN, MNIST_CNN, TEXT_CNN])
 def test_quantization_cuts_gradient_size_to_a_quarter_and_keeps_state_size(kind: str) -> None:
     quantized, floats = layout_of(spec_of(kind)), layout_of(spec_of(kind, Reduction.FLOAT32))
     assert 3.7 < floats.gradient.nbytes / quantized.gradient.nbytes <= 3.75
     assert quantized.state_bytes == floats.state_bytes
-    assert quantized.gradient.order == floats.gradient.order
     assert quantized == ReplicaJob(spec_of(kind)).layout
 
 

@@ -33,7 +33,7 @@ from greedw_p2p.wire.messages import PartChunk, PartSummary, ResultChunk, Stream
 
 Vector = NDArray[np.float32]
 LINEAGE = LineageId("ab" * 16)
-LAYOUT = BucketLayout((4096, 1600, 16, 12_000), order=(0, 1, 3, 2))
+LAYOUT = BucketLayout((4096, 1600, 16, 12_000))
 WAIT_S = 20.0
 ID_BYTES = 32
 
@@ -93,7 +93,6 @@ class Host:
         self.blocked: set[NodeId] = set()
         """Nodes that this host cannot connect to."""
 
-        self.on_bucket: Callable[[int], None] | None = None
         self.accepted: list[asyncio.Transport] = []
         self.dialled: list[asyncio.Transport] = []
         self.plane = DataPlane(
@@ -112,7 +111,7 @@ class Host:
 
     def begin(self, spec: AttemptSpec) -> None:
         self.spec = spec
-        self.plane.begin(spec, AttemptMemory(self.own, self.result), self.on_bucket)
+        self.plane.begin(spec, AttemptMemory(self.own, self.result))
 
     def compute(self, *, buckets: int | None = None) -> None:
         """Mark the first ``buckets`` buckets as ready, or else all of them and the metrics."""

@@ -16,7 +16,7 @@ DIVISOR = 7
 """The divisor in the cluster's attempt specs."""
 
 NUMBERS = 60 * LAYOUT.elements // 16
-QUANTIZED_LAYOUT = BucketLayout(LAYOUT.buckets, ElementKind.INT8_BLOCKS, LAYOUT.order)
+QUANTIZED_LAYOUT = BucketLayout(LAYOUT.buckets, ElementKind.INT8_BLOCKS)
 
 
 def all_reduce(plan: Callable[[int], list[Trees]], parts: list[Vector], **sizes: int) -> Vector:

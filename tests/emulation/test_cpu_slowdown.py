@@ -55,19 +55,15 @@ def test_delay_is_spread_over_the_buckets_once_the_host_load_is_known(
         assert (clock.slept_ns - slept_ns) / MS == pytest.approx(9 * 5, abs=1), quarter
 
 
-def test_apply_takes_the_calibrated_time_whether_whole_or_in_parts(
-    lab_node: LabNodeContext, clock: Clock
-) -> None:
+def test_apply_takes_the_calibrated_time(lab_node: LabNodeContext, clock: Clock) -> None:
     slowdown = CpuSlowdown(lab_node)
     for apply_ms, expected in ((0, 9 * 8), (4, 9 * 4)):
         slowdown.load("job", JobCost(MS, 0, apply_ms * MS))
-        for parts in ((1.0,), (0.25, 0.75)):
-            slept_ns = clock.slept_ns
-            for part in parts:
-                slowdown.begin()
-                clock.worked_ns += int(part * 8 * MS)
-                slowdown.delay_apply(part)
-            assert (clock.slept_ns - slept_ns) / MS == pytest.approx(expected, abs=1)
+        slept_ns = clock.slept_ns
+        slowdown.begin()
+        clock.worked_ns += 8 * MS
+        slowdown.delay_apply()
+        assert (clock.slept_ns - slept_ns) / MS == pytest.approx(expected, abs=1)
 
 
 def test_canceled_computation_does_not_delay_the_next_one(

@@ -13,8 +13,7 @@ from greedw_daemon.emulation.slow_job import SlowReplica, with_slowdown
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.flat_replica import flat_replica
-from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
-from greedw_p2p.jobs.replica import SpeculativeReplica
+from greedw_p2p.jobs.job import Gradient, JobLayout, StateBytes
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import MetricSums
 from tests.support.specs import changed_spec, make_spec
@@ -66,37 +65,6 @@ class TimedJob:
         return MetricSums(count, 0.5 * count, 1)
 
 
-class TimedSpeculativeJob(TimedJob):
-    """A speculative job that waits for each state bucket before computing its gradient."""
-
-    def apply_bucket(
-        self,
-        state: StateBytes,
-        round_number: int,
-        result: Gradient,
-        new_state: StateBytes,
-        bucket: int,
-    ) -> None:
-        self._clock.worked_ns += 8 * MS * LAYOUT.gradient.buckets[bucket] // 64
-
-    def compute(
-        self,
-        state: StateBytes,
-        round_number: int,
-        start: int,
-        count: int,
-        *,
-        gradient: Gradient,
-        ready: Callable[[int], None],
-        needs: Callable[[int], None] = lambda _: None,
-    ) -> MetricSums:
-        for bucket in (0, 1):
-            needs(bucket)
-            self._clock.worked_ns += count * MS // 2
-            ready(bucket)
-        return MetricSums(count, 0.5 * count, 1)
-
-
 def test_slow_job_gives_the_same_results_and_every_step_is_slowed_down(
     spec: JobSpec, lab_node: LabNodeContext, clock: Clock
 ) -> None:
@@ -130,38 +98,6 @@ def test_changed_slowdown_takes_effect_during_a_computation(
 
     job.compute(0, 0, 20, gradient=VECTOR, ready=ready)
     assert clock.now_ms == pytest.approx(100 + 10, abs=1)
-
-
-def test_buckets_applied_during_a_computation_do_not_count_as_sample_time(
-    spec: JobSpec, lab_node: LabNodeContext, clock: Clock
-) -> None:
-    job = with_slowdown(flat_replica(spec, TimedSpeculativeJob(clock), ()), spec, lab_node, COST)
-    assert isinstance(job, SpeculativeReplica)
-    apply_ms: list[float] = []
-
-    def needs(bucket: int) -> None:
-        started_ms = clock.now_ms
-        job.apply_bucket(0, VECTOR, bucket)
-        apply_ms.append(clock.now_ms - started_ms)
-
-    job.compute_ahead(1, 0, 20, gradient=VECTOR, ready=lambda _: None, needs=needs)
-    assert apply_ms == [pytest.approx(20, abs=1), pytest.approx(60, abs=1)]
-    assert clock.now_ms - sum(apply_ms) == pytest.approx(200, abs=1)
-
-
-def test_slow_job_is_speculative_only_if_the_wrapped_job_is(
-    spec: JobSpec, lab_node: LabNodeContext, clock: Clock
-) -> None:
-    jobs: list[Job] = [TimedJob(clock), TimedSpeculativeJob(clock)]
-    assert [
-        isinstance(
-            with_slowdown(flat_replica(spec, job, ()), spec, lab_node, None), SpeculativeReplica
-        )
-        for job in jobs
-    ] == [
-        False,
-        True,
-    ]
 
 
 @given(first=st.integers(0, 500), count=st.integers(0, 300), micro_batch=st.integers(1, 100))

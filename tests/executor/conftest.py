@@ -21,7 +21,7 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, CommitResult
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.plan.plan import NodeUnits, Plan
-from greedw_p2p.reduction.parts import MetricSums, UnitRun
+from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.view import Stripe, Tree
 from tests.support.specs import make_spec
 
@@ -62,10 +62,7 @@ def attempt_started(
     allowed_percent: int = 100,
     **changes: Any,
 ) -> ev.AttemptStarted:
-    """Return the start of an attempt in which this node computes ``runs``.
-
-    The node's first run in the next round has the same offset and size as in this round.
-    """
+    """Return the start of an attempt in which this node computes ``runs``."""
     spans = tuple(NodeUnits(start, units, ME.node) for start, units in runs)
     plan = Plan(
         entry=EntryIndex(index),
@@ -80,7 +77,6 @@ def attempt_started(
         bound_ns=0,
     )
     start = SPEC.batch_range(round_number)[0]
-    following = SPEC.batch_range(round_number + 1)[0]
     fields: dict[str, Any] = {
         "lineage": LineageId("ab" * 16),
         "index": EntryIndex(index),
@@ -93,7 +89,6 @@ def attempt_started(
         "stop": start + BATCH,
         "participants": (ME, OTHER),
         "links": (),
-        "next_samples": UnitRun(following + runs[0][0], runs[0][1]) if runs else None,
     }
     return ev.AttemptStarted(BeginAttempt(**fields | changes), 0, allowed_percent)
 
@@ -112,7 +107,7 @@ def apply(number: int, digest: ContentDigest, round_number: int = 0) -> ApplyRes
 
 
 def opened() -> ev.Opened:
-    return ev.Opened(SPEC, 3, can_speculate=True)
+    return ev.Opened(SPEC, 3)
 
 
 def loaded() -> JobExecutor:

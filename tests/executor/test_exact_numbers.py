@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from greedw_p2p.executor import events as ev
-from greedw_p2p.executor.attempt_executor import SPECULATION_US_MIN
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
 from greedw_p2p.executor.reports import Report, SnapshotSaved
 from greedw_p2p.executor.requests import Adopt, Request
@@ -36,7 +35,7 @@ class Host:
     """A fake host that queues actions until the test runs them."""
 
     apply_us = snapshot_us = 1
-    unit_us = SPECULATION_US_MIN
+    unit_us = 20_000
     node_id = ME.node
 
     def __init__(self) -> None:
@@ -67,7 +66,7 @@ class OneNode(RuleBasedStateMachine):
         self.wanted: set[StateDigest] = set()
         self.events: deque[ev.Event] = deque()
         self.process = self.start_process(FIRST_STATE)
-        self.dispatch(ev.Opened(SPEC, RESULTS, can_speculate=True))
+        self.dispatch(ev.Opened(SPEC, RESULTS))
         self.dispatch(ev.Loaded(FIRST_STATE))
 
     def start_process(self, state: StateDigest) -> SimProcess:
@@ -102,7 +101,7 @@ class OneNode(RuleBasedStateMachine):
                 epoch = SPEC.epoch_of(self.round)
                 parts = [gradient(self.state, epoch, run.start, run.units) for run in runs]
                 expected = [sum(column) for column in zip(*parts, strict=True)]
-                assert self.memory.sums[self.joined.own_vector] == expected
+                assert self.memory.own_sum == expected
                 self.is_summed = True
             case ev.OwnShareLost(spec) if self.joined and self.joined.attempt is spec:
                 self.joined = None
@@ -151,7 +150,6 @@ class OneNode(RuleBasedStateMachine):
         assert self.joined is not None
         where = slice(self.arrived * BUCKET_VALUES, (self.arrived + 1) * BUCKET_VALUES)
         self.memory.results[self.joined.region][where] = self.result[where]
-        self.dispatch(ev.ResultBucket(self.arrived))
         self.arrived += 1
 
     @precondition(lambda self: self.joined and self.is_summed and self.arrived == BUCKETS)

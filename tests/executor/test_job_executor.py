@@ -1,14 +1,9 @@
 """The job executor's state machine, event by event."""
 
-import msgspec
-
 from greedw_p2p.executor import events as ev
-from greedw_p2p.executor.job_executor import JobExecutor
 from greedw_p2p.executor.reports import Applied
 from greedw_p2p.executor.requests import (
     Apply,
-    BeginSpeculation,
-    BucketArrived,
     Compute,
     Evaluate,
 )
@@ -26,7 +21,6 @@ from greedw_p2p.view import Speed
 from .conftest import (
     AFTER,
     LATER,
-    LONG_US,
     ME,
     OTHER,
     A,
@@ -52,8 +46,7 @@ def test_share_is_computed_forwarded_by_bucket_and_reported_when_complete() -> N
     effects = executor.handle(attempt_started((0, 3), (5, 1)))
     runs = UnitRun(0, 3), UnitRun(5, 1)
     assert only(effects, Compute).ranges == runs
-    joined = only(effects, ev.JoinAttempt)
-    assert joined.own_vector == only(effects, Compute).own_vector
+    assert kinds(effects) == [Compute, ev.JoinAttempt]
     assert executor.handle(ready(0)) == [ev.OwnBucketReady(0)]
     reported = only(executor.handle(computed(4)), ev.AddOwnMetrics)
     assert reported.runs == runs
@@ -63,13 +56,13 @@ def test_share_is_computed_forwarded_by_bucket_and_reported_when_complete() -> N
 
 def test_next_attempt_reuses_a_computed_share_and_adds_the_missing_samples() -> None:
     executor = loaded()
-    own = only(executor.handle(attempt_started((0, 3))), Compute).own_vector
+    executor.handle(attempt_started((0, 3)))
     executor.handle(ready(0))
     executor.handle(computed(3))
     again = executor.handle(attempt_started((0, 1), (1, 2), ballot=1))
     assert kinds(again) == [ev.JoinAttempt, ev.OwnBucketReady, ev.AddOwnMetrics]
     more = only(executor.handle(attempt_started((0, 5), ballot=2)), Compute)
-    assert (more.ranges, more.extends, more.own_vector) == ((UnitRun(3, 2),), True, own)
+    assert (more.ranges, more.extends) == ((UnitRun(3, 2),), True)
     assert executor.handle(ready(0)) == [ev.OwnBucketReady(0)]
     assert only(executor.handle(computed(2)), ev.AddOwnMetrics).metrics.metric_sums.samples == 5
 
@@ -200,89 +193,14 @@ def test_result_that_is_not_in_memory_is_never_applied() -> None:
     assert "the accepted result is not in the job's memory" in failed.reason
 
 
-# -- speculative rounds ----------------------------------------------------------------------------
-
-
-def with_speculation(*arrived: int) -> tuple[JobExecutor, BeginSpeculation]:
-    executor = loaded()
-    executor.handle(attempt_started((0, 8)))
-    for bucket in arrived:
-        assert executor.handle(ev.ResultBucket(bucket)) == []
-    effects = executor.handle(computed(compute_us=LONG_US))
-    assert kinds(effects) == [BeginSpeculation, ev.AddOwnMetrics]
-    return executor, only(effects, BeginSpeculation)
-
-
-def test_speculative_round_starts_on_the_arriving_result_with_a_separate_vector() -> None:
-    executor, speculation = with_speculation(0, 1)
-    assert speculation.arrived == (0, 1)
-    assert speculation.samples == UnitRun(8, 8)
-    assert speculation.own_vector != executor.own_vector
-    assert executor.handle(ev.ResultBucket(2)) == [BucketArrived(speculation.ticket, 2)]
-    executor.handle(finished(A))
-    assert speculation.result == executor.region_of(A)
-    assert only(commit(executor, apply(1, A)), Apply).speculation_ticket == speculation.ticket
-    executor.handle(Applied(entry(1), AFTER))
-    following = only(executor.handle(attempt_started((0, 8), index=2, round_number=1)), Compute)
-    assert following.own_vector == speculation.own_vector
-
-
-def test_result_other_than_the_speculated_one_is_applied_normally() -> None:
-    executor, _ = with_speculation()
-    executor.handle(finished(A))
-    executor.handle(FetchResult(EntryIndex(1), B, OTHER.node))
-    executor.handle(ResultFetched(EntryIndex(1), B))
-    assert only(commit(executor, apply(1, B)), Apply).speculation_ticket == 0
-
-
-def test_result_already_in_memory_is_applied_from_its_region_without_speculation() -> None:
+def test_result_already_in_memory_is_applied_from_its_first_region() -> None:
     """The region of the second copy may be overwritten while the worker still reads it."""
     executor = loaded()
-    finish_round(executor, compute_us=LONG_US)
+    finish_round(executor)
+    first = executor.region_of(A)
     executor.handle(apply(1, A))
     executor.handle(ev.StateReceived(LATER))  # the round is repeated from another state
-    executor.handle(attempt_started((0, 8), ballot=1))
-    assert BeginSpeculation in kinds(executor.handle(computed(compute_us=LONG_US)))
+    assert only(executor.handle(attempt_started((0, 8), ballot=1)), ev.JoinAttempt).region != first
+    executor.handle(computed())
     executor.handle(finished(A, ballot=1))
-    assert only(commit(executor, apply(2, A)), Apply).speculation_ticket == 0
-
-
-def test_speculation_covers_only_samples_that_cannot_be_stolen() -> None:
-    executor = loaded()
-    speeds = tuple(Speed(member.node, 10_000_000, 0, 0, 0) for member in (ME, OTHER))
-    effects = executor.handle(attempt_started((0, 8), speeds=speeds))
-    blocks = only(effects, Compute).blocks
-    assert blocks is not None
-    assert blocks.last_block_units < 8
-    executor.handle(computed(compute_us=LONG_US))
-    effects = executor.handle(ev.ShareClosed((UnitRun(0, 8),)))
-    assert only(effects, BeginSpeculation).samples == UnitRun(8, blocks.last_block_units)
-
-
-def test_no_speculation_if_it_gains_nothing_or_the_host_is_throttled() -> None:
-    executor = loaded()
-    executor.handle(attempt_started((0, 8), allowed_percent=50))
-    assert kinds(executor.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
-    executor.handle(attempt_started((0, 3), ballot=1, next_samples=None))
-    assert kinds(executor.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
-    assert only(executor.handle(attempt_started((4, 4), ballot=2)), ev.JoinAttempt).reports_buckets
-    assert kinds(executor.handle(computed(compute_us=1000))) == [ev.AddOwnMetrics]
-    # Result buckets are not reported while shares are short.
-    assert not only(
-        executor.handle(attempt_started((0, 3), ballot=3)), ev.JoinAttempt
-    ).reports_buckets
-
-
-def test_speculative_round_is_discarded_if_the_parameters_need_a_repair() -> None:
-    executor, _ = with_speculation()
-    executor.handle(finished(A))
-    commit(executor, msgspec.structs.replace(apply(1, A), repair_from=OTHER.node))
-    assert only(executor.handle(ev.ParametersFetched(entry(1))), Apply).speculation_ticket == 0
-
-
-def test_speculation_that_the_shell_skipped_is_discarded() -> None:
-    executor, speculation = with_speculation()
-    executor.handle(ev.SpeculationSkipped(speculation.ticket))
-    assert executor.handle(ev.ResultBucket(0)) == []
-    executor.handle(finished(A))
-    assert only(commit(executor, apply(1, A)), Apply).speculation_ticket == 0
+    assert only(commit(executor, apply(2, A)), Apply).result == first

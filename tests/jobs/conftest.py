@@ -43,7 +43,6 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, LoadJob
 from greedw_p2p.node.events import AttemptFinished, Event, JobLoaded, StateApplied
 from greedw_p2p.plan.plan import NodeUnits, Plan
-from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.view import Stripe, Tree
 from greedw_p2p.wire.messages import JobExpected, StealingMessage
@@ -194,7 +193,7 @@ class JobHarness:
 
     @property
     def own_sum(self) -> Any:
-        return self.memory.sums[self.active_job._executor.own_vector]
+        return self.memory.own_sum
 
     @property
     def pid(self) -> int:
@@ -222,10 +221,6 @@ class JobHarness:
         if not alone:
             rest = [sample for sample in range(BATCH) if sample not in held]
             spans += [NodeUnits(sample, 1, OTHER.node) for sample in rest]
-        next_samples = None
-        if runs and kind is EntryKind.ROUND and self.spec.continues_after(round_number + 1):
-            following = self.spec.batch_range(round_number + 1)[0]
-            next_samples = UnitRun(following + runs[0][0], runs[0][1])
         tree = Tree((0,) * len(participants))
         plan = Plan(
             entry=EntryIndex(self.index),
@@ -252,7 +247,6 @@ class JobHarness:
                 stop=first + BATCH,
                 participants=participants,
                 links=(),
-                next_samples=next_samples,
             )
         )
 

@@ -7,21 +7,22 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.mode_choice import describe_choice, recommended_speedup
-from greedw_p2p.description.mode import LocalSgd, Reduction
+from greedw_p2p.description.mode import OpenChoice, Reduction
 from greedw_p2p.description.optimizer_settings import OptimizerKind
 from greedw_p2p.description.program_settings import ProgramFindings, ScriptSettings
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.jobs.local_sgd.trajectory import Trajectory
+from greedw_p2p.limits import RANKS
 from greedw_p2p.log.job_mode import choose_job_mode, with_mode
 from greedw_p2p.log.workload import workload_after
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.mode_choice import first_reports
 from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.plan.split_steps import ROUND_STEPS_MAX, ROUNDS_MIN
+from greedw_p2p.record import unpack
 from greedw_p2p.view import ViewDelta
 from tests.plan.test_mode_choice import HOME, cluster_of, times_of
 
@@ -52,9 +53,9 @@ def script_spec(steps=400, keep_every=(), *, fastest=True, batch=24, **found):
     return request.spec(JobId("job-1"), info)
 
 
-def choose(spec, mbit, step_ms=HOME, noise_scale=0):
+def choose(spec, mbit, step_ms=HOME):
     cluster = cluster_of([mbit] * len(step_ms))
-    return choose_job_mode(spec, *cluster, times_of(step_ms), None, noise_scale)
+    return choose_job_mode(spec, *cluster, times_of(step_ms), None)
 
 
 def test_choice_has_the_released_json_keys():
@@ -71,8 +72,9 @@ def test_choice_has_the_released_json_keys():
     assert found["takes_ms"].keys() == {"local", "together", "alone"}
     assert (found["best"], found["reduction"], found["fastest"]) == ("local", "int8", "desk")
     assert (found["step_ms"], found["takes_ms"]["alone"]) == (400, 300)
-    assert 0 <= round(found["round_ms"] - found["steps"] * 400 - found["sending_ms"]) <= 300
-    assert with_mode(spec, chosen).mode.local.fallback_noise == found["fallback_noise"] > 0
+    assert found["takes_ms"]["local"] == pytest.approx(found["round_ms"] / found["steps"])
+    constants = "samples_factor", "is_noise_measured", "overlap_steps", "fallback_noise"
+    assert [found[key] for key in constants] == [1, False, 0, 0]
 
 
 def test_recommendation_is_the_speedup_that_fastest_would_announce():
@@ -129,7 +131,7 @@ def test_fastest_keeps_a_scripts_steps_and_averages_often_enough(steps, keep, mb
     spec = with_mode(plain, choose(plain, mbit))
     assert spec.optimizer_steps == steps
     if (local := spec.mode.local) is not None:
-        assert (local.splits_batches, local.overlap_steps, local.fallback_noise) == (True, 0, 0)
+        assert local.splits_batches
         assert local.members <= local.round_steps <= ROUND_STEPS_MAX
         assert spec.rounds >= ROUNDS_MIN
 
@@ -196,12 +198,51 @@ def test_auto_without_local_sgd_covers_the_same_samples(mbit):
         600 * 16,
     )
     assert (spec.rule.optimizer.kind, spec.rule.learning_rate) == (OptimizerKind.ADAMW, 0.001)
-    assert spec.rounds_between_evaluations == 4 * found.local_steps
+    assert spec.rounds_between_evaluations == found.local_steps
     assert spec.schedule.warmup_rounds == 2 * spec.rounds_between_evaluations
 
 
+@pytest.mark.parametrize("kind", [{}, PROGRAM])
+@pytest.mark.parametrize("fastest", [False, True])
+def test_auto_splits_the_batches_of_any_model_and_quantizes_only_with_fastest(kind, fastest):
+    plain = spec_of(request_of(fastest=fastest, local_steps=0, batch=32, steps=2_000, **kind))
+    spec = with_mode(plain, choose(plain, 30))
+    assert spec.splits_local_batches
+    assert 4 <= spec.mode.local.round_steps <= ROUND_STEPS_MAX
+    assert spec.batch_parts_max >= 4
+    assert (spec.batch, spec.rule) == (plain.batch, plain.rule)
+    assert (spec.mode.reduction is Reduction.INT8, spec.mode.rank) == (fastest, 0)
+
+
+def test_auto_without_fastest_does_not_compress_a_model_that_cannot_use_local_sgd():
+    findings = ProgramFindings(averaging_obstacle="why", compressed_bytes=(2**14,) * len(RANKS))
+    info = DataSetInfo(NO_CONTENT, 64_000, 10, payload_bytes=2**21, findings=findings)
+    plain = request_of(fastest=False, local_steps=0, **PROGRAM).spec(JobId("job-1"), info)
+    mode = with_mode(plain, choose(plain, 30)).mode
+    assert (mode.local, mode.reduction, mode.rank) == (None, Reduction.FLOAT32, 0)
+
+
+def test_auto_with_fastest_keeps_the_micro_batches_that_divide_a_batch():
+    request = request_of(batch=64, local_steps=0, **PROGRAM)
+    plain = spec_of(request, has_flexible_micro_batch=False)
+    spec = with_mode(plain, choose(plain, 30))
+    assert (spec.splits_local_batches, spec.batch_parts_max) == (True, 4)
+
+
+def test_warmup_of_fastest_keeps_its_steps_on_split_batches():
+    plain = spec_of(request_of(local_steps=0, batch=32, steps=2_000, warmup_rounds=40))
+    spec = with_mode(plain, choose(plain, 30))
+    assert spec.schedule.warmup_rounds == -(-40 // spec.mode.local.round_steps)
+
+
+def test_auto_job_that_release_0_4_has_queued_still_gets_local_sgd():
+    stored = unpack(bytes.fromhex("93c2c201"), OpenChoice)
+    plain = spec_of(request_of(fastest=False, batch=32)).with_mode(choice=stored)
+    assert with_mode(plain, choose(plain, 30)).splits_local_batches
+
+
 def test_auto_leaves_more_rounds_than_the_warmup():
-    options = {"steps": 10_000, "batch": 16, "together": True, "fastest": False, "local_steps": 0}
+    options = {"steps": 2_000, "batch": 16, "together": True, "fastest": False, "local_steps": 0}
     specs = (spec_of(request_of(warmup_rounds=rounds, **options)) for rounds in (0, 200))
     plain, with_warmup = (with_mode(spec, choose(spec, 0.5)) for spec in specs)
     assert with_warmup.mode.local is not None
@@ -220,10 +261,3 @@ def test_local_step_of_fastest_is_one_pass_over_the_given_batch():
 def test_fastest_scales_only_the_steps_of_adam(optimizer, factor):
     spec = spec_of(request_of(local_steps=4, optimizer=optimizer))
     assert Trajectory(spec, samples=4 * spec.unit_samples).step_factor(0) == factor
-
-
-def test_resume_with_other_local_steps_drops_what_was_chosen_for_the_old_ones():
-    chosen = LocalSgd(32, 4, overlap_steps=4, fallback_noise=500)
-    spec = spec_of(request_of(local_steps=8)).with_mode(local=chosen)
-    local = with_resized_rounds(spec, 2, 4).mode.local
-    assert (local.overlap_steps, local.fallback_noise) == (0, 0)

@@ -48,13 +48,12 @@ def candidates_of(chosen):
 
 @pytest.mark.parametrize(
     ("mbit", "name", "is_int8"),
-    [(5_000, PARALLEL, False), (300, PARALLEL, True), (30, LOCAL, True), (1, SOLO, False)],
+    [(5_000, PARALLEL, False), (600, PARALLEL, True), (30, LOCAL, True), (1, SOLO, False)],
 )
 def test_result_changes_only_where_that_is_faster(mbit, name, is_int8):
     chosen = choice_of(mbit)
     assert (chosen.mode.name, chosen.mode.is_int8) == (name, is_int8)
     assert (chosen.default_ns > 1.1 * chosen.mode.progress_ns) == is_int8
-    assert (chosen.mode.samples_permille > 1_000) == (name is LOCAL)
 
 
 def test_int8_is_chosen_although_the_backward_pass_hides_most_of_the_all_reduce():
@@ -74,7 +73,7 @@ def test_result_is_kept_without_permission(mbit):
 
 
 def test_one_slow_link_leads_to_standby_instead_of_a_changed_result():
-    mbits, step_ms = (5_000, 5_000, 5_000, 20), [300] * 4
+    mbits, step_ms = (5_000, 5_000, 5_000, 8), [300] * 4
     mode = choice_of(mbits, step_ms).mode
     assert (mode.name, mode.is_int8) == (PARALLEL, False)
     assert mode.round_ns / MS == pytest.approx(30 + 270 * 11 / 32, rel=0.1)
@@ -88,20 +87,10 @@ def test_parameter_broadcast_of_unlike_devices_counts_against_int8():
     )
     chosen = choice_of(300, workload=replace(unlike, standby_units=0))
     assert chosen.mode.name is LOCAL
-    added_ns = candidates_of(chosen)[PARALLEL].round_ns - choice_of(300).mode.round_ns
+    added_ns = (
+        candidates_of(chosen)[PARALLEL].round_ns - choice_of(300, round_steps_max=0).mode.round_ns
+    )
     assert added_ns / MS == pytest.approx(160, rel=0.1)  # three copies of 16 Mbit at 300 Mbit/s
-
-
-def test_higher_throughput_is_rejected_if_the_extra_samples_cost_more():
-    chosen = choice_of(2)
-    local = candidates_of(chosen)[LOCAL]
-    assert chosen.mode.name is SOLO
-    assert local.round_ns / (4 * local.local_steps) < chosen.default_ns / 2
-
-
-def test_measured_noise_scale_decides_in_both_directions():
-    assert choice_of(2, noise=910).mode.name is LOCAL
-    assert choice_of(30, noise=90).mode.name is not LOCAL
 
 
 def test_much_slower_machines_do_not_justify_local_sgd():
@@ -109,22 +98,10 @@ def test_much_slower_machines_do_not_justify_local_sgd():
     assert (chosen.mode.name, chosen.fastest, chosen.default_ns) == (SOLO, node_id(1), 30 * MS)
 
 
-def test_job_that_must_keep_all_members_has_no_single_node_mode_and_no_fallback():
+def test_job_that_must_keep_all_members_has_no_single_node_mode():
     chosen = choice_of(1, workload=Workload(WORKLOAD.nbytes))
-    assert (chosen.mode.name, chosen.mode.fallback_noise) == (LOCAL, 0)
+    assert chosen.mode.name is LOCAL
     assert SOLO not in candidates_of(chosen)
-    assert choice_of(30).mode.fallback_noise > 0
-
-
-def test_overlap_is_used_only_for_long_exchanges_of_a_model_that_allows_it():
-    long, short = (
-        candidates_of(choice_of(mbit, steps=1_000, noise=910, may_overlap=True))[LOCAL]
-        for mbit in (3, 1_000)
-    )
-    assert 0 < long.overlap_steps <= 0.75 * long.local_steps
-    assert long.round_ns < long.local_steps * 400 * MS + long.exchange_ns / 2
-    assert short.overlap_steps == 0
-    assert choice_of(3, steps=1_000, noise=910).mode.overlap_steps == 0
 
 
 def test_member_without_a_time_counts_as_the_slowest_and_an_excluded_one_not_at_all():
@@ -137,7 +114,8 @@ def test_first_round_of_local_sgd_is_shared_by_speed():
     delta = ViewDelta(reports=first_reports(times_of(HOME), 32, None, chosen))
     view = next_view(*cluster_of([30] * 4), delta, Workload(500_000, micro_batch_size=32))
     plan = make_plan(view, view.members, 12 * 32, 500_000)
-    assert [span.units // 32 for span in plan.spans] == [4, 4, 2, 2]
+    # Every member takes all steps, so the fixed cost weighs more on the slow ones.
+    assert [span.units // 32 for span in plan.spans] == [5, 5, 1, 1]
 
 
 _TIMES = st.sampled_from([0, 1, 1_000, 10**6, 2**62 - 1])
@@ -147,7 +125,6 @@ _TIMES = st.sampled_from([0, 1, 1_000, 10**6, 2**62 - 1])
 @given(st.lists(st.builds(StepTime, _TIMES, _TIMES), min_size=1, max_size=3))
 def test_any_reported_times_give_a_choice_that_peers_accept(reported):
     times = {node_id(number): time for number, time in enumerate(reported)}
-    options = replace(FASTEST, may_overlap=True)
-    chosen = choose_mode(*cluster_of([30] * 3), WORKLOAD, options, times)
+    chosen = choose_mode(*cluster_of([30] * 3), WORKLOAD, FASTEST, times)
     for record in (chosen, ViewDelta(reports=first_reports(times, 32, None, chosen))):
         assert unpack(pack(record), type(record)) == record

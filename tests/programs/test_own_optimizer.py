@@ -402,7 +402,7 @@ def test_local_sgd_is_not_chosen_for_parts_that_may_keep_their_own_weights(
     make_program: MakeProgram, body: str, name: str
 ) -> None:
     spec, _ = examine_program(make_program(source_of(body)), batch=12)
-    spec = spec.with_mode(choice=OpenChoice())  # as with --local-steps auto
+    spec = spec.with_mode(choice=OpenChoice(rounds_min=1))  # as with --local-steps auto
     choice = describe_choice(choose(spec, 100, (100, 100)), spec, {})
     assert (ModeName.LOCAL_SGD in choice.takes_ms) == (not name)
     assert name in choice.obstacle

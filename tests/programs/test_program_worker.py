@@ -58,10 +58,10 @@ def test_worker_process_computes_the_same_state_and_gradient_as_the_job_itself(
             worker.send(Apply(ENTRY, 0, 2))
             ballot = Ballot(0, NodeId("0" * 32))
             runs = (UnitRun(16, 8),)
-            worker.send(Compute(EntryIndex(2), ballot, 1, runs, extends=False, own_vector=1))
+            worker.send(Compute(EntryIndex(2), ballot, 1, runs, extends=False))
             await recorder.until(lambda: recorder.computed)
             assert recorder.all(Applied) == [Applied(ENTRY, rounds.replica.digest())]
-            assert worker.memory.sums[1].tobytes() == expected.tobytes()
+            assert worker.memory.own_sum.tobytes() == expected.tobytes()
 
     uvloop.run(main())
 
@@ -87,7 +87,7 @@ def test_loaders_give_bit_identical_gradients_and_exit_with_the_worker(
                 start, stop = spec.batch_range(rounds.number)
                 worker.send(share((start, stop - start), round_number=rounds.number))
                 await recorder.until(lambda: len(recorder.computed) > rounds.number)
-                assert worker.memory.sums[0].tobytes() == rounds.sum().tobytes()
+                assert worker.memory.own_sum.tobytes() == rounds.sum().tobytes()
             loaders = psutil.Process(worker.pid).children()
             assert loaders
             if number is None:

@@ -39,9 +39,7 @@ def test_digest_is_the_hash_of_the_block_hashes_and_empty_for_no_content() -> No
 def test_digest_does_not_depend_on_the_stripes_or_their_arrival_order(
     sizes: list[int], weights: list[int], chunk_bytes: int, rng: random.Random
 ) -> None:
-    send_order = list(range(len(sizes)))
-    rng.shuffle(send_order)
-    layout = BucketLayout(tuple(sizes), order=tuple(send_order))
+    layout = BucketLayout(tuple(sizes))
     content = bytes_for(layout)
     parts = layout.split_into_stripes(weights)
     hashed = ContentHash(content, parts)

@@ -11,8 +11,7 @@ from greedw_p2p.reduction.layout import ALIGNMENT, ELEMENT_BYTES, BucketLayout
 @st.composite
 def any_layout(draw: st.DrawFn) -> BucketLayout:
     buckets = draw(st.lists(st.integers(1, 20).map(lambda n: n * ALIGNMENT), max_size=6))
-    order = draw(st.just([]) | st.permutations(range(len(buckets))))
-    return BucketLayout(tuple(buckets), order=tuple(order))
+    return BucketLayout(tuple(buckets))
 
 
 layouts = any_layout()
@@ -44,7 +43,7 @@ def test_runs_are_sent_in_the_send_order_of_their_buckets(
     layout: BucketLayout, weights: list[int]
 ) -> None:
     for part in layout.split_into_stripes(weights):
-        places = [layout.send_positions[run.bucket] for run in part.runs]
+        places = [run.bucket for run in part.runs]
         assert places == sorted(places)
 
 
@@ -127,12 +126,6 @@ def test_an_empty_layout_has_no_chunks() -> None:
 def test_misaligned_bucket_is_refused(elements: int) -> None:
     with pytest.raises(ValueError, match="bucket 1 has"):
         BucketLayout((16, elements))
-
-
-@pytest.mark.parametrize("order", [(0,), (0, 0), (1, 2), (0, 1, 2)])
-def test_order_that_is_not_a_permutation_of_the_buckets_is_refused(order: tuple[int, ...]) -> None:
-    with pytest.raises(ValueError, match="is not an order of 2 buckets"):
-        BucketLayout((16, 16), order=order)
 
 
 def test_a_chunk_without_a_whole_element_is_refused() -> None:

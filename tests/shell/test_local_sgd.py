@@ -9,7 +9,7 @@ import pytest
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
-from greedw_p2p.log.job_mode import AUTO_ROUNDS_MIN
+from greedw_p2p.plan.split_steps import ROUND_STEPS_MAX
 from tests.support.training import Training
 
 from .fault_scenario import FaultScenario
@@ -77,7 +77,7 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
 ) -> None:
     cluster = prepare(*"ab")
-    # Local SGD wins if an all-reduce takes from 0.4 to 2.4 steps. Aim for the middle of that range.
+    # Local SGD wins if an all-reduce takes about as long as a step.
     slow = NodeConditions(200.0, 200.0, slowdown=80.0)
     conditions = set_conditions(cluster, dict.fromkeys("ab", slow))
     cluster.start()
@@ -86,7 +86,7 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     words = "train", "mnist-2nn", "--epochs", 2, "--local-steps", "auto"
     trained = greedw(*words, *here, limit_s=180)  # a slow host is slowed 80 times too
     job = trained.json()["job"]
-    assert "With local SGD, the final loss is usually higher" in trained.err
+    assert "The final loss may be higher" in trained.err
     why = re.search(
         r"An all-reduce takes (.+) ms and a step .+: using \d+ steps? per round\.", trained.err
     )
@@ -94,7 +94,8 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     assert (
         float(why[1]) > 25
     )  # 0.8 MB take 32 ms at this bandwidth; the first probe, a burst, suggests about 6 ms.
-    assert job["rounds"] >= AUTO_ROUNDS_MIN
+    assert job["batch"] <= 32 * ROUND_STEPS_MAX
+    assert "int8" not in trained.err
     resumed = greedw("resume", "--epochs", 3, "--local-steps", 50, *here, limit_s=90).json()["job"]
     assert (resumed["batch"], resumed["rounds"]) == (50 * 32 * 2, 9)
     assert (resumed["first_round"], resumed["state"]) == (6, "finished")

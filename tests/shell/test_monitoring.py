@@ -182,9 +182,7 @@ def test_trace_has_the_rounds_of_all_nodes_on_one_clock(
     assert (result["file"], result["rounds"]) == (str(file), 5)
     trace = json.loads(file.read_text())
     names = {event["name"] for event in trace["traceEvents"]}
-    assert {"compute", "wait", "send sum", "receive sum", "receive result"} <= names
-    # A result that is applied on arrival is traced as part of the speculative round.
-    assert {"apply", "compute early"} & names
+    assert {"compute", "apply", "wait", "send sum", "receive sum", "receive result"} <= names
     clock = trace["otherData"]["nodes"]["b"]
     # Both daemons use this machine's clock.
     assert abs(clock["clock_ahead_us"]) <= clock["clock_uncertainty_us"] + 1

@@ -1,14 +1,12 @@
-"""Workers that hang during their warm-up, or while their job ends."""
+"""Workers that hang early in their job, or while it ends."""
 
 import pytest
 
-from greedw_p2p.executor.watchdog import FIRST_TIMEOUT_US, HANG_TIMEOUT_US_MIN
+from greedw_p2p.executor.watchdog import HANG_TIMEOUT_US_MIN
 from greedw_p2p.ids import JobId
 from greedw_p2p.node.state_sync.final_state import RETRY_PERIOD_US
-from greedw_p2p.testing.campaign import CampaignSpec
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.programs import ProgramFailureMode
-from greedw_p2p.testing.runner import run
 
 SECOND_US = 1_000_000
 LONG = 100_000
@@ -35,25 +33,11 @@ def hanging(hosts: int, numbers: tuple[int, ...], rounds: int) -> tuple[SimClust
     return cluster, job
 
 
-def test_job_continues_after_a_worker_hangs_before_its_first_optimizer_step_ends() -> None:
-    """The older of two members hangs in the speculative second round, so no quorum computes."""
-    planned = CampaignSpec(876, 877, profile="programs", only=frozenset({0, 3, 4, 5})).run_plan(876)
-    outcome = run(planned)
-    assert outcome.fault == ""
-    assert outcome.virtual_us > FIRST_TIMEOUT_US
-
-
-@pytest.mark.parametrize(
-    ("rounds", "timeout_us"), [(0, FIRST_TIMEOUT_US), (3, HANG_TIMEOUT_US_MIN)]
-)
-def test_simulator_expects_the_watchdogs_long_timeout_only_during_the_warm_up(
-    rounds: int, timeout_us: int
-) -> None:
+@pytest.mark.parametrize("rounds", [0, 3])
+def test_hang_after_the_first_share_has_the_watchdogs_short_timeout(rounds: int) -> None:
     cluster, _ = hanging(2, (0,), rounds)
-    is_long = timeout_us == FIRST_TIMEOUT_US
-    assert cluster.oracle.liveness.has_warm_up_hang() == is_long
     (lost,) = [note for note in cluster.hosts[0].notes if note.event == "worker lost"]
-    assert f"restarted after {timeout_us // SECOND_US} s" in str(lost.fields["reason"])
+    assert f"restarted after {HANG_TIMEOUT_US_MIN // SECOND_US} s" in str(lost.fields["reason"])
 
 
 @pytest.mark.parametrize(("hosts", "numbers"), [(1, (0,)), (2, (0,)), (2, (0, 1)), (3, (0, 1))])

@@ -40,8 +40,7 @@ def test_machine_on_which_samples_raise_leaves_the_job_in_the_third_round() -> N
     cluster.hosts[1].program.failure_mode = ProgramFailureMode.RAISES
     cluster.run_until(lambda: "worker failed" in events_of(cluster, 1), within_us=20 * SECOND_US)
     assert makes_progress(cluster)
-    # The third round may have started speculatively, before the second was decided.
-    assert 0 < events_of(cluster, 0).count("round passed over") < CONSECUTIVE_SKIPS_MAX
+    assert events_of(cluster, 0).count("round passed over") == CONSECUTIVE_SKIPS_MAX - 1
     assert cluster.are_members(0, 1, 2)
 
 

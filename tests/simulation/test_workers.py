@@ -1,4 +1,4 @@
-"""Workers that crash or stall during speculative rounds, and the cluster's response."""
+"""Workers that crash or stall during rounds, and the cluster's response."""
 
 import random
 from dataclasses import replace
@@ -6,43 +6,15 @@ from dataclasses import replace
 import pytest
 
 from greedw_p2p.executor.job_executor import WorkerState
-from greedw_p2p.executor.requests import Compute
 from greedw_p2p.testing.campaign import CampaignSpec, run_seed
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.faults import KINDS, PlannedFault
 from greedw_p2p.testing.mutants.executor import crashing_workers
-from greedw_p2p.testing.process import SimProcess
 from greedw_p2p.testing.profiles import profile_named
 from greedw_p2p.testing.run_plan import plan_seed
 from greedw_p2p.testing.runner import run
 
-# pyright: reportPrivateUsage=false
-
 SECOND_US = 1_000_000
-
-
-class ShareCounter:
-    """Counters of all computed shares and of those started speculatively."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.shares = self.speculative = 0
-        compute = SimProcess._compute
-
-        def computing(process: SimProcess, request: Compute) -> object:
-            self.shares += 1
-            self.speculative += (
-                process._speculative is not None and process._speculative.is_prefix_of(request)
-            )
-            return compute(process, request)
-
-        monkeypatch.setattr(SimProcess, "_compute", computing)
-
-
-def test_most_rounds_start_speculatively_without_faults(monkeypatch: pytest.MonkeyPatch) -> None:
-    counter, profile = ShareCounter(monkeypatch), profile_named("mixed")
-    assert profile is not None
-    assert run(plan_seed(1, profile, nodes=3, kinds=frozenset())).fault == ""
-    assert counter.speculative > counter.shares // 2
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -169,7 +169,7 @@ class InProcessJob:
         """Reset the job to its initial state, and return that state."""
         self.adopt(snapshot_of(self.spec, self._initial_state.data))
         self.snapshots.clear()
-        for vector in (*self.memory.sums, *self.memory.results):
+        for vector in (self.memory.own_sum, *self.memory.results):
             vector[:] = np.nan if vector.dtype.kind == "f" else -1
         return self._initial_state.copy()
 

@@ -59,11 +59,10 @@ def test_accumulating_replica_writes_a_gradient_only_for_the_last_piece(job: InP
     job.replica.begin_share = lambda *_, **__: counts.clear()
     job.send(share((0, 8), (16, 4), (32, 1)))
     assert calls == [False, False, True]
-    assert (job.memory.sums[0] == 13).all()
-    assert not job.memory.sums[1].any()
+    assert (job.memory.own_sum == 13).all()
     job.send(share((40, 2), (50, 5), extends=True))
     assert calls[3:] == [False, True]
-    assert (job.memory.sums[0] == 20).all()
+    assert (job.memory.own_sum == 20).all()
 
 
 def test_round_that_loses_the_device_is_reported_as_a_fault(job: InProcessJob) -> None:

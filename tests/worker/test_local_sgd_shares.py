@@ -42,7 +42,7 @@ def whole(opened: InProcessJob) -> Iterator[Gradient]:
     with threadpool_limits(1):
         opened.reset()
         opened.send(share(WHOLE, round_number=0))
-        yield opened.memory.sums[0].copy()
+        yield opened.memory.own_sum.copy()
 
 
 def assert_near(found: Gradient, expected: Gradient) -> None:
@@ -60,7 +60,7 @@ def test_blocks_ranges_and_extensions_form_one_trajectory(
     ):
         opened.reset()
         opened.send(*requests)
-        assert_near(opened.memory.sums[0], whole)
+        assert_near(opened.memory.own_sum, whole)
 
 
 def test_recomputed_share_starts_from_agreed_parameters(
@@ -68,7 +68,7 @@ def test_recomputed_share_starts_from_agreed_parameters(
 ) -> None:
     opened.reset()
     opened.send(share((8 * STEP, 2 * STEP), round_number=0), share(WHOLE, round_number=0))
-    assert_near(opened.memory.sums[0], whole)
+    assert_near(opened.memory.own_sum, whole)
 
 
 def test_throttled_worker_sleeps_between_steps_of_long_share(
@@ -107,7 +107,7 @@ def test_pending_extension_does_not_cancel_share(opened: InProcessJob, whole: Gr
     opened.reset()
     half = 4 * STEP
     opened.send(share((0, half), round_number=0), share((half, half), round_number=0, extends=True))
-    assert_near(opened.memory.sums[0], whole)
+    assert_near(opened.memory.own_sum, whole)
 
 
 def test_timing_a_job_leaves_no_trace_in_its_local_optimizer() -> None:
@@ -115,8 +115,8 @@ def test_timing_a_job_leaves_no_trace_in_its_local_optimizer() -> None:
     spec = JobRequest.parse(request).spec(JOB, open_data("mnist-2nn", ""))
     with threadpool_limits(1), closing(InProcessJob(spec)) as calibrated:
         calibrated.send(share(WHOLE, round_number=0))
-        fresh, expected = open_replica(spec), np.zeros_like(calibrated.memory.sums[0])
+        fresh, expected = open_replica(spec), np.zeros_like(calibrated.memory.own_sum)
         fresh.initialize()
         fresh.begin_share(WHOLE[1], lambda: None, extends=False)
         fresh.compute(0, *WHOLE, gradient=expected, ready=lambda _: None)
-        assert_near(calibrated.memory.sums[0], expected)
+        assert_near(calibrated.memory.own_sum, expected)

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from threadpoolctl import threadpool_limits
 
 from greedw_daemon.jobs.stealable_share import SharedMemoryShare
-from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import Compute, OpenJob, ShareBlocks
@@ -130,26 +129,6 @@ def test_each_sample_of_final_share_is_computed_exactly_once(
     assert share.remove_tail(1) is None
 
 
-def test_speculative_work_is_included_in_progress_immediately(memory: JobMemory) -> None:
-    share = SharedMemoryShare(memory, next(TICKETS), FIRST, 1, [UnitRun(0, 40)])
-    ranges = [UnitRun(FIRST + 10, 30)]
-    blocks = ShareBlocks(share.ticket, 8, 8)
-    started_us = monotonic_us()
-    pieces = WorkerShare(
-        memory.control, memory.descriptor, blocks, ranges, done_units=10, worked_ns=500_000_000
-    ).pieces()
-    next(pieces)
-    progress = share.progress()
-    assert progress is not None
-    assert (progress.done, progress.block, progress.left) == (10, 8, 22)
-    assert progress.unit_ns == 50_000_000
-    assert (
-        500_000
-        <= progress.block_started_us - progress.opened_us
-        < 500_000 + monotonic_us() - started_us
-    )
-
-
 def test_exhausted_share_grants_nothing_and_does_not_affect_next_share(
     memory: JobMemory,
 ) -> None:
@@ -219,7 +198,7 @@ def test_exact_sums_are_bit_identical_despite_work_stealing(
         runner.handle(Compute(EntryIndex(1), ballot, 0, (UnitRun(0, 128),), False, blocks))
         assert share.runs == [UnitRun(0, 80), UnitRun(176, 32)]
         expected = whole(0, 80) + whole(176, 32)
-        assert (memory.sums[0].view(np.int64) == expected).all()
+        assert (memory.own_sum.view(np.int64) == expected).all()
         assert (expected + whole(80, 96) + whole(208, 48) == whole(0, 256)).all()
     memory.close()
 

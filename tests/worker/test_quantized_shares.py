@@ -33,7 +33,7 @@ def test_extended_share_matches_round_sum_within_one_quantization_step_per_part(
         job.initial_state(state)
         handled.send(share((112, 16), (64, 8)), share((72, 40), extends=True))
         expected = dequantized(gradient_of(job, state, 1, 64, 64)[0])
-        found = dequantized(handled.memory.sums[0])
+        found = dequantized(handled.memory.own_sum)
         handled.close()
     errors, peaks = np.abs(found - expected).max(axis=1), np.abs(expected).max(axis=1)
     assert errors.max() > 0
@@ -44,7 +44,7 @@ def test_loss_is_nan_if_a_part_is_not_finite(spec: JobSpec) -> None:
     with threadpool_limits(1):
         handled = InProcessJob(changed_spec(spec, reduction=Reduction.INT8))
         (finite,) = only(handled.send(share((64, 20))), Computed)
-        handled.memory.sums[0][0] = np.nan
+        handled.memory.own_sum[0] = np.nan
         (broken,) = only(handled.send(share((100, 5), extends=True)), Computed)
         handled.close()
     assert math.isfinite(finite.metric_sums.loss_sum)

@@ -6,42 +6,13 @@ import sys
 import threading
 import time
 
-from greedw_daemon.worker.run_queue import CpuContention, RunQueueWait
+from greedw_daemon.worker.run_queue import RunQueueWait
 
 SPIN_SCRIPT = "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])})\nwhile True: pass"
 
 
 def spinning(core: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-c", SPIN_SCRIPT, str(core)])
-
-
-def test_processes_sharing_a_core_are_contended_and_sleeping_process_is_not() -> None:
-    core = min(os.sched_getaffinity(0))
-    first, second = spinning(core), spinning(core)
-    sleeper = subprocess.Popen(["sleep", "60"])
-    try:
-        monitors = [CpuContention(process.pid) for process in (first, second)]
-        deadline_s = time.monotonic() + 30
-        for contention in monitors:
-            while not contention.is_contended():
-                assert time.monotonic() < deadline_s
-                time.sleep(0.1)
-        in_a_lab = CpuContention(first.pid, lambda: 100.0)
-        time.sleep(0.3)
-        assert not in_a_lab.is_contended(), "the lab slows its work a hundredfold anyway"
-        contention = CpuContention(sleeper.pid)
-        contention.is_contended()  # its startup may have been contended
-        assert not contention.is_contended()
-    finally:
-        for process in (first, second, sleeper):
-            process.kill()
-            process.wait()
-
-
-def test_exited_process_is_not_contended() -> None:
-    process = subprocess.Popen(["true"])
-    process.wait()
-    assert not CpuContention(process.pid).is_contended()
 
 
 def test_thread_run_queue_wait_excludes_sleep_time() -> None:

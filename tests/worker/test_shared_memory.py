@@ -34,8 +34,8 @@ def descriptor() -> Iterator[int]:
 )
 def test_regions_start_on_pages_and_do_not_overlap(layout: JobLayout) -> None:
     regions = Regions.of(layout)
-    starts = (*regions.sums, *regions.results, regions.control)
-    sizes = (layout.gradient.nbytes,) * 2 + (layout.gradient.nbytes,) * len(regions.results)
+    starts = (0, *regions.results, regions.control)
+    sizes = (layout.gradient.nbytes,) * (1 + len(regions.results))
     sizes += (CONTROL_BYTES,)
     assert all(start % REGION_ALIGNMENT == 0 for start in starts)
     ends = [start + size for start, size in zip(starts, sizes, strict=True)]
@@ -66,9 +66,9 @@ def test_large_job_has_only_the_pages_that_it_uses(descriptor: int) -> None:
     memory = SharedMemory.allocate(descriptor, JobLayout(BucketLayout((6 * MIB,)), 72 * MIB))
     memory.prefault()
     assert resident_mib(descriptor) == 0
-    memory.sums[0][:] = memory.results[0][:] = memory.control[:] = 1
+    memory.own_sum[:] = memory.results[0][:] = memory.control[:] = 1
     assert resident_mib(descriptor) == 48
-    memory.release_sums()
+    memory.release_sum()
     assert resident_mib(descriptor) == 24
     assert memory.results[0].all()
     memory.release_vectors()
@@ -85,23 +85,21 @@ def test_released_result_leaves_the_other_regions_intact(descriptor: int) -> Non
     assert memory.control.all()
 
 
-def test_small_job_keeps_its_sums_prefaulted(descriptor: int) -> None:
+def test_small_job_keeps_its_sum_prefaulted(descriptor: int) -> None:
     memory = SharedMemory.allocate(descriptor, JobLayout(BucketLayout((MIB // 4,)), MIB))
-    memory.release_sums()
-    assert resident_mib(descriptor) == 10
+    memory.release_sum()
+    assert resident_mib(descriptor) == 9
 
 
 def test_writes_to_each_region_are_visible_to_other_side(descriptor: int) -> None:
     ours = SharedMemory.allocate(descriptor, LAYOUT)
     theirs = SharedMemory(descriptor, LAYOUT)
-    ours.sums[0][:] = 1.5
-    ours.sums[1][:] = 2.0
+    ours.own_sum[:] = 1.5
     for number, result in enumerate(ours.results):
         result[:] = 2.5 + number
-    assert theirs.sums[0].shape == theirs.sums[1].shape == (3056,)
+    assert theirs.own_sum.shape == (3056,)
     assert [result.shape for result in theirs.results] == [(3056,)] * 8
-    assert np.all(theirs.sums[0] == 1.5)
-    assert np.all(theirs.sums[1] == 2.0)
+    assert np.all(theirs.own_sum == 1.5)
     for number, result in enumerate(theirs.results):
         assert np.all(result == 2.5 + number)
 

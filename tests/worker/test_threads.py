@@ -67,7 +67,7 @@ def test_gradient_is_bit_identical_with_any_thread_count(
             await worker.prepare(spec, initialise=True)
             compute(worker)
             await recorder.until(lambda: recorder.computed)
-            gradients.append(worker.memory.sums[0].tobytes())
+            gradients.append(worker.memory.own_sum.tobytes())
 
     for threads in (1, 2, 5):
         uvloop.run(main(threads))

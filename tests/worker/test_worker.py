@@ -91,7 +91,7 @@ def test_gradient_in_shared_memory_matches_in_process_computation(
     state = opened.reset()
     reports = opened.send(share((64, 40)))
     expected, partial = gradient_of(job, state, 1, 64, 40)
-    assert opened.memory.sums[0].tobytes() == expected.tobytes()
+    assert opened.memory.own_sum.tobytes() == expected.tobytes()
     (computed,) = only(reports, Computed)
     assert tally_of(computed) == partial
     assert computed.compute_us > 0
@@ -120,7 +120,7 @@ def test_share_of_several_ranges_is_summed_in_order_and_reports_each_bucket_once
     ranges = [(100, 5), (64, 20), (130, 1)]
     state = opened.reset()
     reports = opened.send(share(*ranges))
-    assert opened.memory.sums[0].tobytes() == sum_of(job, state, ranges).tobytes()
+    assert opened.memory.own_sum.tobytes() == sum_of(job, state, ranges).tobytes()
     assert only(reports, Computed)[0].metric_sums.samples == 26
     assert buckets_of(reports) == list(range(len(job.layout.gradient.buckets)))
 
@@ -132,7 +132,7 @@ def test_extension_adds_to_existing_sum_and_reports_only_its_own_tally(
     state = opened.reset()
     opened.send(share(*held))
     reports = opened.send(share(*more, extends=True))
-    assert opened.memory.sums[0].tobytes() == sum_of(job, state, held + more).tobytes()
+    assert opened.memory.own_sum.tobytes() == sum_of(job, state, held + more).tobytes()
     assert only(reports, Computed)[0].metric_sums.samples == 7
     assert buckets_of(reports) == list(range(len(job.layout.gradient.buckets)))
 
@@ -140,7 +140,7 @@ def test_extension_adds_to_existing_sum_and_reports_only_its_own_tally(
 def test_loss_is_nan_if_gradients_are_not_finite(opened: InProcessJob) -> None:
     opened.reset()
     (finite,) = only(opened.send(share((64, 20))), Computed)
-    opened.memory.sums[0][5] = np.inf
+    opened.memory.own_sum[5] = np.inf
     (infinite,) = only(opened.send(share((100, 5), extends=True)), Computed)
     assert math.isfinite(finite.metric_sums.loss_sum)
     assert math.isnan(infinite.metric_sums.loss_sum)
@@ -149,7 +149,7 @@ def test_loss_is_nan_if_gradients_are_not_finite(opened: InProcessJob) -> None:
 def test_empty_share_gives_zeros_and_all_buckets(opened: InProcessJob) -> None:
     opened.reset()
     reports = opened.send(share())
-    assert not opened.memory.sums[0].any()
+    assert not opened.memory.own_sum.any()
     assert tally_of(only(reports, Computed)[0]) == MetricSums(0, 0.0, 0)
     assert len(buckets_of(reports)) == len(opened.memory.layout.gradient.buckets)
 
@@ -171,7 +171,7 @@ def test_state_after_two_applied_entries_matches_in_process_computation(
     state, memory = opened.reset(), opened.memory
     for number, entry_id in enumerate((FIRST, SECOND)):
         opened.send(share((0, 64), round_number=number))
-        memory.results[0][:] = memory.sums[0] / 64
+        memory.results[0][:] = memory.own_sum / 64
         (applied,) = opened.send(Apply(entry_id, 0, 0))
         gradient, _ = gradient_of(job, state, number, 0, 64)
         after = new_state(job)
@@ -247,7 +247,7 @@ def test_exact_shares_and_extensions_equal_round_sum_in_any_order(spec: JobSpec)
         assert in_process.state().tobytes() == state.tobytes()
         reports = in_process.send(share((112, 16), (64, 8)), share((72, 40), extends=True))
         expected, partial = gradient_of(job, state, 1, 64, 64)
-        assert in_process.memory.sums[0].tobytes() == expected.tobytes()
+        assert in_process.memory.own_sum.tobytes() == expected.tobytes()
         first, second = only(reports, Computed)
         assert first.metric_sums.loss_sum + second.metric_sums.loss_sum == partial.loss_sum
         in_process.close()
@@ -282,7 +282,7 @@ def test_worker_reports_its_data_and_startup_stages(
             assert recorder.stages == ["loading", "compiling", "ready"]
             assert worker.memory.layout == layout_of(spec)
             elements = worker.memory.layout.gradient.elements
-            assert worker.memory.sums[0].size == elements
+            assert worker.memory.own_sum.size == elements
             assert [result.size for result in worker.memory.results] == [elements] * 8
             expected = new_state(job)
             job.initial_state(expected)

@@ -26,16 +26,12 @@ REQUESTS: list[messages.Request] = [
     messages.TrainSegment(2, 1, 12, 1000),
     messages.ReopenJob(SPEC, b"/\xff", (messages.DeviceLost(4, "assert"),)),
     messages.Adopt(StateDigest(b"s" * 16)),
-    messages.BeginSpeculation(1, 12, 7, (0, 2), UnitRun(3, 4), 1),
-    messages.BucketArrived(1, 3),
 ]
 REPORTS: list[messages.Report] = [
     messages.Started("/usr/bin/python3", "0.2.0 (1f2e3d4c)"),
     messages.StageReached(messages.Stage.COMPILING),
     messages.DataProbed(ContentDigest(b"d" * 16), 10, 2),
-    messages.JobOpened(
-        (16, 32), ElementKind.INT64, 96, StateDigest(b"s" * 16), 25.5, 3.5, True, (1, 0)
-    ),
+    messages.JobOpened((16, 32), ElementKind.INT64, 96, StateDigest(b"s" * 16), 25.5, 3.5),
     messages.SnapshotSaved(StateDigest(b"s" * 16)),
     messages.DataRefused("no data", "get some"),
     messages.BucketReady(EntryIndex(1), BALLOT, 2),
@@ -43,7 +39,6 @@ REPORTS: list[messages.Report] = [
     messages.Applied(EntryId(b"e" * 16), StateDigest(b"s" * 16)),
     messages.Failed("KeyError: 1", "trace"),
     messages.DeviceLost(None, "assert"),
-    messages.SpeculationReport(((5, 6), (12, 3)), is_kept=True),
 ]
 
 

@@ -287,26 +287,26 @@ def test_replacement_worker_resumes_from_a_snapshot_in_shared_memory_of_dead_one
             memory = worker.memory
             compute(worker, 0)
             await recorder.until(lambda: recorder.computed)
-            memory.results[2][:] = memory.sums[0]
+            memory.results[2][:] = memory.own_sum
             recorder.reports.clear()
             worker.send(Apply(entry, 0, 2))
             compute(worker, 0)
             await recorder.until(lambda: recorder.computed)
-            state, own = await saved_snapshot(worker, recorder), memory.sums[0].tobytes()
+            state, own = await saved_snapshot(worker, recorder), memory.own_sum.tobytes()
             os.kill(worker.pid, signal.SIGKILL)
             await recorder.until(lambda: recorder.losses)
             fixed = memory.fixed_cost.units
             second = await Worker.start(JobId("job-1"), recorder, memory)
             try:
                 await second.resume(spec)
-                assert memory.sums[0].tobytes() == own
+                assert memory.own_sum.tobytes() == own
                 assert memory.fixed_cost.units == fixed > 0
                 assert recorder.all(Applied) == [Applied(entry, state.state)]
                 second.send(Adopt(state.state), state)
-                memory.sums[0][:] = 0
+                memory.own_sum[:] = 0
                 compute(second, 0)
                 await recorder.until(lambda: len(recorder.computed) == 2)
-                assert memory.sums[0].tobytes() == own
+                assert memory.own_sum.tobytes() == own
                 first, again = recorder.computed
                 assert first.metric_sums == again.metric_sums
             finally:

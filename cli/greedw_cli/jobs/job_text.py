@@ -193,21 +193,7 @@ def skipped_text(job: JobDetails) -> str:
     return f"skipped {' and '.join(counts)}; see greedw jobs audit {job.id}" if counts else ""
 
 
-def waste_text(job: JobDetails) -> str:
-    """Return the warning that more machines do not help a job of local SGD; empty if they do."""
-    if (found := job.efficiency) is None or not (found.wasteful or found.fallen_back):
-        return ""
-    noise_scale = formatting.plural(max(round(found.noise_scale), 1), "sample")
-    advice = "Use a smaller batch, or train without local SGD"
-    if found.fallen_back:
-        advice = "Until that grows, greedw trains on the fastest one. To use all, lower the batch"
-    return (
-        f"more machines do not help at a batch of {found.batch:,} (the job's gradient noise "
-        f"scale is about {noise_scale}). {advice}"
-    )
-
-
 def warnings_of(job: JobDetails) -> list[str]:
-    """Return a job's warnings about skipped and wasted work, without those in ``job.reason``."""
+    """Return a job's warnings about skipped work, without those in ``job.reason``."""
     causes = [skip.text for skip in job.skips if skip.cause not in job.reason]
-    return [*causes, *filter(None, [skipped_text(job), waste_text(job)])]
+    return [*causes, *filter(None, [skipped_text(job)])]

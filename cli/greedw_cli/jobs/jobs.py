@@ -207,8 +207,11 @@ def submit_and_follow(
         raise typer.Exit(Exit.INTERRUPTED) from None
 
 
-def reply_lines(reply: SubmissionReply) -> list[str]:
-    """Describe a new job's data, its checkpoint, and the chosen or recommended mode."""
+def reply_lines(reply: SubmissionReply, *, is_auto: bool = False) -> list[str]:
+    """Describe a new job's data, its checkpoint, and the chosen or recommended mode.
+
+    ``is_auto`` is whether the user has given ``--local-steps auto``.
+    """
     lines = list(reply.data_description)
     if isinstance(reply, ResumeReply):
         age_s = max(0, int(time.time() - reply.checkpoint_written_s))
@@ -218,7 +221,7 @@ def reply_lines(reply: SubmissionReply) -> list[str]:
         )
         lines += [f"warning: {warning}" for warning in reply.warnings]
     if reply.mode_choice is not None:
-        lines += choice_lines(reply.mode_choice)
+        lines += choice_lines(reply.mode_choice, is_auto=is_auto)
     elif speedup := reply.fastest_speedup:
         lines.append(
             f"With --fastest, this job would take its steps about {speedup:.1f} times as fast."
@@ -230,7 +233,8 @@ def _report_submission(
     client: ControlClient, call: _JobCall, reply: SubmissionReply
 ) -> SubmissionReply:
     """Print the notes and warnings about a new job, and add its queue position to the reply."""
-    for line in reply_lines(reply):
+    is_auto = isinstance(call, SubmitTraining) and call.request.local_steps == 0
+    for line in reply_lines(reply, is_auto=is_auto):
         print_stderr(line)
     try:
         known = read_status(client)

@@ -1,7 +1,4 @@
-"""Notices about members that load a job after its submission: late joiners, and queued jobs.
-
-The warning that more machines do not help a job also arises after its submission.
-"""
+"""Notices about members that load a job after its submission: late joiners, and queued jobs."""
 
 import contextlib
 import time
@@ -9,7 +6,6 @@ from collections.abc import Callable
 from typing import Final
 
 from greedw_cli.console import print_stderr
-from greedw_cli.jobs.job_text import waste_text
 from greedw_cli.jobs.time_text import machines_text
 from greedw_cli.status_details import JobDetails
 from greedw_p2p.errors import DaemonError
@@ -24,7 +20,6 @@ class MemberNotices:
     def __init__(self) -> None:
         self._known: set[str] | None = None
         self._progress = self._mode = ""
-        self._warned_fallbacks: set[bool] = set()
         self._next_poll_s = 0.0
 
     def print_warnings(self, job: JobDetails) -> None:
@@ -42,11 +37,7 @@ class MemberNotices:
             print_stderr(text)
 
     def print_waste(self, job: JobDetails) -> None:
-        """Warn once that more machines do not help the job, and once that it has fallen back."""
-        is_fallen_back = job.efficiency is not None and job.efficiency.fallen_back
-        if is_fallen_back not in self._warned_fallbacks and (text := waste_text(job)):
-            self._warned_fallbacks |= {False, is_fallen_back}
-            print_stderr(f"warning: {text}")
+        """Do nothing: no job has an estimate of its statistical efficiency."""
 
     def poll(self, status: Callable[[], JobDetails | None]) -> None:
         """Print new warnings and the progress of installations, at most once per interval."""
@@ -57,7 +48,6 @@ class MemberNotices:
             if (job := status()) is not None:
                 self.print_warnings(job)
                 self.print_mode(job)
-                self.print_waste(job)
                 if INSTALLING in job.reason and job.reason != self._progress:
                     print_stderr(f"note: {job.reason}")
                 self._progress = job.reason

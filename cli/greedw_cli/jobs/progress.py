@@ -272,7 +272,6 @@ def follow(
                     has_trained = job.newest_round > job.first_round
                     reporter.print_lines(devices.due(members, has_trained=has_trained))
                 reporter.print_lines(output.drain() if has_ended else output.read_new())
-            notices.print_waste(job)
             for warning in warnings.due(job, now_s, has_ended=has_ended):
                 print_stderr(f"warning: {warning}")
             reporter.show(job, meter, now_s)

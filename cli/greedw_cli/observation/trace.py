@@ -111,8 +111,8 @@ def summary(nodes: Sequence[NodeTrace]) -> dict[str, Any]:
     """Return the median times in milliseconds and the compute/communication overlap.
 
     ``round_ms`` is the time between the starts of consecutive rounds. ``compute_ms`` is a round's
-    longest compute time, including speculative work before the round started. ``early`` is the
-    fraction of bytes that arrived while a node was still computing.
+    longest compute time. ``early`` is the fraction of bytes that arrived while a node was still
+    computing.
     """
     starts: dict[int, int] = {}
     compute_end_us: dict[int, int] = {}

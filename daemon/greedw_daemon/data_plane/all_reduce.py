@@ -19,7 +19,7 @@ from greedw_daemon.data_plane.attempt_spec import (
     checked_vector,
 )
 from greedw_daemon.data_plane.links import BulkLink, FrameVerdict, LinkKey
-from greedw_daemon.data_plane.stripe import BucketTracker, StripeMemory, StripeReduce
+from greedw_daemon.data_plane.stripe import StripeMemory, StripeReduce
 from greedw_daemon.data_plane.traced import TracedStripe
 from greedw_daemon.events.spans import SpanRecorder
 from greedw_daemon.system.clock import monotonic_us
@@ -48,7 +48,6 @@ class AllReduce:
         check_not_suspended: Callable[[], bool],
         on_finished: Callable[["AllReduce", AttemptFinished], None],
         on_fault: Callable[["AllReduce", StripeReduce, BulkLink | None, PeerError], None],
-        on_bucket: Callable[[int], None] | None = None,
     ) -> None:
         elements = spec.layout.elements
         own = checked_vector(regions.own, elements)
@@ -63,9 +62,8 @@ class AllReduce:
         self._on_fault = on_fault
         own_bytes, result_bytes = bytes_of(own), bytes_of(result)
         self._hash = ContentHash(result_bytes, chunks.parts)
-        bucket_tracker = None if on_bucket is None else BucketTracker(spec.layout, on_bucket)
         memories = [
-            StripeMemory(own, own_bytes, result, result_bytes, stripe_slots, digest, bucket_tracker)
+            StripeMemory(own, own_bytes, result, result_bytes, stripe_slots, digest)
             for stripe_slots, digest in zip(slots.of(spec, chunks), self._hash.stripes, strict=True)
         ]
         # A separate class avoids a per-chunk check while tracing is off.

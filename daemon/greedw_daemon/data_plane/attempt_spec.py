@@ -172,9 +172,9 @@ class StripeChunks(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, layout: BucketLayout, part: StripePart, chunk_bytes: int) -> "StripeChunks":
         """Split a stripe's part of the gradient into chunks."""
-        spans, bucket_positions = part.chunks(chunk_bytes), layout.send_positions
-        send_positions = [bucket_positions[span.bucket] for span in spans]
-        ready_chunks = tuple(bisect_right(send_positions, place) for place in bucket_positions)
+        spans = part.chunks(chunk_bytes)
+        buckets = [span.bucket for span in spans]
+        ready_chunks = tuple(bisect_right(buckets, bucket) for bucket in layout.send_order)
         chunk_elements_max = max((span.stop - span.start for span in spans), default=0)
         return cls(spans, ChunkHeads(spans), ready_chunks, chunk_elements_max)
 

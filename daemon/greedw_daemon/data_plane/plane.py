@@ -123,17 +123,8 @@ class DataPlane:
         """Abort any running attempt, so that it stops using the memory of the next attempt."""
         self._abort()
 
-    def begin(
-        self,
-        spec: AttemptSpec,
-        regions: AttemptMemory,
-        on_bucket: Callable[[int], None] | None = None,
-    ) -> None:
-        """Start an attempt, which must be newer than all previous ones of its lineage.
-
-        ``on_bucket`` is called for each result bucket that is complete on this node
-        (``BucketTracker``).
-        """
+    def begin(self, spec: AttemptSpec, regions: AttemptMemory) -> None:
+        """Start an attempt, which must be newer than all previous ones of its lineage."""
         if self._is_closing:
             return
         assert spec.me == self._me
@@ -154,7 +145,6 @@ class DataPlane:
             check_not_suspended=self._check_not_suspended,
             on_finished=self._handle_finished,
             on_fault=self._handle_fault,
-            on_bucket=on_bucket,
         )
         self._assign_links(self._running)
         self._retry_held_frames()

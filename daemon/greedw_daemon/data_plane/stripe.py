@@ -13,7 +13,7 @@ of them opens the stream (``StripeSpec``), and the other replies on the same con
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final, Protocol
 
 import msgspec
@@ -49,7 +49,7 @@ from greedw_p2p.kernels.summation import sum_integer_slots, sum_slots
 from greedw_p2p.reduction import attempt
 from greedw_p2p.reduction.attempt import AttemptPhase, StripeAttempt, StripeShape
 from greedw_p2p.reduction.content import StripeHash
-from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout, ChunkSpan, ElementKind
+from greedw_p2p.reduction.layout import ELEMENT_BYTES, ChunkSpan, ElementKind
 from greedw_p2p.reduction.parts import MetricSums, SumMetadata
 from greedw_p2p.reduction.sparse_chunks import decode_sparse, encode_sparse, is_sparse_size
 from greedw_p2p.wire.codec import encode
@@ -62,25 +62,6 @@ from greedw_p2p.wire.messages import (
     ResultSummary,
     StreamOpen,
 )
-
-
-class BucketTracker:
-    """Counts the final elements of each result bucket and reports completed buckets.
-
-    A reported bucket is not written again in this attempt. Its bytes are verified against the
-    root's digest only when the attempt finishes.
-    """
-
-    def __init__(self, layout: BucketLayout, on_bucket: Callable[[int], None]) -> None:
-        self._missing_elements = list(layout.buckets)
-        self._on_bucket: Final = on_bucket
-
-    def record_chunk(self, chunk: ChunkSpan) -> None:
-        """Count a complete result chunk from any stripe."""
-        self._missing_elements[chunk.bucket] -= chunk.stop - chunk.start
-        if not self._missing_elements[chunk.bucket]:
-            self._on_bucket(chunk.bucket)
-
 
 _NO_BODY: Final = memoryview(b"")
 _RESULT_ARRIVED: Final = attempt.ResultChunkArrived()
@@ -117,8 +98,7 @@ class StripeMemory(msgspec.Struct, frozen=True):
     """A stripe's buffers: the local gradients, the result, and the receive slots.
 
     ``slots`` has the shape (children, slots, elements). ``digest`` hashes the stripe's part of the
-    result. ``bucket_tracker`` is shared by all stripes, and is None unless the caller requested
-    bucket notifications.
+    result.
     """
 
     own: Vector
@@ -127,7 +107,6 @@ class StripeMemory(msgspec.Struct, frozen=True):
     result_bytes: memoryview
     slots: NDArray[np.float32]
     digest: StripeHash
-    bucket_tracker: BucketTracker | None
 
 
 class StripeReduce:
@@ -167,7 +146,6 @@ class StripeReduce:
         self._result = memory.result
         self._slots = memory.slots
         self._digest = memory.digest
-        self._bucket_tracker: Final = memory.bucket_tracker
         self._result_bytes = memory.result_bytes
         self._up_bytes = self._result_bytes if self._computes_sum else memory.own_bytes
         self._slots_bytes = bytes_of(memory.slots.reshape(-1))
@@ -530,8 +508,6 @@ class StripeReduce:
         if self.first_result_us is None:
             self.first_result_us = monotonic_us()
         self._digest.advance(span.nbytes)
-        if self._bucket_tracker is not None:
-            self._bucket_tracker.record_chunk(span)
 
     def _notify_if_done(self) -> None:
         """Report completion once the result is complete and sent to all broadcast children."""

@@ -259,12 +259,6 @@ def current_lab_node() -> LabNodeContext | None:
     return LabNodeContext(node, Conditions(Path(path))) if node else None
 
 
-def current_slowdown() -> float:
-    """Return this process's emulated compute slowdown factor; 1 outside a lab."""
-    lab_node = current_lab_node()
-    return 1.0 if lab_node is None else lab_node.slowdown
-
-
 # Cached: both are called thousands of times per second, and the bandwidth rarely changes.
 
 _bucket = lru_cache(TokenBucket)

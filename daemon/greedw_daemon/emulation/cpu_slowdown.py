@@ -71,11 +71,10 @@ class CpuSlowdown:
         """Sleep for the extra time that the slower machine needs for the latest work."""
         self._sleep_for_work(self._take_cpu_ns())
 
-    def delay_apply(self, fraction: float) -> None:
-        """Sleep after applying the given fraction (0 to 1) of a result."""
+    def delay_apply(self) -> None:
+        """Sleep after applying a result."""
         worked_ns = self._take_cpu_ns()
-        apply_ns = self._cost().apply_ns
-        self._sleep_for_work(fraction * apply_ns if apply_ns else worked_ns)
+        self._sleep_for_work(self._cost().apply_ns or worked_ns)
 
     def delay_compute(self) -> None:
         """Sleep for the work done so far in the current computation of samples."""

@@ -12,7 +12,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.replica import OverlappingReplica, Replica, SpeculativeReplica
+from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
 from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
 
@@ -33,10 +33,6 @@ def with_slowdown(
     """
     slowdown = CpuSlowdown(lab_node)
     slowdown.load(spec.id, cost)
-    if isinstance(replica, SpeculativeReplica):
-        return SlowSpeculativeReplica(replica, slowdown, spec)
-    if isinstance(replica, OverlappingReplica):
-        return SlowOverlappingReplica(replica, slowdown, spec)
     return SlowReplica(replica, slowdown, spec)
 
 
@@ -104,9 +100,14 @@ class SlowReplica:
         ready: Callable[[int], None],
     ) -> MetricSums:
         """Compute a piece; report each bucket as ready when the slower machine would."""
+
+        def delayed_ready(bucket: int) -> None:
+            self._slowdown.delay_compute()
+            ready(bucket)
+
         self._slowdown.begin_samples(count)
         metrics = self._replica.compute(
-            round_number, start, count, gradient=gradient, ready=self._delayed(ready)
+            round_number, start, count, gradient=gradient, ready=delayed_ready
         )
         self._slowdown.end_samples()
         return metrics
@@ -115,7 +116,7 @@ class SlowReplica:
         """Advance the state by a round's result."""
         self._slowdown.begin()
         self._replica.apply(round_number, result)
-        self._slowdown.delay_apply(1.0)
+        self._slowdown.delay_apply()
 
     def train(self, round_number: int) -> MetricSums:
         """Compute and apply a whole round."""
@@ -124,7 +125,7 @@ class SlowReplica:
         metrics = self._replica.train(round_number)
         self._slowdown.end_samples()
         if metrics.is_usable:
-            self._slowdown.delay_apply(1.0)
+            self._slowdown.delay_apply()
         return metrics
 
     def evaluate(self, start: int, count: int) -> MetricSums:
@@ -140,64 +141,3 @@ class SlowReplica:
         stop = start + count
         for first in range(start, stop, self._evaluation_batch_size):
             yield first, min(self._evaluation_batch_size, stop - first)
-
-    def _delayed(self, callback: Callable[[int], None]) -> Callable[[int], None]:
-        """Wrap a bucket callback so that it first sleeps for the work done so far."""
-
-        def delayed_callback(bucket: int) -> None:
-            self._slowdown.delay_compute()
-            callback(bucket)
-
-        return delayed_callback
-
-
-class SlowOverlappingReplica(SlowReplica):
-    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.replica.OverlappingReplica`."""
-
-    def __init__(self, replica: OverlappingReplica, slowdown: CpuSlowdown, spec: JobSpec) -> None:
-        """Throttle a replica that is already compiled."""
-        super().__init__(replica, slowdown, spec)
-        self.begin_overlap: Final = replica.begin_overlap
-
-
-class SlowSpeculativeReplica(SlowReplica):
-    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.replica.SpeculativeReplica`."""
-
-    def __init__(self, replica: SpeculativeReplica, slowdown: CpuSlowdown, spec: JobSpec) -> None:
-        """Throttle a replica that is already compiled."""
-        super().__init__(replica, slowdown, spec)
-        self._speculative = replica
-
-    def apply_bucket(self, round_number: int, result: Gradient, bucket: int) -> None:
-        """Write one bucket of the next state; this may be called during ``compute_ahead``."""
-        self._slowdown.begin()
-        self._speculative.apply_bucket(round_number, result, bucket)
-        layout = self.layout.gradient
-        self._slowdown.delay_apply(layout.buckets[bucket] / layout.elements)
-
-    def compute_ahead(
-        self,
-        round_number: int,
-        start: int,
-        count: int,
-        *,
-        gradient: Gradient,
-        ready: Callable[[int], None],
-        needs: Callable[[int], None],
-    ) -> MetricSums:
-        """Compute on the next state; request each bucket only when the slower machine would."""
-        self._slowdown.begin_samples(count)
-        metrics = self._speculative.compute_ahead(
-            round_number,
-            start,
-            count,
-            gradient=gradient,
-            ready=self._delayed(ready),
-            needs=self._delayed(needs),
-        )
-        self._slowdown.end_samples()
-        return metrics
-
-    def advance(self) -> None:
-        """Make the next state the current one."""
-        self._speculative.advance()

@@ -36,9 +36,8 @@ class SpanKind(IntEnum):
     """From the first to the last byte of a chunk received from ``peer``."""
     RECEIVE_RESULT = 8
     COMPUTE_SPECULATIVE = 9
-    """Speculative work: a worker applied a result and computed part of its next share early."""
     COMPUTE_DISCARDED = 10
-    """Speculative work that was discarded because different work was requested."""
+    """These two are reserved: commands also read the traces of daemons up to release 0.4.0."""
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):

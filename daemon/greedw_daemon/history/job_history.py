@@ -8,7 +8,6 @@ import asyncio
 from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import dropwhile
 from pathlib import Path
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,7 +16,6 @@ from greedw_daemon.history.job_timer import JobTimer, timing_of
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
-from greedw_p2p.description.program_settings import DIGEST_LAYOUT
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, StateDirError
@@ -34,11 +32,7 @@ from greedw_p2p.log.history import (
 )
 from greedw_p2p.node.reporting.report import job_status
 from greedw_p2p.node.status import JobStage, JobStatus, JobTiming
-from greedw_p2p.plan.goodput import ASSUMED_NOISE_BATCHES
 from greedw_p2p.wire.messages import GetHistory, HistoryUpdate
-
-_LENGTH_RATIO_MAX: Final = 2
-"""A job counts as much shorter than another if the other has over this multiple of its samples."""
 
 log = get_logger()
 
@@ -204,24 +198,6 @@ class JobHistoryStore:
         known = (*self._records.values(), *records)
         return max((r.state.next_round for r in known if r.state.spec.id == job), default=0)
 
-    def noise_scale_of(self, spec: JobSpec) -> float | None:
-        """Return the gradient noise scale, in samples, of an earlier job with this model and data.
-
-        The noise scale grows during training, so the job of the most similar length is used. A much
-        shorter job gives only a lower bound, and is ignored if that is below the default
-        assumption: a short test must not rule out local SGD for the real run.
-        """
-        samples = spec.samples_between(0, spec.rounds)
-        assumed = ASSUMED_NOISE_BATCHES * spec.batch
-        by_distance: dict[float, float] = {}
-        for job in (record.state for record in self._records.values()):
-            if job.noise_scale is None or not _trains_the_same(job.spec, spec):
-                continue
-            ratio = samples / job.spec.samples_between(0, job.next_round)
-            if ratio <= _LENGTH_RATIO_MAX or job.noise_scale >= assumed:
-                by_distance[max(ratio, 1 / ratio)] = job.noise_scale
-        return by_distance[min(by_distance)] if by_distance else None
-
     async def _write(self) -> None:
         try:
             while self._is_dirty:
@@ -251,26 +227,6 @@ def stored_status_entries(state_dir: Path) -> list[JobStatus]:
     except StateDirError:
         return []
     return [] if history is None else list(map(_status_entry, history.jobs))
-
-
-def _trains_the_same(one: JobSpec, other: JobSpec) -> bool:
-    """Return whether two jobs have the same arrays, frozen weights and training data.
-
-    A program's digest is no criterion, because it changes with a script's learning rate.
-    """
-    first, second = (None if s.program is None else s.program.findings for s in (one, other))
-    if first is None or second is None:
-        return (one.kind, one.data_digest) == (other.kind, other.data_digest)
-    (arrays, samples, frozen), (other_arrays, other_samples, other_frozen) = (
-        DIGEST_LAYOUT.unpack(spec.data_digest) for spec in (one, other)
-    )
-    if (arrays, frozen) != (other_arrays, other_frozen):
-        return False
-    if 0 < first.train.count == second.train.count:  # the count depends on the time to read
-        return first.train == second.train
-    # A script's checksum includes its sample order, and its loader may drop a short batch.
-    is_same_size = abs(one.samples - other.samples) < max(one.batch, other.batch)
-    return is_same_size and (samples == other_samples or None not in (one.script, other.script))
 
 
 def _has_ended(record: JobRecord) -> bool:

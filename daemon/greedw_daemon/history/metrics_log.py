@@ -58,7 +58,7 @@ class RoundMetrics(msgspec.Struct, frozen=True, omit_defaults=True, tag="round",
     ``round`` counts from 1, ``epoch`` is the fractional number of completed epochs, and ``time`` is
     Unix time in seconds on this node's clock. ``weight`` and ``skipped`` are defined as in
     ``MetricSums`` and are omitted if they are 0. ``learning_rate`` is None for a program with
-    ``optimizer()``. ``noise_scale`` is ``JobState.noise_scale``, and is omitted if it is unknown.
+    ``optimizer()``.
     """
 
     time: float
@@ -70,7 +70,6 @@ class RoundMetrics(msgspec.Struct, frozen=True, omit_defaults=True, tag="round",
     nodes: int
     weight: float | None = None
     skipped: int = 0
-    noise_scale: float | None = None
 
 
 class RankingMetrics(msgspec.Struct, frozen=True, tag="round", tag_field="event"):
@@ -244,7 +243,7 @@ def _entry_lines(entry: Entry, time_s: float, previous_commit_s: float) -> list[
     if is_pagerank(spec.kind):
         return [RankingMetrics(time_s, rounds_done, outcome.samples, loss, nodes)]
     learning_rate = _learning_rate(spec, rounds_done - 1)
-    optional = outcome.weight or None, outcome.skipped, job.noise_scale
+    optional = outcome.weight or None, outcome.skipped
     return [
         RoundMetrics(
             time_s, rounds_done, epoch, outcome.samples, loss, learning_rate, nodes, *optional

@@ -42,7 +42,7 @@ from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
 from greedw_p2p.executor.reports import Report, Stage, StageReached
-from greedw_p2p.executor.requests import BeginSpeculation, Request
+from greedw_p2p.executor.requests import Request
 from greedw_p2p.ids import NO_STATE, ContentDigest, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo
 from greedw_p2p.log.entry import EntryKind
@@ -426,9 +426,6 @@ class ActiveJob:
         worker = self._worker
         if worker is None:
             return  # the job is being stopped
-        if isinstance(request, BeginSpeculation) and worker.is_contended():
-            self.dispatch(ev.SpeculationSkipped(request.ticket))
-            return
         if self._recorder.is_recording:
             self._tracer.on_request(request)
         worker.send(request, self._snapshots.attachment_of(request))
@@ -437,13 +434,8 @@ class ActiveJob:
         """Join the all-reduce, using this job's shared memory as its buffers."""
         context, memory = self._context, self._require_memory()
         attempt_spec = build_attempt_spec(effect.attempt, context.me, memory.layout.gradient)
-        regions = AttemptMemory(memory.sums[effect.own_vector], memory.results[effect.region])
-        context.data_plane.begin(
-            attempt_spec, regions, self._result_arrived if effect.reports_buckets else None
-        )
-
-    def _result_arrived(self, bucket: int) -> None:
-        self.dispatch(ev.ResultBucket(bucket))
+        regions = AttemptMemory(memory.own_sum, memory.results[effect.region])
+        context.data_plane.begin(attempt_spec, regions)
 
     def _close_share(self) -> None:
         """Stop peers from stealing units of the share. Their requests are still answered."""
@@ -693,7 +685,7 @@ class ActiveJob:
     def _notify_opened(self, spec: JobSpec, worker: Worker) -> None:
         memory, self.device = self._require_memory(), worker.device
         self.rounding_signature = worker.rounding_signature
-        properties = memory.can_speculate, memory.step_time.step_us, self.rounding_signature
+        properties = memory.step_time.step_us, self.rounding_signature
         self.dispatch(ev.Opened(spec, len(memory.results), *properties))
 
     async def _localize_spec(self, spec: JobSpec) -> JobSpec:

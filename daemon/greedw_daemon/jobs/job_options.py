@@ -111,8 +111,9 @@ class JobOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         Annotated[int, Meta(ge=0, le=LOCAL_STEPS_MAX)] | None,
         JobOption(
             "Local SGD, for slow links: each node takes N optimizer steps per round, "
-            "and --batch is per node and step. auto: the fastest number. See also "
-            "--fastest.",
+            "and --batch is per node and step. auto: the nodes divide each batch, "
+            "and average after at most 20 steps, if that is clearly faster than exact training. "
+            "Only --fastest also allows compression.",
             metavar="N|auto",
             zero_word="auto",
         ),

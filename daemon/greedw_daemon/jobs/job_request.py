@@ -25,7 +25,6 @@ from greedw_p2p.description.kinds import (
     training_kinds,
 )
 from greedw_p2p.description.mode import (
-    LOCAL_STEPS_MAX,
     MICRO_BATCH_MAX,
     ExecutionMode,
     LocalSgd,
@@ -63,7 +62,6 @@ from greedw_p2p.errors import DaemonError, Exit, JobError
 from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, JobIdField, NodeId
 from greedw_p2p.jobs.job import DataSetInfo, GraphOptions
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
-from greedw_p2p.reduction.parts import NOISE_UNIT
 
 STEP_UNITS_MIN: Final = 16
 """Number of work units in a program's step, if it has enough samples. Batches for one machine are
@@ -110,11 +108,9 @@ class JobRequest(JobOptions, frozen=True):
     members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = 1
     """Number of participants. Set by the daemon for local SGD."""
 
-    overlap_steps: Annotated[int, msgspec.Meta(ge=0, le=LOCAL_STEPS_MAX)] = 0
-    """Local steps that a node takes during an all-reduce. Tests set it with ``local_steps``."""
-
-    fallback_noise: Annotated[int, msgspec.Meta(ge=0, le=NOISE_UNIT)] = 0
-    """``LocalSgd.fallback_noise``. Tests set it with ``local_steps``."""
+    overlap_steps: int = 0
+    fallback_noise: int = 0
+    """These two are ignored. Commands up to release 0.4.0 may send them."""
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
@@ -306,7 +302,7 @@ class JobRequest(JobOptions, frozen=True):
         if self.local_steps:
             check_round_size(spec, self.local_steps, self.members)
             steps = self.local_steps * self.members
-            local = LocalSgd(steps, self.members, self.overlap_steps, self.fallback_noise)
+            local = LocalSgd(steps, self.members)
             spec = with_chosen_mode(spec, spec.mode.reduction, local, is_local=True)
         length = spec.optimizer_steps if self.fastest else spec.rounds
         if self.warmup_rounds is not None and self.warmup_rounds >= length:
@@ -337,10 +333,11 @@ class JobRequest(JobOptions, frozen=True):
             findings and (findings.script or findings.has_flexible_micro_batch)
         )
         may_join = self.fastest and has_fixed_passes and self.micro_batch is None
+        warmup_rounds = 0 if self.fastest else self.warmup_rounds or 0
         choice = OpenChoice(
             may_quantize=self.fastest and self.reduction is None,
-            has_whole_local_steps=may_join and self.batch is not None,
-            rounds_min=0 if self.fastest else (self.warmup_rounds or 0) + 1,
+            has_whole_local_steps=may_join and self.batch is not None and bool(self.local_steps),
+            rounds_min=0 if self.local_steps is None else warmup_rounds + 1,
         )
         return ExecutionMode(
             reduction=self.reduction or Reduction.FLOAT32,

@@ -7,9 +7,8 @@ from greedw_p2p.executor.reports import (
     Computed,
     Report,
     SegmentTrained,
-    SpeculationReport,
 )
-from greedw_p2p.executor.requests import Apply, Compute, Evaluate, Request
+from greedw_p2p.executor.requests import Apply, Request
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import BeginAttempt, FetchResult
 from greedw_p2p.node.events import AttemptFinished
@@ -21,7 +20,7 @@ class JobTracer:
     def __init__(self, recorder: SpanRecorder) -> None:
         self._recorder = recorder
         self._attempt: BeginAttempt | None = None
-        self._started_us = self._requested_us = 0
+        self._started_us = 0
         self._apply_started_us: int | None = None
         self._fetch_started_us: int | None = None
 
@@ -65,12 +64,9 @@ class JobTracer:
             self._recorder.add(SpanKind.ROUND, self._fetch_started_us, request.index)
 
     def on_request(self, request: Request) -> None:
-        """Record the time of a request to the worker."""
-        if isinstance(request, Compute | Evaluate):
-            self._requested_us = monotonic_us()
-        elif isinstance(request, Apply):
-            # A result that was applied bucket by bucket is in the speculative round's spans.
-            self._apply_started_us = None if request.speculation_ticket else monotonic_us()
+        """Record when the worker is asked to apply a result."""
+        if isinstance(request, Apply):
+            self._apply_started_us = monotonic_us()
 
     def on_applied(self) -> None:
         """Record the span of applying a result."""
@@ -83,19 +79,13 @@ class JobTracer:
             case BucketReady(bucket=bucket):
                 self._recorder.add(SpanKind.BUCKET, monotonic_us(), self._index, part=bucket)
             case Computed(compute_us=compute_us):
-                # Speculative work done before the request has its own spans.
-                started_us = max(monotonic_us() - compute_us, self._requested_us)
+                started_us = monotonic_us() - compute_us
                 self._recorder.add(SpanKind.COMPUTE, started_us, self._index)
             case SegmentTrained(rounds=rounds, compute_us=compute_us) if rounds:
                 # The segment may have started while the other members fetched the previous state.
                 started_us = monotonic_us() - compute_us
                 self._recorder.add(SpanKind.COMPUTE, started_us, self._index, part=rounds)
                 self._recorder.add(SpanKind.ROUND, self._started_us, self._index)
-            case SpeculationReport(intervals, is_kept):
-                activity = SpanKind.COMPUTE_SPECULATIVE if is_kept else SpanKind.COMPUTE_DISCARDED
-                for start_us, length_us in intervals:
-                    until_us = start_us + length_us
-                    self._recorder.add(activity, start_us, self._index, until_us=until_us)
             case _:
                 pass
 

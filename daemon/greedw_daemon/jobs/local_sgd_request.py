@@ -67,7 +67,6 @@ def with_resized_rounds(spec: JobSpec, steps: int, members: int) -> JobSpec:
     epoch, rounds = divmod(spec.first_round, spec.rounds_per_epoch)
     target, completed_steps = steps * members, rounds * spec.mode.local.round_steps
     size = _nearest_divisor(completed_steps, target) if completed_steps else target
-    # The overlap and the fallback were chosen for the earlier round size.
     local = LocalSgd(size, members, scales_own_optimizer=spec.mode.local.scales_own_optimizer)
     resized = msgspec.structs.replace(spec, first_round=0).with_mode(local=local)
     if spec.steps:

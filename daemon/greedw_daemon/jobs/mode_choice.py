@@ -18,6 +18,9 @@ RECOMMENDED_SPEEDUP_MIN: Final = 1.2
 class ModeChoice(msgspec.Struct, frozen=True):
     """The execution mode chosen for a job, and the estimates behind the choice.
 
+    ``samples_factor``, ``is_noise_measured``, ``overlap_steps`` and ``fallback_noise`` are released
+    JSON keys that always have their defaults.
+
     Attributes:
         best: the chosen mode.
         steps: the local steps per member and round that local SGD would use.
@@ -26,13 +29,9 @@ class ModeChoice(msgspec.Struct, frozen=True):
         takes_ms: each possible mode's time for the progress of one step on one machine.
         fastest: the machine that would train in single-node mode.
         round_ms: the duration of a round in the chosen mode.
-        samples_factor: the samples that the chosen mode needs for a loss, relative to one machine.
-        is_noise_measured: whether that factor rests on a measured gradient noise scale.
         reduction: the number format of the chosen mode's all-reduce.
-        overlap_steps: the steps that a member takes during the all-reduce.
         speedup: the chosen mode's speed relative to the job without the choice.
         obstacle: the reason why local SGD is not possible, or empty.
-        fallback_noise: the job's ``LocalSgd.fallback_noise``.
         is_forecast: whether the job is queued, so that its mode is chosen again when it starts.
         rank: the rank of the compressed gradients; 0 without that compression.
     """
@@ -67,13 +66,9 @@ def describe_choice(chosen: ChosenMode, spec: JobSpec, names: Mapping[NodeId, st
         takes_ms={name: found.progress_ns / 1e6 for name, found in modes.items()},
         fastest=names.get(chosen.fastest, chosen.fastest),
         round_ms=mode.round_ns / 1e6,
-        samples_factor=mode.samples_permille / 1_000,
-        is_noise_measured=chosen.is_noise_measured,
         reduction=Reduction.INT8 if mode.is_int8 else spec.mode.reduction,
-        overlap_steps=mode.overlap_steps,
         speedup=_speedup(chosen),
         obstacle=_cluster_obstacle(spec, chosen) or local_sgd_obstacle(spec, chosen.members),
-        fallback_noise=mode.fallback_noise,
         rank=mode.rank,
     )
 

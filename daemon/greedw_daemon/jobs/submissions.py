@@ -306,18 +306,8 @@ class JobSubmitter:
 
         def event(number: int) -> events.Event:
             step_time, device = self._jobs.step_time_of(spec.id), self._jobs.device_of(spec.id)
-            fields = (
-                number,
-                spec,
-                state,
-                step_time,
-                self._jobs.rounding_signature_of(spec.id),
-                device,
-            )
-            noise = self._history.noise_scale_of(spec)
-            return events.SubmitJob(
-                *fields, may_queue, 0 if noise is None else max(round(noise), 1)
-            )
+            signature = self._jobs.rounding_signature_of(spec.id)
+            return events.SubmitJob(number, spec, state, step_time, signature, device, may_queue)
 
         is_proposed = False
         try:

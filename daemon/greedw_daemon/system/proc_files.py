@@ -98,9 +98,9 @@ def same_container_test() -> list[str]:
     return ["test", *network, "-a", *root]
 
 
-def schedstat_path(pid: int | None = None) -> Path:
-    """Return the scheduler statistics of a process's main thread, or else the calling thread."""
-    return _PROC / ("thread-self" if pid is None else str(pid)) / "schedstat"
+def schedstat_path() -> Path:
+    """Return the scheduler statistics of the calling thread."""
+    return _PROC / "thread-self" / "schedstat"
 
 
 def pid_namespace_id() -> str:

@@ -60,7 +60,7 @@ from greedw_p2p.ids import NO_STATE, JobId, StateDigest
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import DataSetInfo, Gradient
 from greedw_p2p.jobs.model_labels import pop_cached_labels
-from greedw_p2p.jobs.replica import Replica, SpeculativeReplica
+from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.loading import registry
@@ -185,8 +185,8 @@ class JobLoader:
         memory = SharedMemory.allocate(descriptor, replica.layout, labels)
         memory.prefault()
         add, is_finite = self._compile(replica, spec.kind)
-        cost = self._time(replica, spec, memory.sums[0], is_finite)
-        memory.release_sums()
+        cost = self._time(replica, spec, memory.own_sum, is_finite)
+        memory.release_sum()
         # A snapshot lacks the local optimizer's state.
         if request.initialise or spec.mode.local is not None:
             replica.initialize()
@@ -394,17 +394,12 @@ def _opened_report(
     timing: StepTime,
 ) -> JobOpened:
     gradient, state_bytes = replica.layout.gradient, replica.layout.state_bytes
-    sizes, can_speculate = (
-        (gradient.buckets, gradient.kind, state_bytes),
-        isinstance(replica, SpeculativeReplica),
-    )
+    sizes = gradient.buckets, gradient.kind, state_bytes
     costs = cost.fixed_units, cost.apply_units
     return JobOpened(
         *sizes,
         digest,
         *costs,
-        can_speculate,
-        gradient.order,
         warning,
         timing,
         replica.rounding_signature,

@@ -5,11 +5,10 @@ DEVICE PYTHON``. The arguments are two inherited file descriptors, the daemon's 
 resources that the worker may use (``WorkerResources``).
 
 One thread executes requests in order, so an ``Apply`` waits for the preceding ``Compute`` and two
-requests never access the shared memory concurrently. Only a speculative round (``speculation.py``)
-lets other requests run before it ends. A second thread watches the socket and exits the process
-when the daemon closes it, regardless of what the first thread is computing. If C code holds the GIL
-at that time, the kernel kills the process if the daemon has died, and otherwise the daemon sends
-SIGKILL.
+requests never access the shared memory concurrently. A second thread watches the socket and exits
+the process when the daemon closes it, regardless of what the first thread is computing. If C code
+holds the GIL at that time, the kernel kills the process if the daemon has died, and otherwise the
+daemon sends SIGKILL.
 
 The worker's startup time delays every job, so the worker does not import asyncio, and imports numba
 only when a job needs it.
@@ -39,8 +38,6 @@ from greedw_daemon.worker.messages import (
     Adopt,
     Applied,
     Apply,
-    BeginSpeculation,
-    BucketArrived,
     CancelComputation,
     ChangeMode,
     Compute,
@@ -63,7 +60,6 @@ from greedw_daemon.worker.messages import (
     Request,
     SaveSnapshot,
     SnapshotSaved,
-    SpeculationReport,
     Stage,
     StageReached,
     Started,
@@ -71,14 +67,11 @@ from greedw_daemon.worker.messages import (
     send_message,
     truncate_text,
 )
-from greedw_daemon.worker.overlap import OverlappedSteps
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.share_computer import ShareComputer, share_report
 from greedw_daemon.worker.solo_trainer import SoloTrainer
-from greedw_daemon.worker.speculation import SpeculationCanceledError, SpeculativeRoundRun
 from greedw_p2p.errors import CheckpointError, DataSetError, GreedwError
 from greedw_p2p.ids import NO_STATE
-from greedw_p2p.jobs.replica import SpeculativeReplica
 from greedw_p2p.programs.device_turn import DEVICE_TURN, POLL_S
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, HeldOutLoss
 from greedw_p2p.snapshot import Snapshot
@@ -161,7 +154,7 @@ def _other_build(resources: WorkerResources) -> str:
 def _serve(runner: "JobRunner") -> None:
     """Execute requests in order until the socket closes or the device is lost.
 
-    Solo training and overlapped local steps run between the requests.
+    Solo training runs between the requests.
     """
     while runner.device_loss is None:
         if DEVICE_TURN.is_held and DEVICE_TURN.is_wanted():
@@ -220,15 +213,12 @@ class JobRunner:
         """Number of committed rounds, as of the newest request. Stored in snapshot headers."""
 
         self._apply_ns = 0
-        self._speculative: SpeculativeRoundRun | None = None
         self._solo: SoloTrainer | None = None
-        self._overlap: OverlappedSteps | None = None
 
     @property
     def has_background_work(self) -> bool:
-        """Whether solo training or overlapped local steps have work to do between requests."""
-        work = self._solo or self._overlap
-        return work is not None and work.has_work
+        """Whether solo training has work to do between requests."""
+        return self._solo is not None and self._solo.has_work
 
     @property
     def device_loss(self) -> DeviceLost | None:
@@ -249,7 +239,7 @@ class JobRunner:
         """
         loss = self.device_loss
         if self._solo is None and loss is not None and loss.round_number is not None:
-            while isinstance(self.inbox.next(), BucketArrived | CancelComputation):
+            while isinstance(self.inbox.next(), CancelComputation):
                 pass
 
     def report_failure(self, error: Exception) -> None:
@@ -273,18 +263,15 @@ class JobRunner:
         self._report(Failed(truncate_text(message), truncate_text(detail), digest), saved)
 
     def step_background(self) -> None:
-        """Advance solo training or the overlapped local steps by one step."""
-        work = self._solo or self._overlap
-        assert work is not None, "there is background work"
-        work.step()
+        """Advance solo training by one step."""
+        assert self._solo is not None, "there is background work"
+        self._solo.step()
 
     def handle(self, request: Request) -> None:
         """Execute one request and send its reports."""
         if isinstance(request, Apply | Adopt | TrainSegment):
             self._initial = None
         self._interrupt_solo(request)
-        if self._overlap is not None and not self._overlap.admit(request):
-            self._end_overlap(is_kept=False)
         match request:
             case Preload():
                 self._loader.preload(request)
@@ -308,11 +295,9 @@ class JobRunner:
                 self._adopt(request)
             case SaveSnapshot():
                 self._save_snapshot(request)
-            case BeginSpeculation():
-                self._speculate(request)
             case TrainSegment():
                 self._start_segment(request)
-            case BucketArrived() | CancelComputation() | FinishSegment() | PassKeptStep():
+            case CancelComputation() | FinishSegment() | PassKeptStep():
                 pass  # the computation that the request refers to has already ended
 
     def _interrupt_solo(self, request: Request) -> None:
@@ -328,25 +313,23 @@ class JobRunner:
             solo.cancel()
             self._solo = None
         elif not (
-            isinstance(request, TrainSegment | SaveSnapshot | BucketArrived)
+            isinstance(request, TrainSegment | SaveSnapshot)
             or (isinstance(request, Adopt) and solo.has_delivered(request.state))
         ):
             self._solo = None
 
     def _start_segment(self, request: TrainSegment) -> None:
-        self._end_speculation(is_kept=False)
         self._rounds_done = request.round_number
         if self._solo is None or not self._solo.can_continue(request):
             opened, state = self._require_share_computer().opened, self._require_state()
             self._solo = None
-            opened.memory.release_sums()
+            opened.memory.release_sum()
             state.save(request.round_number)
             state.restore()
             self._solo = SoloTrainer(opened, state, self._report, request.round_number)
         self._solo.request_segment(request)
 
     def _adopt(self, request: Adopt) -> None:
-        self._end_speculation(is_kept=False)
         snapshot = self.inbox.take_snapshot(request)
         if snapshot is None or snapshot.state != request.state:
             raise RuntimeError(f"the snapshot of the state {request.state.hex()} did not arrive")
@@ -419,16 +402,9 @@ class JobRunner:
         self._report(DataRefused(truncate_text(str(error)), truncate_text(error.hint)))
 
     def _compute(self, request: Compute) -> None:
-        prefix = None if self._overlap is None else self._overlap.prefix_of(request)
-        self._end_overlap(is_kept=True)
-        if self._speculative is not None and self._speculative.is_prefix_of(request):
-            prefix = self._speculative.prefix_of(request)
-        self._end_speculation(is_kept=prefix is not None)
         apply_ns, self._apply_ns = self._apply_ns, 0
         self._restore(request.round_number, request.evaluation)
-        share_computer = self._require_share_computer()
-        if share_computer.compute(request, prefix, apply_ns):
-            self._overlap = OverlappedSteps.after(request, share_computer.opened)
+        self._require_share_computer().compute(request, apply_ns)
 
     def _evaluate(self, request: Evaluate) -> None:
         opened = self._require_share_computer().opened
@@ -441,18 +417,13 @@ class JobRunner:
         opened, state = self._require_share_computer().opened, self._require_state()
         self._restore(request.round_number, request.evaluation)
         if opened.spec.mode.local is not None:
-            opened.memory.release_sums()  # the gradient buffers are idle until the next share ends
+            opened.memory.release_sum()  # the partial sum is idle until the next share ends
         started_ns = opened.run_queue.begin()
         state.begin_change()
-        if self._speculative is not None and self._speculative.has_applied(request):
-            started_ns -= self._speculative.apply_ns
-            self._speculative.commit()
-        else:
-            self._end_speculation(is_kept=False)
-            if opened.spec.mode.rank and not request.includes_share:
-                # Other nodes may have computed the share's samples, so its residual must go.
-                opened.replica.begin_share(0, lambda: None, extends=False)
-            opened.replica.apply(request.round_number, opened.memory.results[request.result])
+        if opened.spec.mode.rank and not request.includes_share:
+            # Other nodes may have computed the share's samples, so its residual must go.
+            opened.replica.begin_share(0, lambda: None, extends=False)
+        opened.replica.apply(request.round_number, opened.memory.results[request.result])
         if request.defers_repair:
             state.commit_unrepaired(request.entry_id)
         else:
@@ -460,7 +431,6 @@ class JobRunner:
         self._rounds_done = request.round_number + 1
         self._apply_ns = opened.run_queue.worked_ns(started_ns)
         if (parameters := self.inbox.take_snapshot(request)) is not None:
-            self._end_overlap(is_kept=False)
             state.repair(parameters)
         published = state.publish() if request.publishes else None
         self._report(Applied(request.entry_id, state.digest), published)
@@ -470,41 +440,6 @@ class JobRunner:
         self._rounds_done = rounds_done
         self._require_state().restore()
         self._require_share_computer().opened.replica.observe(evaluation)
-
-    def _speculate(self, request: BeginSpeculation) -> None:
-        """Start the next round speculatively, and finish it if a matching request arrives."""
-        self._end_speculation(is_kept=False)
-        share_computer = self._require_share_computer()
-        replica, memory = share_computer.opened.replica, share_computer.opened.memory
-        assert isinstance(replica, SpeculativeReplica)
-        self._require_state().restore()
-        speculative = self._speculative = SpeculativeRoundRun(
-            request,
-            replica,
-            memory,
-            self.inbox,
-            serve=self.handle,
-            finish=share_computer.finish_bucket,
-        )
-        try:
-            speculative.run()
-        except SpeculationCanceledError:
-            self._end_speculation(is_kept=False)
-        else:
-            if speculative.confirmed_request is not None:
-                self._compute(speculative.confirmed_request)
-
-    def _end_speculation(self, *, is_kept: bool) -> None:
-        """End the speculative round, if any, and report whether its work was used."""
-        speculative, self._speculative = self._speculative, None
-        if speculative is not None:
-            self._report(SpeculationReport(tuple(speculative.work_intervals), is_kept))
-
-    def _end_overlap(self, *, is_kept: bool) -> None:
-        """End the overlapped steps, if any, and report whether they were used."""
-        overlap, self._overlap = self._overlap, None
-        if overlap is not None:
-            self._report(overlap.report(is_kept=is_kept))
 
     def _require_share_computer(self) -> ShareComputer:
         if self._share_computer is None:

@@ -32,14 +32,11 @@ from greedw_p2p.executor.reports import Computed as Computed
 from greedw_p2p.executor.reports import Report as WorkReport
 from greedw_p2p.executor.reports import SegmentTrained as SegmentTrained
 from greedw_p2p.executor.reports import SnapshotSaved as SnapshotSaved
-from greedw_p2p.executor.reports import SpeculationReport as SpeculationReport
 from greedw_p2p.executor.reports import Stage as Stage
 from greedw_p2p.executor.reports import StageReached as StageReached
 from greedw_p2p.executor.requests import RANGES_MAX
 from greedw_p2p.executor.requests import Adopt as Adopt
 from greedw_p2p.executor.requests import Apply as Apply
-from greedw_p2p.executor.requests import BeginSpeculation as BeginSpeculation
-from greedw_p2p.executor.requests import BucketArrived as BucketArrived
 from greedw_p2p.executor.requests import CancelComputation as CancelComputation
 from greedw_p2p.executor.requests import Compute as Compute
 from greedw_p2p.executor.requests import Evaluate as Evaluate
@@ -217,8 +214,6 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
         state: digest of the initial state; empty if none was requested.
         fixed_units: fixed cost of a computation, in samples (``calibration``); 0 if not measured.
         apply_units: cost of applying a result, in samples; 0 if not measured.
-        can_speculate: whether the job can start a speculative round on a partial result.
-        order: the order of the buckets (``BucketLayout``).
         warning: a warning about this machine for the job's user, shown after the machine's name.
         step_time: the time that this machine alone needs for a whole round.
         rounding_signature: signature of the optimizer's floating-point rounding
@@ -233,8 +228,6 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
     state: StateDigestField
     fixed_units: Samples
     apply_units: Samples
-    can_speculate: bool = False
-    order: tuple[Counter, ...] = ()
     warning: Text = ""
     step_time: StepTime = StepTime()
     rounding_signature: Annotated[int, msgspec.Meta(ge=0)] = 0
@@ -383,7 +376,7 @@ def truncate_text(text: str) -> str:
 
 
 class Inbox:
-    """FIFO queue of the daemon's requests. A request that was taken can be put back."""
+    """FIFO queue of the daemon's requests."""
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
@@ -404,10 +397,6 @@ class Inbox:
     def poll(self) -> Request | None:
         """Return the next request without blocking, or None if there is none."""
         return self._queue.popleft() if self._queue else self._receive_nowait()
-
-    def put_back(self, request: Request) -> None:
-        """Return a request to the front of the queue."""
-        self._queue.appendleft(request)
 
     def has_cancellation(self) -> bool:
         """Return whether a queued request cancels the current computation."""

@@ -52,9 +52,6 @@ class WorkerShare:
         descriptor: int,
         blocks: ShareBlocks,
         ranges: Sequence[UnitRun],
-        *,
-        done_units: int = 0,
-        worked_ns: int = 0,
     ) -> None:
         """Write a share to the control block, replacing the previous one.
 
@@ -62,9 +59,7 @@ class WorkerShare:
             control: the job's control block.
             descriptor: descriptor of the job's shared memory.
             blocks: the share's block sizes and ticket.
-            ranges: the share's remaining units.
-            done_units: number of the share's samples that are already computed.
-            worked_ns: compute time of those samples, which reveals a straggler immediately.
+            ranges: the share's units.
         """
         assert 0 < len(ranges) < RUNS_MAX
         self._control = control
@@ -77,11 +72,7 @@ class WorkerShare:
             control[:] = 0
             control[ControlField.TICKET] = blocks.ticket
             control[ControlField.RUNS] = len(ranges)
-            control[ControlField.SHARE_STARTED_US] = _now_us() - worked_ns // 1000
-            control[ControlField.DONE], control[ControlField.UNIT_NS] = (
-                done_units,
-                worked_ns // max(done_units, 1),
-            )
+            control[ControlField.SHARE_STARTED_US] = _now_us()
             for number, samples in enumerate(ranges):
                 offset = FIRST_RUN + 2 * number
                 control[offset], control[offset + 1] = samples.start, samples.units

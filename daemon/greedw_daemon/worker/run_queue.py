@@ -6,15 +6,10 @@ times the computation's duration.
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
 
 from greedw_daemon.system.proc_files import schedstat_path
-
-CONTENTION_PERCENT: Final = 25
-"""A process competes for its cores if its run-queue wait exceeds this percentage of its working
-time."""
 
 
 class RunQueueWait:
@@ -38,15 +33,12 @@ class RunQueueWait:
             with suppress(OSError):
                 self._schedstat = os.open(schedstat_path(), os.O_RDONLY | os.O_CLOEXEC)
 
-    def begin(self, waited_ns: int = 0) -> int:
-        """Mark the start of some work, and return the time from ``time.perf_counter_ns``.
-
-        ``waited_ns`` is the run-queue wait of an earlier part of the same work.
-        """
+    def begin(self) -> int:
+        """Mark the start of some work, and return the time from ``time.perf_counter_ns``."""
         # The thread may be preempted between the two reads. Reading the clock first at the start
         # and last at the end ensures that the measured wait lies within the elapsed time.
         started_ns = time.perf_counter_ns()
-        self._total_at_begin_ns = self.total_ns() - waited_ns
+        self._total_at_begin_ns = self.total_ns()
         return started_ns
 
     def worked_ns(self, started_ns: int) -> int:
@@ -87,27 +79,3 @@ class ProgramRunQueueWait(RunQueueWait):
 
     def _clocks(self) -> tuple[int, int, int]:
         return time.perf_counter_ns(), time.thread_time_ns(), super().total_ns()
-
-
-class CpuContention:
-    """Detects CPU contention of a process's main thread between two checks.
-
-    ``slowdown`` returns the intended ratio of wall time to CPU time, as in a lab. A process that is
-    slowed on purpose tolerates proportionally more run-queue wait.
-    """
-
-    def __init__(self, pid: int, slowdown: Callable[[], float] = lambda: 1.0) -> None:
-        self._slowdown = slowdown
-        self._schedstat = schedstat_path(pid)
-        self._cpu_ns = 0
-        self._run_queue_ns = 0
-
-    def is_contended(self) -> bool:
-        """Return whether there was contention since the last call; False if unknown."""
-        try:
-            cpu_ns, run_queue_ns, _ = map(int, self._schedstat.read_text(encoding="ascii").split())
-        except (OSError, ValueError):
-            return False
-        cpu_delta_ns, wait_delta_ns = cpu_ns - self._cpu_ns, run_queue_ns - self._run_queue_ns
-        self._cpu_ns, self._run_queue_ns = cpu_ns, run_queue_ns
-        return 100 * wait_delta_ns > CONTENTION_PERCENT * cpu_delta_ns * self._slowdown()

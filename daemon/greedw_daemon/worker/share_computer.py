@@ -3,7 +3,6 @@
 import math
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import reduce
 from typing import Final
 
@@ -14,22 +13,10 @@ from greedw_daemon.worker.fault import WorkerFault
 from greedw_daemon.worker.job_loading import OpenedJob
 from greedw_daemon.worker.messages import BucketReady, Compute, Computed, Evaluate, Report
 from greedw_daemon.worker.pieces import Piece, WorkerShare, whole_pieces
+from greedw_daemon.worker.shared_memory import is_large
+from greedw_p2p.jobs.job import Gradient
+from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
-
-
-@dataclass(frozen=True, slots=True)
-class ComputedPrefix:
-    """The first samples of a share, which were computed before the share was requested.
-
-    ``rest`` holds the share's other samples. ``run_queue_ns`` is the part of ``worked_ns`` spent
-    waiting for a core. ``reported_buckets`` is 0 unless the prefix is the whole share.
-    """
-
-    rest: tuple[UnitRun, ...]
-    metrics: MetricSums
-    worked_ns: int
-    run_queue_ns: int = 0
-    reported_buckets: int = 0
 
 
 class ShareComputer:
@@ -48,55 +35,43 @@ class ShareComputer:
         self._report = report
         self._throttle = WorkerThrottle(report, is_aborted)
         self._fault = WorkerFault.from_environment()
+        self._addend: Gradient | None = None
+        """The gradient of a piece that is added to the partial sum. A large one is not kept."""
 
-    def compute(self, request: Compute, prefix: ComputedPrefix | None, apply_ns: int) -> bool:
-        """Compute a share, and return whether its loss is finite.
+    def compute(self, request: Compute, apply_ns: int) -> None:
+        """Compute a share, and report it. ``apply_ns`` is the time that the last result took.
 
         If the share is aborted, send a placeholder report that the daemon ignores.
         """
         try:
-            report = self._compute(request, prefix, apply_ns)
+            report = self._compute(request, apply_ns)
         except ShareAbortedError:
             report = Computed(request.index, request.ballot, MetricSums(0, math.nan, 0), 0)
+        if is_large(self.opened.memory.layout):
+            self._addend = None
         self._report(report)
-        return math.isfinite(report.metric_sums.loss_sum)
 
-    def _compute(self, request: Compute, prefix: ComputedPrefix | None, apply_ns: int) -> Computed:
+    def _compute(self, request: Compute, apply_ns: int) -> Computed:
         """Compute a share piece by piece. If it extends an earlier share, add to that partial sum.
 
         Each bucket is added to the sum as soon as the backward pass completes it, so the buckets of
         the last piece can be sent while the later ones are computed.
-
-        Args:
-            request: the share.
-            prefix: the samples of a speculative round or of overlapped steps, if any.
-            apply_ns: time that applying the previous round's result took.
         """
         opened = self.opened
-        partials = [] if prefix is None else [prefix.metrics]
-        if prefix is None:
-            self._throttle.sleep()
-            prefix = ComputedPrefix(request.ranges, MetricSums(0, 0.0, 0), 0)
-        ranges, worked_ns = prefix.rest, prefix.worked_ns
+        self._throttle.sleep()
         self._throttle.begin(request.allowed_percent)
         units, replica = sum(run.units for run in request.ranges), opened.replica
         if opened.spec.mode.local is not None and replica.accumulates and not request.extends:
-            opened.memory.release_sum(request.own_vector)  # written only after the last step
-        replica.begin_share(
-            units, self._throttle.step_done, extends=request.extends or bool(partials)
-        )
-        started_ns = opened.run_queue.begin(prefix.run_queue_ns) - worked_ns
+            opened.memory.release_sum()  # written only after the last step
+        replica.begin_share(units, self._throttle.step_done, extends=request.extends)
+        started_ns = opened.run_queue.begin()
         share: WorkerShare | None = None
-        pieces = whole_pieces(ranges)
-        if partials and not ranges:
-            pieces = iter(())
-        elif request.blocks is not None:
-            done_units = sum(partial.samples for partial in partials)
+        pieces = whole_pieces(request.ranges)
+        if request.blocks is not None:
             location = opened.memory.control, self._descriptor
-            share = WorkerShare(
-                *location, request.blocks, ranges, done_units=done_units, worked_ns=worked_ns
-            )
+            share = WorkerShare(*location, request.blocks, request.ranges)
             pieces = share.pieces()
+        partials: list[MetricSums] = []
         has_computed_last_piece = False
         for piece in pieces:
             adds = request.extends or (bool(partials) and not replica.accumulates)
@@ -105,15 +80,15 @@ class ShareComputer:
         if not has_computed_last_piece and replica.accumulates:  # the rest was stolen
             last = Piece(UnitRun(0, 0), is_last=True)
             partials.append(self._compute_piece(request, last, adds=request.extends))
-        elif not has_computed_last_piece:  # the rest was stolen, or was computed speculatively
-            unreported = opened.memory.layout.gradient.send_order[prefix.reported_buckets :]
-            finite = [self.finish_bucket(request, bucket) for bucket in unreported]
-            partials[-1] = mark_non_finite(partials[-1], is_finite=all(finite))
+        elif not has_computed_last_piece:
+            buckets = opened.memory.layout.gradient.send_order
+            finite = [self._finish_bucket(request, bucket) for bucket in buckets]
+            partials[-1] = _mark_non_finite(partials[-1], is_finite=all(finite))
         started_ns += self._throttle.slept_ns + (share.idle_ns if share else 0)
         self._throttle.end(time.perf_counter_ns() - started_ns + apply_ns)
         return share_report(opened, request, partials, started_ns, apply_ns)
 
-    def finish_bucket(self, request: Compute, bucket: int) -> bool:
+    def _finish_bucket(self, request: Compute, bucket: int) -> bool:
         """Report a bucket as ready, then return whether it is finite, checked while it is sent."""
         memory = self.opened.memory
         if self.opened.spec.streams_buckets or bucket == memory.layout.gradient.send_order[-1]:
@@ -121,27 +96,33 @@ class ShareComputer:
         if bucket == 0:
             self._fault.inject(request.round_number)
         location = memory.layout.gradient.slice_of(bucket)
-        return self.opened.is_finite(memory.sums[request.own_vector][location])
+        return self.opened.is_finite(memory.own_sum[location])
 
     def _compute_piece(self, request: Compute, piece: Piece, *, adds: bool) -> MetricSums:
         """Compute a piece. With ``adds``, its gradient is added to the share's partial sum."""
         opened, memory = self.opened, self.opened.memory
-        own, addend = memory.sums[request.own_vector], memory.sums[1 - request.own_vector]
+        own = memory.own_sum
+        output = self._require_addend() if adds else own
         is_finite = True
 
         def ready(bucket: int) -> None:
             nonlocal is_finite
             location = memory.layout.gradient.slice_of(bucket)
             if adds:
-                opened.add(own[location], own[location], [addend[location]])
+                opened.add(own[location], own[location], [output[location]])
             if piece.is_last:
-                is_finite = self.finish_bucket(request, bucket) and is_finite
+                is_finite = self._finish_bucket(request, bucket) and is_finite
 
         stays_in_replica = opened.replica.accumulates and not piece.is_last
-        gradient = None if stays_in_replica else addend if adds else own
+        gradient = None if stays_in_replica else output
         on_ready: Callable[[int], None] = (lambda _bucket: None) if stays_in_replica else ready
         metrics = opened.guard.compute(request.round_number, piece.samples, gradient, on_ready)
-        return mark_non_finite(metrics, is_finite=is_finite)
+        return _mark_non_finite(metrics, is_finite=is_finite)
+
+    def _require_addend(self) -> Gradient:
+        if self._addend is None:
+            self._addend = aligned_floats(self.opened.memory.layout.gradient.elements)
+        return self._addend
 
 
 def share_report(
@@ -159,7 +140,7 @@ def share_report(
     return Computed(request.index, request.ballot, total, compute_us, apply_ns // 1000, waited_us)
 
 
-def mark_non_finite(partial: MetricSums, *, is_finite: bool) -> MetricSums:
+def _mark_non_finite(partial: MetricSums, *, is_finite: bool) -> MetricSums:
     """Return the metrics, with a NaN loss if a gradient is not finite.
 
     The decision to skip a round depends only on the loss.

@@ -3,8 +3,7 @@
 The memory is an anonymous memfd that the worker inherits, so no exit or crash leaks it. It has
 these page-aligned regions:
 
-- two ``sums``: one holds the gradient summed over this node's share, and the other a gradient to
-  add to it, or the gradient of a speculative round;
+- ``own_sum``: the gradient summed over this node's share;
 - several ``results``: the reduced results of the newest rounds, which every node applies;
 - the ``control`` block, which tracks the samples that are being computed.
 
@@ -59,9 +58,8 @@ assert REGION_ALIGNMENT % 64 == 0
 
 @dataclass(frozen=True, slots=True)
 class Regions:
-    """Byte offset of each region, and the total size."""
+    """Byte offset of each region after the partial sum, and the total size."""
 
-    sums: tuple[int, int]
     results: tuple[int, ...]
     control: int
     total: int
@@ -69,9 +67,9 @@ class Regions:
     @classmethod
     def of(cls, layout: JobLayout) -> Self:
         """Return the regions that a job of this layout needs."""
-        sizes = (*(layout.gradient.nbytes,) * (2 + result_count(layout)), CONTROL_BYTES)
-        one, other, *results, control, total = _page_starts(sizes)
-        return cls((one, other), tuple(results), control, total)
+        sizes = (*(layout.gradient.nbytes,) * (1 + result_count(layout)), CONTROL_BYTES)
+        _, *results, control, total = _page_starts(sizes)
+        return cls(tuple(results), control, total)
 
 
 def result_count(layout: JobLayout) -> int:
@@ -108,8 +106,7 @@ class SharedMemory:
         def vector(start: int) -> Gradient:
             return np.ndarray(elements, np.float32, mapping, start)
 
-        one, other = map(vector, regions.sums)
-        self.sums: tuple[Gradient, Gradient] = (one, other)
+        self.own_sum: Gradient = vector(0)
         self.results: tuple[Gradient, ...] = tuple(vector(start) for start in regions.results)
         self.control: ShareControl = np.ndarray(CONTROL_WORDS, np.int64, mapping, regions.control)
 
@@ -120,19 +117,13 @@ class SharedMemory:
         long on fast links.
         """
         if not is_large(self.layout):
-            for vector in (*self.sums, *self.results):
+            for vector in (self.own_sum, *self.results):
                 vector.view(np.uint8)[:: mmap.PAGESIZE].sum()
 
-    def release_sums(self) -> None:
-        """Free the pages of a large job's ``sums``, which must have no reader or writer."""
+    def release_sum(self) -> None:
+        """Free the pages of a large job's ``own_sum``, which must have no reader or writer."""
         if is_large(self.layout):
             self._release(0, self._regions.results[0])
-
-    def release_sum(self, number: int) -> None:
-        """Free the pages of one of a large job's ``sums``, which must have no reader or writer."""
-        if is_large(self.layout):
-            starts = *self._regions.sums, self._regions.results[0]
-            self._release(starts[number], starts[number + 1])
 
     def release_result(self, number: int) -> None:
         """Free the pages of a large job's result, which must have no reader or writer."""

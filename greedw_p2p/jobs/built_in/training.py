@@ -13,7 +13,7 @@ from greedw_p2p.kernels.arrays import Floats, aligned_floats, padded
 from greedw_p2p.kernels.pixels import Order
 from greedw_p2p.kernels.softmax import Labels
 from greedw_p2p.models.layout import Shapes
-from greedw_p2p.models.model import Model, Score, no_wait
+from greedw_p2p.models.model import Model, Score
 from greedw_p2p.optim.optimizer import Step
 from greedw_p2p.optim.schedule import learning_rate_of
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
@@ -55,19 +55,11 @@ class Update(Protocol):
         ...
 
 
-def training_layout(
-    buckets: tuple[int, ...],
-    shapes: Shapes,
-    slots: tuple[str, ...],
-    order: tuple[int, ...] = (),
-) -> JobLayout:
-    """Return the memory layout of a model's gradient, parameters and optimizer state.
-
-    ``order`` is the order in which the buckets become final, if it differs from memory order.
-    """
+def training_layout(buckets: tuple[int, ...], shapes: Shapes, slots: tuple[str, ...]) -> JobLayout:
+    """Return the memory layout of a model's gradient, parameters and optimizer state."""
     parameters = sum(padded(math.prod(shape)) for _, shape in shapes)
     state_bytes = (1 + len(slots)) * parameters * ELEMENT_BYTES
-    return JobLayout(BucketLayout(buckets, order=order), state_bytes)
+    return JobLayout(BucketLayout(buckets), state_bytes)
 
 
 def training_arrays(shapes: Shapes, slots: tuple[str, ...]) -> tuple[StateArray, ...]:
@@ -137,7 +129,6 @@ class TrainingJob(Generic[BatchT]):
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-        needs: Callable[[int], None] = no_wait,
     ) -> MetricSums:
         """Write the sum of the gradients over ``count`` samples from position ``start`` on."""
         order = self._orders.of(self._spec.epoch_of(round_number))
@@ -158,7 +149,6 @@ class TrainingJob(Generic[BatchT]):
                 labels,
                 gradient,
                 ready=ready if is_last else _ignore_bucket,
-                needs=needs,
                 accumulate=first > 0,
             )
             scores.append(score)

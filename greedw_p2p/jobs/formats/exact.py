@@ -53,7 +53,7 @@ _BYTES_PER_ELEMENT: Final = 12
 def _exact_layout(layout: JobLayout) -> JobLayout:
     """Return the job's layout with an int64 in place of each float32 of the gradient."""
     buckets = tuple(2 * elements for elements in layout.gradient.buckets)
-    gradient = BucketLayout(buckets, ElementKind.INT64, layout.gradient.order)
+    gradient = BucketLayout(buckets, ElementKind.INT64)
     return replace(layout, gradient=gradient)
 
 
@@ -125,10 +125,6 @@ class ExactFormat(NumberFormat):
         del samples
         result[part] = total[part]
         return True
-
-    def bucket_mean_of(self, result: Gradient, bucket: int) -> Floats:
-        """Fail, because exact sums have no speculative rounds."""
-        raise AssertionError("exact sums are applied as a whole")
 
     def mean_of(self, round_number: int, result: Gradient) -> Floats:
         """Convert the sum to a float32 mean with a single rounding.

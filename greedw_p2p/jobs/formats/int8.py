@@ -45,7 +45,7 @@ def _quantized_layout(layout: JobLayout, unquantized: Sequence[ElementIndices]) 
         * (quantization.block_count(elements) + quantization.exact_block_count(count))
         for elements, count in zip(gradient.buckets, counts, strict=True)
     )
-    return replace(layout, gradient=BucketLayout(buckets, ElementKind.INT8_BLOCKS, gradient.order))
+    return replace(layout, gradient=BucketLayout(buckets, ElementKind.INT8_BLOCKS))
 
 
 class Int8Format(NumberFormat):
@@ -78,20 +78,11 @@ class Int8Format(NumberFormat):
         """Dequantize a whole result."""
         del round_number
         for bucket in range(len(self._unquantized)):
-            self._dequantize(result, bucket, self._sums)
+            self._dequantize(result, bucket)
         return self._sums
-
-    def bucket_mean_of(self, result: Gradient, bucket: int) -> Floats:
-        """Dequantize one bucket of a result."""
-        self._dequantize(result, bucket, self._speculative_mean)
-        return self._speculative_mean
 
     @cached_property
     def _sums(self) -> Floats:
-        return aligned_floats(self._floats.elements)
-
-    @cached_property
-    def _speculative_mean(self) -> Floats:
         return aligned_floats(self._floats.elements)
 
     def _quantize(self, gradient: Gradient, ready: Callable[[int], None], bucket: int) -> None:
@@ -104,8 +95,8 @@ class Int8Format(NumberFormat):
         quantization.quantize(values, quantized)
         ready(bucket)
 
-    def _dequantize(self, result: Gradient, bucket: int, mean: Floats) -> None:
-        values = mean[self._floats.slice_of(bucket)]
+    def _dequantize(self, result: Gradient, bucket: int) -> None:
+        values = self._sums[self._floats.slice_of(bucket)]
         unquantized = self._unquantized[bucket]
         quantized, exact = self._split_bucket(result, bucket)
         quantization.dequantize(quantized, values)

@@ -77,11 +77,6 @@ class NumberFormat:
         del round_number
         return result
 
-    def bucket_mean_of(self, result: Gradient, bucket: int) -> Floats:
-        """Return a vector that has one bucket of the mean, while ``output`` may be in use."""
-        del bucket
-        return result
-
     def evaluate(
         self, evaluate: Callable[[int, int], MetricSums], start: int, count: int
     ) -> MetricSums:

@@ -1,1 +1,1 @@
-"""Local SGD: its rules, its replica, and its measurement of the gradient noise scale."""
+"""Local SGD: its rules and its replica."""

@@ -11,12 +11,10 @@ from greedw_p2p.jobs.formats.number_format import (
     ElementIndices,
 )
 from greedw_p2p.jobs.job import Job, StateArray, StateBytes
-from greedw_p2p.jobs.local_sgd.noise_probe import noise_between, probe_stride
 from greedw_p2p.jobs.local_sgd.replica import LocalSgdReplica, LocalStep
 from greedw_p2p.jobs.local_sgd.trajectory import inner_spec
 from greedw_p2p.kernels import finite
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
-from greedw_p2p.models.model import no_wait
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
 from greedw_p2p.snapshot import OnPiece, Snapshot
@@ -81,14 +79,7 @@ class LocalSgdFlatReplica(LocalSgdReplica):
         job, mean = self.job, self._mean
         number, first, size = step.inner_round, step.positions.start, len(step.positions)
         before, after = _bytes_of(self._local_state), _bytes_of(self._next_state)
-        probe, stride = None, probe_stride(len(mean))
-        # A numpy program is not probed, because an additional call may have side effects.
-        if step.is_probed and self._spec.program is None:
-            job.compute(before, number + 1, first + size, size, gradient=mean, ready=no_wait)
-            probe = mean[::stride].copy()
-        metrics = job.compute(before, number, first, size, gradient=mean, ready=no_wait)
-        if probe is not None:
-            metrics = msgspec.structs.replace(metrics, noise=noise_between(probe, mean[::stride]))
+        metrics = job.compute(before, number, first, size, gradient=mean, ready=lambda _: None)
         mean /= np.float32(size)
         job.apply(before, min(step.optimizer_steps, self._inner_rounds - 1), mean, after)
         if not math.isfinite(metrics.loss_sum) or not finite.is_finite(self._next_state[0]):

@@ -8,7 +8,6 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from enum import Enum, auto
 from typing import Final
 
 import numpy as np
@@ -30,13 +29,6 @@ from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
 
 
-class _Overlap(Enum):
-    """The stage of a trajectory that began before its round."""
-
-    AWAITS_RESULT = auto()
-    MERGED = auto()
-
-
 @dataclass(frozen=True, slots=True)
 class LocalStep:
     """One optimizer step of a trajectory.
@@ -47,7 +39,6 @@ class LocalStep:
         optimizer_steps: the number of steps accumulated in the optimizer state.
         rate_factor: the multiplier of the learning rate.
         job_step: the estimated steps of all machines so far, for a program's schedulers.
-        is_probed: whether the step measures the gradient noise.
     """
 
     inner_round: int
@@ -55,11 +46,10 @@ class LocalStep:
     optimizer_steps: int
     rate_factor: float
     job_step: int
-    is_probed: bool
 
 
 class LocalSgdReplica(ABC):
-    """Implements :class:`greedw_p2p.jobs.replica.OverlappingReplica`.
+    """Implements :class:`greedw_p2p.jobs.replica.Replica`.
 
     A subclass provides the model: it takes a step, and reads and writes the parameters.
     """
@@ -87,7 +77,6 @@ class LocalSgdReplica(ABC):
         """Whether the model has the agreed parameters."""
 
         self._trajectory: Trajectory | None = None
-        self._overlap: _Overlap | None = None
         self._earlier_sum: Floats | None = None
         """The sum that was written before the share was extended; None if it was not extended."""
 
@@ -135,7 +124,7 @@ class LocalSgdReplica(ABC):
         """Set the initial state."""
         self._initialize_model()
         self._read_parameters(self._agreed)
-        self._is_at_agreed, self._trajectory, self._overlap, self._steps = True, None, None, 0
+        self._is_at_agreed, self._trajectory, self._steps = True, None, 0
 
     def digest(self) -> StateDigest:
         """Return the hash of the agreed parameters."""
@@ -150,25 +139,17 @@ class LocalSgdReplica(ABC):
         """Replace the agreed parameters. The subclass restarts the optimizer."""
         del parameters_only
         load_arrays(self.state, self._arrays, snapshot, on_piece)
-        self._is_at_agreed, self._trajectory, self._overlap, self._steps = False, None, None, 0
+        self._is_at_agreed, self._trajectory, self._steps = False, None, 0
 
     def begin_share(self, samples: int, step_done: Callable[[], None], *, extends: bool) -> None:
         """Start a trajectory at the agreed parameters, or continue the previous one."""
         self._step_done, self._earlier_sum = step_done, None
-        overlap, self._overlap = self._overlap, None
-        if not extends or self._trajectory is None or overlap is _Overlap.AWAITS_RESULT:
+        if not extends or self._trajectory is None:
             self._return_to_agreed()
             self._trajectory = Trajectory(self._spec, samples)
-        elif overlap is _Overlap.MERGED:
-            self._trajectory.samples = samples
         else:
             self._earlier_sum = aligned_floats(len(self._agreed))
             self._write_sum(self._earlier_sum, self._trajectory)
-
-    def begin_overlap(self, samples: int) -> None:
-        """Start the next round's trajectory at the local parameters."""
-        self._trajectory, self._overlap = Trajectory(self._spec, samples), _Overlap.AWAITS_RESULT
-        self._step_done, self._earlier_sum = lambda: None, None
 
     def compute(
         self,
@@ -207,11 +188,7 @@ class LocalSgdReplica(ABC):
     def apply(self, round_number: int, result: Gradient) -> None:
         """Subtract the mean parameter delta from the agreed parameters."""
         np.subtract(self._agreed, self._format.mean_of(round_number, result), out=self._agreed)
-        self._is_at_agreed, self._earlier_sum = False, None
-        if self._overlap is _Overlap.AWAITS_RESULT:
-            self._merge()
-        else:
-            self._trajectory = self._overlap = None
+        self._is_at_agreed, self._earlier_sum, self._trajectory = False, None, None
 
     def train(self, round_number: int) -> MetricSums:
         """Take all steps of a round, and adopt the resulting parameters if they are finite."""
@@ -228,14 +205,8 @@ class LocalSgdReplica(ABC):
 
     def evaluate(self, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples with the agreed parameters."""
-        if self._overlap is None:
-            self._return_to_agreed()
-            return self._evaluate(start, count)
-        local = self._local_parameters()
-        self._write_parameters(self._agreed)
-        metrics = self._evaluate(start, count)
-        self._write_parameters(local)
-        return metrics
+        self._return_to_agreed()
+        return self._evaluate(start, count)
 
     def _take_step(self, round_number: int, positions: range, trajectory: Trajectory) -> MetricSums:
         """Take one step, or skip it if its loss or its gradient is not finite.
@@ -244,12 +215,9 @@ class LocalSgdReplica(ABC):
         """
         factor = trajectory.step_factor(round_number)
         job_step = trajectory.job_step(round_number)
-        if self._overlap is not None:  # a snapshot needs the schedulers at the end of its round
-            job_step = self._spec.steps_before(round_number)
         self._is_at_agreed = False
         step = inner_round(self._spec, round_number, positions.start)
-        is_probed = trajectory.is_probed(round_number, positions.start)
-        metrics = self._step(LocalStep(step, positions, self._steps, factor, job_step, is_probed))
+        metrics = self._step(LocalStep(step, positions, self._steps, factor, job_step))
         if math.isfinite(metrics.loss_sum):
             self._steps += 1
             return metrics
@@ -258,19 +226,6 @@ class LocalSgdReplica(ABC):
         if not self._may_skip_steps:
             return metrics
         return MetricSums(len(positions), 0.0, 0, skipped=len(positions), fault=metrics.fault)
-
-    def _merge(self) -> None:
-        """Move the local parameters halfway to the agreed ones.
-
-        Adding only the overlapped progress to the agreed parameters was no better for short
-        exchanges, and needed 15 to 40 % more time for long ones.
-        """
-        local = self._local_parameters()
-        local -= self._agreed
-        local *= np.float32(0.5)
-        local += self._agreed
-        self._write_parameters(local)
-        self._overlap = _Overlap.MERGED
 
     def _return_to_agreed(self) -> None:
         if not self._is_at_agreed:

@@ -18,8 +18,7 @@ Rules:
 4. With Adam, steps are scaled by the square root of the number of nodes. Adam divides a gradient by
    its standard deviation, which is larger by that factor than for the global batch of a
    data-parallel round, so the mean delta would otherwise be too short by the same factor. The other
-   optimizers move as far as in data-parallel rounds without scaling. In a fallback, one node takes
-   all steps, and they are not scaled; the weight decay of ``inner_spec`` stays divided.
+   optimizers move as far as in data-parallel rounds without scaling.
 5. The outer step applies the mean delta without extrapolating it. Statistics such as those of batch
    normalization match the averaged parameters, and outer momentum (published for runs of hundreds
    of rounds) gave a higher loss.
@@ -28,7 +27,8 @@ Rules:
 7. With ``LocalSgd.splits_batches``, a node that has 1/k of a round divides each of its batches into
    about k steps, so that it takes as many steps as one machine would. Its own k replaces the number
    of nodes in rule 4. A node with the whole round therefore trains as one machine does, until it
-   loads a snapshot, which has no optimizer state.
+   loads a snapshot, which has no optimizer state. Only the weight decay of greedw's own AdamW stays
+   divided as in ``inner_spec``.
 """
 
 import math
@@ -42,7 +42,6 @@ import msgspec
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.optimizer_settings import ADAPTIVE, OptimizerKind, ScheduleSettings
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.local_sgd.noise_probe import is_probed_round
 from greedw_p2p.optim.schedule import rate_factor
 
 _PARTS_SLACK: Final = 0.25
@@ -70,14 +69,18 @@ def inner_spec(spec: JobSpec) -> JobSpec:
     return inner.with_task(updates=rule)
 
 
+def _scales_steps(spec: JobSpec) -> bool:
+    """Return whether the step scaling for Adam (rule 4) applies to the job's optimizer."""
+    if spec.has_rule:
+        return spec.rule.optimizer.kind in ADAPTIVE
+    local = spec.mode.local
+    return local is not None and (local.scales_own_optimizer or local.splits_batches)
+
+
 def _step_scale_of(spec: JobSpec) -> float:
     """Return the factor by which a local step is scaled relative to a single-node step."""
-    local = spec.mode.local
-    assert local is not None, "the job does not use local SGD"
-    is_scaled = (
-        spec.rule.optimizer.kind in ADAPTIVE if spec.has_rule else local.scales_own_optimizer
-    )
-    return math.sqrt(local.members) if is_scaled else 1.0
+    assert spec.mode.local is not None, "the job does not use local SGD"
+    return math.sqrt(spec.mode.local.members) if _scales_steps(spec) else 1.0
 
 
 def inner_round(spec: JobSpec, round_number: int, position: int) -> int:
@@ -105,20 +108,16 @@ class Trajectory:
     def step_factor(self, round_number: int) -> float:
         """Return the multiplier of the next step's learning rate (rules 4, 6 and 7)."""
         spec, (step, steps) = self.spec, self._progress
-        assert spec.mode.local is not None, "the job does not use local SGD"
+        scale = _step_scale_of(spec)
         if spec.splits_local_batches:
-            assert spec.has_optimizer, "only scripts split their batches"
             ratio, parts = self._division(round_number)
-            return ratio / math.sqrt(parts)
+            scale = ratio / (math.sqrt(parts) if _scales_steps(spec) else parts)
         by_steps = msgspec.structs.replace(
             spec.schedule,
             warmup_rounds=spec.schedule.warmup_rounds * steps,
             step_rounds=spec.schedule.step_rounds * steps,
         )
-        factor = rate_factor(by_steps, round_number * steps + step, spec.rounds * steps)
-        is_alone = self.samples >= spec.samples_between(round_number, round_number + 1)
-        is_fallen_back = is_alone and spec.mode.local.fallback_noise > 0
-        return factor if is_fallen_back else _step_scale_of(spec) * factor
+        return scale * rate_factor(by_steps, round_number * steps + step, spec.rounds * steps)
 
     def job_step(self, round_number: int) -> int:
         """Estimate the total steps of all nodes, assuming that all are equally far in a round."""
@@ -126,18 +125,6 @@ class Trajectory:
         if self.spec.splits_local_batches and self.samples:
             step, steps = min(self.samples_done, self.samples - 1), self.samples
         return first + step * (self.spec.steps_before(round_number + 1) - first) // steps
-
-    def is_probed(self, round_number: int, first: int) -> bool:
-        """Return whether the next step, at position ``first``, is compared with the next batch.
-
-        The probe is in the middle of the trajectory, because the averaged parameters at its start
-        are not typical of its steps.
-        """
-        size, steps = self.spec.batch, self._progress[1]
-        is_due = is_probed_round(round_number, steps) and self.samples_done // size == steps // 2
-        return (
-            is_due and first + 2 * size <= self.spec.samples and not self.spec.splits_local_batches
-        )
 
     def _division(self, round_number: int) -> tuple[float, int]:
         """Return k of rule 7, and the steps per batch.

@@ -8,8 +8,7 @@ from greedw_p2p.ids import NO_CONTENT, MemberId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.plan.shares.allocation import spans_for_attempt
-from greedw_p2p.reduction.parts import Contribution, UnitRun
+from greedw_p2p.reduction.parts import Contribution
 from greedw_p2p.view import View
 from greedw_p2p.wire.messages import Start
 
@@ -23,29 +22,6 @@ def units_of(kind: EntryKind, job: JobState) -> tuple[int, int]:
     if kind is EntryKind.EVALUATION:
         return 0, job.spec.held_out
     return job.spec.batch_range(job.next_round)
-
-
-def next_samples(
-    view: View, job: JobState, kind: EntryKind, plan: Plan, me: NodeId
-) -> UnitRun | None:
-    """Return a node's predicted samples in the round after an attempt.
-
-    The prediction holds if the same nodes take part and the shares are not rebalanced immediately.
-    Return None if no round follows, or if the node has no samples in it. An evaluation may come
-    first only with overlapped local steps, which survive it. A fallback has no overlap, because
-    merging the only trainer's parameters with the agreed ones would halve its overlapped progress.
-    """
-    spec, number = job.spec, job.next_round + 1
-    follows = number < spec.rounds if spec.overlap_steps else spec.continues_after(number)
-    if kind is not EntryKind.ROUND or not follows or view.workload.is_fallen_back:
-        return None
-    start, stop = spec.batch_range(number)
-    micro_batch_size, max_percent = view.workload.micro_batch_size, view.workload.max_share_percent
-    spans = spans_for_attempt(
-        (plan.nodes,), stop - start, view.next_share_speeds, micro_batch_size, max_percent
-    )
-    mine = next((span for span in spans if span.node == me and span.units), None)
-    return None if mine is None else UnitRun(start + mine.start, mine.units)
 
 
 def plan_attempt(view: View, job: JobState, start: Start) -> Plan:

@@ -16,7 +16,6 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.consensus.attempt_plan import (
     is_well_formed,
-    next_samples,
     plan_attempt,
     units_of,
 )
@@ -107,7 +106,6 @@ class Attempts:
         links = context.links.newer_than(known, ledger.config.nodes, writer=me)
         # Only ballot 0 uses work stealing, so a failure that stealing caused cannot recur.
         steals = job.spec.stealing and attempt.kind is EntryKind.ROUND and not attempt.ballot.number
-        steals = steals and not job.local_progress.is_fallen_back
         min_duration_us = 0
         if attempt.kind is EntryKind.SEGMENT:
             state_bytes = job.spec.state_bytes
@@ -127,7 +125,6 @@ class Attempts:
                 links=links,
                 round_us=context.measurements.round_us,
                 speeds=ledger.view.speeds if steals else (),
-                next_samples=next_samples(ledger.view, job, attempt.kind, attempt.plan, me),
                 min_duration_us=min_duration_us,
                 evaluation=job.newest_evaluation,
             )

@@ -176,7 +176,6 @@ class Proposals:
             after = job
             if outcome.skipped:
                 after = job.with_skipped_steps(outcome.skipped, self._faults(event, faulty))
-            after = after.with_local_round(outcome.noise, event.contributions)
             loss = outcome.mean_loss if event.last_loss is None else event.last_loss
             after = after.after_round(loss, event.rounds, evaluations)
         else:

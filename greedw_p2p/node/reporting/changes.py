@@ -217,8 +217,6 @@ class ChangeReporter:
             return  # single-node mode has no shares
         if set(job.excluded_nodes).issuperset(view.members):
             return  # all participants have left
-        if view.workload.is_fallen_back:
-            return  # the fastest member has all samples
         cache_key = (view.members, view.share_speeds, job.spec.id)
         if cache_key != self._shares_cache_key:  # otherwise the cached shares are still valid
             self._shares_cache_key = cache_key

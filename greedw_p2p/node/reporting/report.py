@@ -5,7 +5,6 @@ from collections.abc import Iterator
 import msgspec
 
 from greedw_p2p.config import Member
-from greedw_p2p.description.local_progress import DECISION_PROBES
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
@@ -23,7 +22,6 @@ from greedw_p2p.node.reporting.topology import topology_status
 from greedw_p2p.node.scheduling.submission import JobSubmission
 from greedw_p2p.node.stats.stall_reason import stall_advice
 from greedw_p2p.node.status import (
-    EfficiencyStatus,
     JobStage,
     JobStatus,
     LiveStatus,
@@ -32,7 +30,6 @@ from greedw_p2p.node.status import (
     NodeStatus,
     SkipStatus,
 )
-from greedw_p2p.plan.goodput import samples_permille
 from greedw_p2p.plan.mode import estimate_modes, trains_solo
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
@@ -327,7 +324,7 @@ def _mode_status(context: Context, spec: JobSpec) -> ModeStatus | None:
     assert context.ledger is not None, "a running job implies a ledger"
     view, leader = context.ledger.view, context.ledger.leader
     estimates = estimate_modes(view, spec.local_units) if len(view.members) > 1 else None
-    if estimates is None or view.workload.is_fallen_back:  # round times do not explain a fallback
+    if estimates is None:
         return None
     solo_ns = estimates.solo_ns
     trainer = min(solo_ns, key=lambda node: (solo_ns[node], node), default=None)
@@ -381,33 +378,6 @@ def job_status(
         steps=spec.steps and spec.optimizer_steps,
         steps_done=0 if state is None else spec.steps_before(state.next_round),
         metrics=dict.fromkeys(spec.metric_names) if state is None else state.metrics,
-        efficiency=None if state is None else _efficiency(state),
-    )
-
-
-def _efficiency(job: JobState) -> EfficiencyStatus | None:
-    """Estimate the statistical efficiency of local SGD; None until a noise scale is measured."""
-    spec, progress, noise_scale = job.spec, job.local_progress, job.noise_scale
-    if noise_scale is None:
-        return None
-    steps = spec.steps_before(job.next_round) - spec.steps_before(spec.first_round)
-    samples = spec.samples_between(spec.first_round, job.next_round)
-    parallel_samples, factor, is_wasteful = samples - progress.solo_samples, 1.0, False
-    if progress.largest_shares:
-        speedup = parallel_samples / progress.largest_shares
-        local_steps = steps / (job.next_round - spec.first_round) / speedup
-        noise = progress.noise.fractions // progress.noise.probes
-        factor = samples_permille(noise, round(1_000 * speedup), round(local_steps)) / 1_000
-        is_wasteful = factor >= speedup and progress.noise.probes >= DECISION_PROBES
-    return EfficiencyStatus(
-        noise_scale=noise_scale,
-        batch=spec.batch,
-        steps=steps,
-        one_machine_steps=round(
-            steps * (progress.solo_samples + parallel_samples / factor) / samples
-        ),
-        wasteful=is_wasteful,
-        fallen_back=progress.is_fallen_back,
     )
 
 

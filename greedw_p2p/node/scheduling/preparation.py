@@ -118,13 +118,7 @@ class Preparation:
         )
         self._has_compared_modes = True
         self._chosen = choose_job_mode(
-            job.spec,
-            ledger.view,
-            ledger.config,
-            times,
-            job.origin,
-            job.noise_scale,
-            rounding_signatures,
+            job.spec, ledger.view, ledger.config, times, job.origin, rounding_signatures
         )
         if job.is_mode_open:
             self._ready, self._started_us = {}, context.now_us

@@ -97,7 +97,7 @@ class QueueRequests:
     def submit(self, event: SubmitJob) -> None:
         """Accept a job that a local worker has loaded."""
         fields = event.spec, event.state, self._context.me.node
-        job = QueuedJob(*fields, is_immediate=True, noise_scale=event.noise_scale)
+        job = QueuedJob(*fields, is_immediate=True)
         self._withdrawn.pop(job.spec.id, None)
         self._loading.add_submitted(job, event.step_time, event.rounding_signature)
         request = self._requests[job.spec.id] = _QueueRequest(event, job)
@@ -229,4 +229,4 @@ def _forecast_mode(context: Context, job: QueuedJob, own: StepTime) -> ChosenMod
     }
     if not times:
         return None
-    return choose_job_mode(spec, ledger.view, ledger.config, times, job.origin, job.noise_scale)
+    return choose_job_mode(spec, ledger.view, ledger.config, times, job.origin)

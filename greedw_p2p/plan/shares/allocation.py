@@ -69,8 +69,6 @@ def spans_for_attempt(
     speeds: Sequence[Speed],
     micro_batch_size: int = 1,
     max_share_percent: int = 100,
-    *,
-    to_fastest: bool = False,
 ) -> tuple[NodeUnits, ...]:
     """Return an attempt's unit ranges, sorted by start; they cover ``units`` exactly.
 
@@ -81,7 +79,6 @@ def spans_for_attempt(
         speeds: the known speeds, as for ``allocate``.
         micro_batch_size: the micro-batch size; every range starts at a multiple of it.
         max_share_percent: cap on one node's share in the first attempt, as for ``allocate``.
-        to_fastest: whether the first attempt gives all units to its fastest participant.
     """
     return _spans_for_attempt(
         tuple(map(tuple, participant_lists)),
@@ -89,7 +86,6 @@ def spans_for_attempt(
         tuple(speeds),
         micro_batch_size,
         max_share_percent,
-        to_fastest=to_fastest,
     )
 
 
@@ -100,19 +96,11 @@ def _spans_for_attempt(
     known: tuple[Speed, ...],
     micro_batch_size: int,
     max_share_percent: int,
-    *,
-    to_fastest: bool,
 ) -> tuple[NodeUnits, ...]:
     first, *later = participant_lists
     speeds = per_micro_batch(known, micro_batch_size)
     micro_batches = count_micro_batches(units, micro_batch_size)
-    if to_fastest:
-        nodes = sorted(first)
-        spans = spans_of(
-            map(Quota, nodes, _all_to_fastest(timings_of(nodes, speeds), micro_batches))
-        )
-    else:
-        spans = spans_of(allocate(first, micro_batches, speeds, max_share_percent))
+    spans = spans_of(allocate(first, micro_batches, speeds, max_share_percent))
     for remaining_nodes in later:
         spans = _reallocate_lost(spans, sorted(remaining_nodes), speeds)
     return (
@@ -236,13 +224,6 @@ def _split(timings: tuple[tuple[int, int], ...], units: int) -> tuple[int, ...]:
     return tuple(shares)
 
 
-def _all_to_fastest(timings: Sequence[tuple[int, int]], units: int) -> list[int]:
-    """Give all units to the node that finishes them first; ties go to the earlier node."""
-    ranks = (rank for rank, timing in enumerate(timings) if timing != PAUSED)
-    fastest = min(ranks, key=lambda rank: timings[rank][0] + units * timings[rank][1])
-    return [units if rank == fastest else 0 for rank in range(len(timings))]
-
-
 def makespan_ns(timings: Sequence[tuple[int, int]], shares: Sequence[int]) -> int:
     """Return the finish time of the last node that has work; 0 if none has any."""
     return max(
@@ -262,8 +243,6 @@ def compute_ns(view: View, units: int) -> int:
     micro_batch_size = view.workload.micro_batch_size
     timings = timings_of(view.members, per_micro_batch(view.speeds, micro_batch_size))
     micro_batches = count_micro_batches(units, micro_batch_size)
-    if view.workload.is_fallen_back:
-        return makespan_ns(timings, _all_to_fastest(timings, micro_batches))
     return makespan_ns(timings, split(timings, micro_batches, view.workload.max_share_percent))
 
 

@@ -15,13 +15,12 @@ from greedw_p2p.plan.shares.allocation import PAUSED, timings_of
 from greedw_p2p.view import Speed
 
 SPLIT_US_MIN: Final = 40_000
-"""Minimum expected compute time of a round, in microseconds, for shares to be split. A steal
-request takes 1 to 2 ms on a busy host, and the next round's shares adapt to a slowdown anyway."""
+"""Minimum expected compute time of a round, in microseconds, for shares to be split. The next
+round's shares adapt to a slowdown anyway."""
 
 BLOCKS_MAX: Final = 8
 """Maximum number of blocks per share. A block that has been started cannot be stolen, however slow
-its node becomes, which favors small blocks. But each block adds overhead: 384 samples of Mnist-CNN
-took 15 to 19 % longer in 16 blocks than in one, and 0 to 11 % longer in 8."""
+its node becomes, which favors small blocks. But each block adds overhead."""
 
 OVERHEAD_MULTIPLE_MIN: Final = 12
 """Minimum block size as a multiple of a block's fixed overhead, so that the overhead stays small.

@@ -1,7 +1,8 @@
 """Local SGD for a PyTorch program. The steps change the model in place, on its device.
 
 The step scaling (rule 4 of ``local_sgd/trajectory.py``) applies to a program's own optimizer only
-with ``scales_own_optimizer``. Its schedulers advance by the total steps of all machines.
+with ``scales_own_optimizer`` or split batches. Its schedulers advance by the total steps of all
+machines.
 """
 
 from typing import Final
@@ -93,9 +94,7 @@ class LocalSgdTorchReplica(LocalSgdReplica):
     def _step(self, step: LocalStep) -> MetricSums:
         rate = peak_rate(self._spec) * step.rate_factor
         position = StepPosition(step.optimizer_steps, rate, step.job_step)
-        return self.trainer.train(
-            step.inner_round, step.positions, position, is_probed=step.is_probed
-        )
+        return self.trainer.train(step.inner_round, step.positions, position)
 
     def _write_parameters(self, vector: Floats) -> None:
         source = torch.from_numpy(vector)

@@ -2,19 +2,16 @@
 
 import math
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Final, Protocol, runtime_checkable
 
 import msgspec
 
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.local_sgd.noise_probe import noise_between, probe_stride
-from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.rounds.runner import ProgramRunner, SampleBatch
 from greedw_p2p.pytorch.state.share_sums import BucketSink
-from greedw_p2p.pytorch.tensors import Tensor, floats_of, torch
+from greedw_p2p.pytorch.tensors import Tensor, torch
 from greedw_p2p.pytorch.torch_backend import MicroBatchLoss, TorchBackend
 from greedw_p2p.pytorch.training.optimizers import StepPosition, optimizer_of
 from greedw_p2p.pytorch.training.reductions import split_result
@@ -94,28 +91,14 @@ class Trainer:
             sink.abort()
         return metrics
 
-    def train(
-        self,
-        round_number: int,
-        positions: range,
-        position: StepPosition,
-        *,
-        is_probed: bool = False,
-    ) -> MetricSums:
-        """Compute samples and take one step. If the loss is NaN, the state has not changed.
-
-        With ``is_probed``, the step's gradient is compared with that of the next round's samples.
-        """
-        probe = self._probe(round_number + 1) if is_probed and self.backend.is_repeatable else None
+    def train(self, round_number: int, positions: range, position: StepPosition) -> MetricSums:
+        """Compute samples and take one step. If the loss is NaN, the state has not changed."""
         self.begin()
         metrics, sums = self.accumulate(round_number, positions, None), self.backend.sums
         gradients = sums.pop_means() if metrics.is_usable else []
         if not metrics.is_usable or not _are_finite([*gradients, change := sums.mean_change()]):
             self.begin()
             return msgspec.structs.replace(metrics, loss_sum=math.nan)
-        if probe is not None:
-            noise = noise_between(probe, self._subsample(gradients))
-            metrics = msgspec.structs.replace(metrics, noise=noise)
         self.step(None if sums.micro_batches == 1 else change, gradients, position)
         if self._recording is not None and metrics.step_values:
             row = add_rows(metrics.step_values, self._recording.optimizer_values())
@@ -140,33 +123,6 @@ class Trainer:
         except UnsupportedError:
             self.is_intact = False
             raise
-
-    def _probe(self, round_number: int) -> Floats | None:
-        """Return a subsample of a round's gradient; None if the program fails on its samples.
-
-        The step that trains on these samples reports the failure.
-        """
-        self.begin()
-        with suppress(ProgramError), self.backend.device_errors():
-            positions = range(*self._spec.batch_range(round_number))
-            for batch in self.runner.read_aside(round_number, positions):
-                self.backend.gradient(
-                    batch.content, batch.samples, batch.seed, batch.round_samples, None
-                )
-            if not self.backend.has_overflowed(0):
-                return self._subsample(self.backend.sums.pop_means())
-        return None
-
-    def _subsample(self, gradients: Sequence[Tensor | None]) -> Floats:
-        """Return evenly spaced elements of the gradients, with zeros for unused parameters."""
-        stride = probe_stride(self.state.flat.parameter_count)
-        parts = [
-            torch.zeros(-(-slot.tensor.numel() // stride), dtype=torch.float32, device="cpu")
-            if gradient is None
-            else gradient.flatten()[::stride].cpu()
-            for slot, gradient in zip(self.state.slots, gradients, strict=True)
-        ]
-        return floats_of(torch.cat(parts))
 
     def step(
         self, change: Tensor | None, gradients: list[Tensor | None], position: StepPosition

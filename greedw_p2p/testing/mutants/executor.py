@@ -68,10 +68,6 @@ def _always_true(_self: object) -> bool:
     return True
 
 
-def _same_vector(self: AttemptExecutor) -> int:
-    return self.own_vector
-
-
 def _keeps_unfinished_share(self: AttemptExecutor) -> None:
     if self._running is not None:
         self._queue.out.append(events.OwnShareLost(self._running.attempt))
@@ -105,11 +101,6 @@ EXECUTOR: Final = (
         "added-to-when-final",
         "buckets of a share are sent while samples are still being added to them",
         patch_attribute(Share, "is_final", property(_always_true)),
-    ),
-    Mutant(
-        "early-over-the-share",
-        "a speculative round overwrites the partial sum of the previous round",
-        patch_attribute(AttemptExecutor, "_next_own_vector", property(_same_vector)),
     ),
     Mutant(
         "half-a-share-kept",

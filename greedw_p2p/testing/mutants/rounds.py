@@ -132,11 +132,10 @@ def _reassigns_share_twice(
     units: int,
     speeds: Sequence[Speed],
     *limits: int,
-    to_fastest: bool = False,
 ) -> tuple[NodeUnits, ...]:
     """Reassign a failed node's share to two other nodes."""
-    spans = _original_spans_for_attempt(lists, units, speeds, *limits, to_fastest=to_fastest)
-    planned = _original_spans_for_attempt(lists[:1], units, speeds, *limits, to_fastest=to_fastest)
+    spans = _original_spans_for_attempt(lists, units, speeds, *limits)
+    planned = _original_spans_for_attempt(lists[:1], units, speeds, *limits)
     lost = next((span for span in planned if span.node not in lists[-1] and span.units), None)
     if lost is None:
         return spans

@@ -56,7 +56,7 @@ def _applies_state_as_gradient(self: AttemptExecutor, entry_id: EntryId) -> None
     if effect is None or not effect.is_state:
         _original_commit(self, entry_id)
     else:
-        self._state.apply(effect, 0, 0, 0, includes_share=True)
+        self._state.apply(effect, 0, includes_share=True)
 
 
 def _keeps_outdated_snapshot(self: CommittedState, pending: object, state: StateDigest) -> None:
@@ -76,12 +76,10 @@ def _applies_before_saving(
     self: CommittedState,
     effect: ApplyResult,
     region: int,
-    ticket: int,
-    units: int,
     *,
     includes_share: bool,
 ) -> None:
-    _original_apply(self, effect, region, ticket, units, includes_share=includes_share)
+    _original_apply(self, effect, region, includes_share=includes_share)
     for save in self._saves:
         if save.version < 0 and self._queue.has_worker:
             save.version = 0

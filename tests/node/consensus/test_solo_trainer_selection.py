@@ -5,7 +5,6 @@ from itertools import groupby
 import pytest
 
 from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.consensus import attempts
 from greedw_p2p.node.events import KeptStepPassed
 from greedw_p2p.testing.cluster import SimCluster
 
@@ -98,8 +97,7 @@ def test_second_fastest_host_takes_over_when_fastest_crashes(unit_us: tuple[int,
     wait_for_trainer(cluster, 1)
 
 
-def test_rounds_that_prove_slower_than_one_machine_end_and_do_not_return(monkeypatch) -> None:
-    monkeypatch.setattr(attempts, "next_samples", lambda *_: None)  # PyTorch does not speculate
+def test_rounds_that_prove_slower_than_one_machine_end_and_do_not_return() -> None:
     cluster = training(60_000, 60_000, samples=16 * 60, epochs=1, fastest=True)
     for host in cluster.hosts:
         host.apply_us = 800_000  # the timing has missed this cost

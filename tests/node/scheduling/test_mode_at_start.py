@@ -33,7 +33,7 @@ def test_submitter_learns_the_mode_that_every_members_timing_has_led_to(origin):
     spec = finished_spec(cluster, origin, submit(cluster, origin))
     chosen = cluster.hosts[origin].replies[-1].chosen
     assert (chosen.mode.name, chosen.fastest) == (ModeName.LOCAL_SGD, cluster.hosts[1].node_id)
-    assert spec.mode.local.round_steps == 3 * chosen.mode.local_steps
+    assert spec.mode.local.round_steps == chosen.mode.local_steps
     assert not any(host.disk.queued_jobs or host.disk.durable.queue for host in cluster.hosts)
 
 

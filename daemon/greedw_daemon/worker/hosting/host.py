@@ -20,7 +20,6 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, Protocol, Self, TypeVar
 
-from greedw_daemon.emulation.conditions import current_slowdown
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.system_calls import packet_socket_pair, pidfd_open
 from greedw_daemon.upgrading.installation import installation_of_process
@@ -54,7 +53,6 @@ from greedw_daemon.worker.messages import (
 )
 from greedw_daemon.worker.number_formats import load_daemon_kernel
 from greedw_daemon.worker.resources import WorkerResources, resolve_threads
-from greedw_daemon.worker.run_queue import CpuContention
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import (
@@ -205,7 +203,6 @@ class Worker:
         self._loop.add_reader(self._channel.fileno(), self._channel_readable)
         self._loop.add_reader(self._stderr, self._read_stderr)
         self._loop.add_reader(self._pidfd, self._reap)
-        self._contention = CpuContention(self._process.pid, current_slowdown)
 
     @classmethod
     async def start(
@@ -333,7 +330,6 @@ class Worker:
 
     def _record_timing(self, opened: JobOpened) -> None:
         self.memory.fixed_cost = FixedCost(opened.fixed_units, opened.apply_units)
-        self.memory.can_speculate = opened.can_speculate
         self.memory.step_time = opened.step_time
         self.memory.micro_batch_max = opened.micro_batch_max
         self.warning = opened.warning
@@ -355,7 +351,7 @@ class Worker:
 
     async def _open(self, request: OpenJob | ReopenJob | ChangeMode) -> JobOpened:
         opened = await self._call(request, JobOpened)
-        gradient = BucketLayout(opened.buckets, opened.kind, opened.order)
+        gradient = BucketLayout(opened.buckets, opened.kind)
         self.memory.map(JobLayout(gradient, opened.state_bytes))
         self.rounding_signature, self.device = opened.rounding_signature, opened.device
         if opened.kind is not ElementKind.FLOAT32:  # that kernel is loaded at startup
@@ -380,10 +376,6 @@ class Worker:
             pass  # the exit is reported when the process is reaped
         except OSError as error:
             self.end(f"a request could not be sent to it: {error.strerror}")
-
-    def is_contended(self) -> bool:
-        """Return whether the worker has competed for its core since the last call."""
-        return self._contention.is_contended()
 
     # -- termination ---------------------------------------------------------------------------
 

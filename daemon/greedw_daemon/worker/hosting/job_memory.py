@@ -37,9 +37,6 @@ class JobMemory:
             raise WorkerError(f"cannot create the job's shared memory: {error.strerror}") from error
         self.fixed_cost = FixedCost()
 
-        self.can_speculate = False
-        """Whether the job can start a round speculatively on a part of the previous result."""
-
         self.micro_batch_max = 0
         """The first worker's ``JobOpened.micro_batch_max``, for a restarted worker."""
 
@@ -76,9 +73,9 @@ class JobMemory:
         return self._mapped().layout
 
     @property
-    def sums(self) -> tuple[Gradient, Gradient]:
-        """This node's gradient sums for the current and the next round; the worker writes them."""
-        return self._mapped().sums
+    def own_sum(self) -> Gradient:
+        """This node's partial sum of the current round; the worker writes it."""
+        return self._mapped().own_sum
 
     @property
     def results(self) -> tuple[Gradient, ...]:

@@ -1,4 +1,4 @@
-"""Speculative rounds with a real worker: they start while the previous result arrives."""
+"""Sequences of rounds with a real worker give the states of a plain loop."""
 
 from collections.abc import Iterator
 
@@ -6,10 +6,7 @@ import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.events.spans import SpanKind, unpack
-from greedw_daemon.worker import run_queue
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.executor import attempt_executor
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.kernels.arrays import aligned_floats
@@ -20,12 +17,6 @@ from greedw_p2p.node.events import AttemptFinished, StateApplied, StateInstalled
 
 from .conftest import BATCH, HOLDER, JobHarness, digest_of, loaded_job, run
 from .test_active_job import entry
-
-
-@pytest.fixture(autouse=True)
-def _always_speculate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attempt_executor, "SPECULATION_US_MIN", 0)
-    monkeypatch.setattr(run_queue, "CONTENTION_PERCENT", 10**9)
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +37,7 @@ def state(job: Job) -> bytes:
 
 
 def after_round(job: Job, before: bytes, number: int) -> bytes:
-    """Return the state after a round, computed without speculation on one node."""
+    """Return the state after a round, computed on one node."""
     old, new = empty_state(job), empty_state(job)
     old[:] = np.frombuffer(before, np.uint8)
     gradient = aligned_floats(job.layout.gradient.elements)
@@ -54,16 +45,6 @@ def after_round(job: Job, before: bytes, number: int) -> bytes:
     job.compute(old, *share, gradient=gradient, ready=lambda _bucket: None)
     job.apply(old, number, gradient / np.float32(BATCH), new)
     return new.tobytes()
-
-
-def speculative_spans(harness: JobHarness) -> list[SpanKind]:
-    """Return the worker's speculative spans since the last call."""
-    recorder = harness.node.data_plane.recorder
-    found = [span.kind for span in unpack(recorder.take()).spans]
-    recorder.start(100)
-    return [
-        kind for kind in found if kind in {SpanKind.COMPUTE_SPECULATIVE, SpanKind.COMPUTE_DISCARDED}
-    ]
 
 
 async def finish(harness: JobHarness, number: int) -> EntryId:
@@ -80,20 +61,16 @@ async def commit(harness: JobHarness, entry_id: EntryId) -> None:
     harness.index += 1
 
 
-def test_speculative_rounds_give_the_same_states_as_ordinary_rounds(
+def test_consecutive_rounds_give_the_states_of_a_plain_loop(
     spec: JobSpec, job: Job, state: bytes
 ) -> None:
     async def test() -> None:
         async with loaded_job(spec, state) as harness:
-            harness.node.data_plane.recorder.start(100)
             expected = state
             for number in range(5):
                 await commit(harness, await finish(harness, number))
                 expected = after_round(job, expected, number)
                 assert harness.active_job.state == digest_of(expected)
-            found = speculative_spans(harness)
-            assert SpanKind.COMPUTE_SPECULATIVE in found
-            assert SpanKind.COMPUTE_DISCARDED not in found
 
     run(test())
 
@@ -101,13 +78,11 @@ def test_speculative_rounds_give_the_same_states_as_ordinary_rounds(
 def test_skipped_round_does_not_affect_the_state(spec: JobSpec, job: Job, state: bytes) -> None:
     async def test() -> None:
         async with loaded_job(spec, state) as harness:
-            harness.node.data_plane.recorder.start(100)
             harness.begin_attempt(((0, BATCH),))
             await harness.node.next(AttemptFinished)
             harness.index += 1  # the committed entry applies no result
             await commit(harness, await finish(harness, 1))
             assert await harness.state() == after_round(job, state, 1)
-            assert SpanKind.COMPUTE_DISCARDED in speculative_spans(harness)
 
     run(test())
 
@@ -129,7 +104,7 @@ def test_retried_round_reuses_the_computed_partial_sums(
     run(test())
 
 
-def test_evaluation_and_state_transfer_work_between_speculative_rounds(
+def test_evaluation_and_state_transfer_work_between_rounds(
     spec: JobSpec, job: Job, state: bytes
 ) -> None:
     async def test() -> None:
