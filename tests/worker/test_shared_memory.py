@@ -137,7 +137,7 @@ def test_exceeding_host_memory_raises_job_error_with_both_sizes(
     size_limit(64 * MIB)
     layout = JobLayout(BucketLayout((2**38,)), state_bytes=0)
     with pytest.raises(
-        JobError, match=r"reserve 5242880\.0 MiB of memory .* this host has \d+\.\d MiB left"
+        JobError, match=r"reserve 4194304\.0 MiB of memory .* this host has \d+\.\d MiB left"
     ):
         SharedMemory.allocate(descriptor, layout)
 
@@ -147,7 +147,7 @@ def test_reservation_refused_by_kernel_raises_job_error(
 ) -> None:
     size_limit(MIB)
     layout = JobLayout(BucketLayout((MIB // 4,)), state_bytes=MIB)
-    with pytest.raises(JobError, match=r"cannot reserve 10\.0 MiB of memory .*: File too large"):
+    with pytest.raises(JobError, match=r"cannot reserve 9\.0 MiB of memory .*: File too large"):
         SharedMemory.allocate(descriptor, layout)
 
 

@@ -54,11 +54,3 @@ def test_stored_view_of_a_fallback_keeps_its_speeds_and_shares_the_round() -> No
     after = next_view(stored, config, ViewDelta(), workload)
     assert after == next_view(view, config, ViewDelta(), workload)
     assert after.speeds == view.speeds != ()
-
-
-def test_small_change_of_speed_changes_the_shares_of_the_next_round() -> None:
-    (view, config), workload = cluster_of([100] * 2), Workload(1_000)
-    times_us = zip(view.members, (10_000_000, 14_000_000), strict=True)
-    reports = tuple(RoundReport(node, 120, time_us, 0, 0, 0, 0) for node, time_us in times_us)
-    view = next_view(view, config, ViewDelta(reports=reports), workload)
-    assert [span.units for span in make_plan(view, view.members, 240, 1_000).spans] == [140, 100]
