@@ -77,13 +77,13 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
 ) -> None:
     cluster = prepare(*"ab")
-    # Local SGD wins if an all-reduce takes about as long as a step.
+    # An all-reduce takes about as long as a step, so local SGD beats data-parallel rounds.
     slow = NodeConditions(200.0, 200.0, slowdown=80.0)
     conditions = set_conditions(cluster, dict.fromkeys("ab", slow))
     cluster.start()
     cluster.form()
     here = "--json", "--state-dir", cluster.first.state_dir
-    words = "train", "mnist-2nn", "--epochs", 2, "--local-steps", "auto"
+    words = "train", "mnist-2nn", "--epochs", 2, "--local-steps", "auto", "--together"
     trained = greedw(*words, *here, limit_s=180)  # a slow host is slowed 80 times too
     job = trained.json()["job"]
     assert "The final loss may be higher" in trained.err

@@ -16,6 +16,7 @@ from greedw_daemon.worker.messages import (
     ShareBlocks,
     StageReached,
 )
+from greedw_p2p.description.mode import LocalSgd
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Gradient
@@ -110,9 +111,12 @@ def test_pending_extension_does_not_cancel_share(opened: InProcessJob, whole: Gr
     assert_near(opened.memory.own_sum, whole)
 
 
-def test_timing_a_job_leaves_no_trace_in_its_local_optimizer() -> None:
+@pytest.mark.parametrize("splits_batches", [False, True])
+def test_timing_a_job_leaves_no_trace_in_its_local_optimizer(splits_batches: bool) -> None:
     request = {"kind": "mnist-2nn", "batch": STEP, "local_steps": 4, "optimizer": "adam"}
     spec = JobRequest.parse(request).spec(JOB, open_data("mnist-2nn", ""))
+    if splits_batches:
+        spec = spec.with_mode(local=LocalSgd(16, 2, splits_batches=True))
     with threadpool_limits(1), closing(InProcessJob(spec)) as calibrated:
         calibrated.send(share(WHOLE, round_number=0))
         fresh, expected = open_replica(spec), np.zeros_like(calibrated.memory.own_sum)
