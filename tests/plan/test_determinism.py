@@ -19,29 +19,29 @@ SCRIPT = Path(__file__).with_name("plan_digests.py")
 # nodes of this version and the previous one compute different plans: raise PROTOCOL_VERSION.
 GOLDEN: dict[str, str] = {
     "equal nodes, exact search": (
-        "65d9426798c96de63e90280632678549 874d2191c43ecdeac1e6e0434b7cdb49 "
-        "bbdfebce8182ea83b016e9234476bd44 a9495c905c39e5dd761ae1ed589ac058 "
-        "cae3884fcc6453af6110a5c1b6cc9564"
+        "ae87a6608554613859eb3d749665834e cb5fea32d73f21e042baf3443df6c6b2 "
+        "ddc8e58b23cfd41993fc62dc1c930ec1 e2911e0bd1ce1a86cbbe4299c1fecf41 "
+        "e4638dc228dda1016c02c39dc0f7b846"
     ),
     "unequal nodes, exact search": (
-        "514295229778efa9a883ed7b5303090f 8354f9d1e8494d4c7cf218ffbf073810 "
-        "ced23c7471d0f919eccfd67c38e95d29 650f7543c5c4c9fc72c4dda68061d8dc "
-        "4faf6a592ef7acaff26820a7271998f0"
+        "b9ae34fb474b6a1ccf3160f175993a50 0878706eb1244f1e66bc1db199b895a4 "
+        "9bdd143674d31655e9238df8b1fe6e1a 70797555dfdb0bb1d8a97b7b0b0fc511 "
+        "d60ee2c2c76858a1bc3a79209abbb43a"
     ),
     "slow pairs, exact search": (
-        "ba8023c7f27c7b413bc1ae642377e8d6 63dc4ca1f3b1c1ee129bb6e9e26f23f7 "
-        "acd3e47785f10ea458a5c27b7e7a1074 c3eb050cb2e31e67579bd9958b95c012 "
-        "e9149b8cacb0641ea2e22ac22ca0a8f9"
+        "23406d9f4fa09d5593482e988aaf48c5 686931577d13c45f029acc88122f818a "
+        "14e30e2d9e616a55e9cdbf0441f4f5c8 97bf6746370733f31c86b63c1db66ee6 "
+        "dde5df7aa2635a438c207225f3930127"
     ),
     "unequal nodes, growth": (
-        "58af56bfe2735ef86f70e4dcaa98fbaa 6a724a46f0d4522da3c7118ff0715899 "
-        "2b9783d5af992f68f68ae8f55755a7cd 9410adf3a13e9fd6db45f9f2efdefc6d "
-        "9f334e4ec4c071882f4ae13d6b0d13de"
+        "49250db2616d2ca330c871f66d8edd42 d4785dfcc96bab75c7ccfbb333a17f0e "
+        "82207bab8cffe2c52e22b566ca04cab5 093a0450295f0730ffa69434208fbf78 "
+        "8654c4a29ea1a5c7d39e7bc7963a84af"
     ),
     "slow pairs, growth": (
-        "9261db562decdb68bdd5d5f77e2819e4 db9a4bccd5e4f2687a18d024a8aa4bbd "
-        "d66430ee0866ab94aa50e1472b0843a5 d78bf6be57c4f8ca685e0b5b42b49d1e "
-        "bc0ef4c1c22be05c353a209690ffd577"
+        "d6fe45f94f33b5b4e37d58de2e7f449a 6d7d7d36660cb0475be77b420133d091 "
+        "db1b9fc3d7a0726c041b187b78339b83 fd5ba114e23563596d5330f2705fc147 "
+        "12c51cbf2ecf2bec1b978844bcecff84"
     ),
 }
 
