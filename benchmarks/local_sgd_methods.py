@@ -12,7 +12,7 @@ machine's steps. The rules are:
     split-plain  the same, at the unchanged rate
 
 ``alone:N`` is one machine with N % of the steps. Each cell is the change of the loss relative to
-``alone:100``, for each seed. Nothing is quantized or overlapped, which favors local SGD.
+``alone:100``, for each seed. Nothing is quantized, which favors local SGD.
 ``finetune`` and ``lora`` need transformers and peft, and download a model of 18 MB.
 """
 

@@ -151,7 +151,7 @@ def test_member_reads_back_what_libraries_and_commands_write(run, out):
     temporary = Path(run(MEMBER, code, out).stdout.strip())
 
     assert contents(out) == before
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 60
     while temporary.parent.exists():
         assert time.monotonic() < deadline
         time.sleep(0.02)

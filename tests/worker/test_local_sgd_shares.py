@@ -17,6 +17,7 @@ from greedw_daemon.worker.messages import (
     ShareBlocks,
     StageReached,
 )
+from greedw_p2p.description.mode import LocalSgd
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Gradient
@@ -43,7 +44,7 @@ def whole(opened: InProcessJob) -> Iterator[Gradient]:
     with threadpool_limits(1):
         opened.reset()
         opened.send(share(WHOLE, round_number=0))
-        yield opened.memory.sums[0].copy()
+        yield opened.memory.own_sum.copy()
 
 
 def assert_near(found: Gradient, expected: Gradient) -> None:
@@ -61,7 +62,7 @@ def test_blocks_ranges_and_extensions_form_one_trajectory(
     ):
         opened.reset()
         opened.send(*requests)
-        assert_near(opened.memory.sums[0], whole)
+        assert_near(opened.memory.own_sum, whole)
 
 
 def test_recomputed_share_starts_from_agreed_parameters(
@@ -69,7 +70,7 @@ def test_recomputed_share_starts_from_agreed_parameters(
 ) -> None:
     opened.reset()
     opened.send(share((8 * STEP, 2 * STEP), round_number=0), share(WHOLE, round_number=0))
-    assert_near(opened.memory.sums[0], whole)
+    assert_near(opened.memory.own_sum, whole)
 
 
 def test_throttled_worker_sleeps_between_steps_of_long_share(
@@ -118,16 +119,19 @@ def test_pending_extension_does_not_cancel_share(opened: InProcessJob, whole: Gr
     opened.reset()
     half = 4 * STEP
     opened.send(share((0, half), round_number=0), share((half, half), round_number=0, extends=True))
-    assert_near(opened.memory.sums[0], whole)
+    assert_near(opened.memory.own_sum, whole)
 
 
-def test_timing_a_job_leaves_no_trace_in_its_local_optimizer() -> None:
+@pytest.mark.parametrize("splits_batches", [False, True])
+def test_timing_a_job_leaves_no_trace_in_its_local_optimizer(splits_batches: bool) -> None:
     request = {"kind": "mnist-2nn", "batch": STEP, "local_steps": 4, "optimizer": "adam"}
     spec = JobRequest.parse(request).spec(JOB, open_data("mnist-2nn", ""))
+    if splits_batches:
+        spec = spec.with_mode(local=LocalSgd(16, 2, splits_batches=True))
     with threadpool_limits(1), closing(InProcessJob(spec)) as calibrated:
         calibrated.send(share(WHOLE, round_number=0))
-        fresh, expected = open_replica(spec), np.zeros_like(calibrated.memory.sums[0])
+        fresh, expected = open_replica(spec), np.zeros_like(calibrated.memory.own_sum)
         fresh.initialize()
         fresh.begin_share(WHOLE[1], lambda: None, extends=False)
         fresh.compute(0, *WHOLE, gradient=expected, ready=lambda _: None)
-        assert_near(calibrated.memory.sums[0], expected)
+        assert_near(calibrated.memory.own_sum, expected)

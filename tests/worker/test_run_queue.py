@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from greedw_daemon.worker import run_queue
-from greedw_daemon.worker.run_queue import CpuContention, RunQueueWait
+from greedw_daemon.worker.run_queue import RunQueueWait
 
 SPIN_SCRIPT = "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])})\nwhile True: pass"
 
@@ -26,36 +26,6 @@ def schedstat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (path := tmp_path / "schedstat").write_text("0 0 0\n")
     monkeypatch.setattr(run_queue, "schedstat_path", lambda *_: path)
     return path
-
-
-def test_processes_sharing_a_core_are_contended() -> None:
-    core = min(os.sched_getaffinity(0))
-    first, second = spinning(core), spinning(core)
-    try:
-        monitors = [CpuContention(process.pid) for process in (first, second)]
-        deadline_s = time.monotonic() + 30
-        for contention in monitors:
-            while not contention.is_contended():
-                assert time.monotonic() < deadline_s
-                time.sleep(0.1)
-    finally:
-        for process in (first, second):
-            process.kill()
-            process.wait()
-
-
-def test_sleeping_process_is_not_contended_and_a_slowed_one_tolerates_more(schedstat: Path) -> None:
-    contention, in_a_lab = CpuContention(1), CpuContention(1, lambda: 100.0)
-    schedstat.write_text("1000 1000 5\n")
-    assert contention.is_contended()
-    assert not in_a_lab.is_contended(), "the lab slows its work a hundredfold anyway"
-    assert not contention.is_contended(), "the process has slept since the last check"
-
-
-def test_exited_process_is_not_contended() -> None:
-    process = subprocess.Popen(["true"])
-    process.wait()
-    assert not CpuContention(process.pid).is_contended()
 
 
 def test_thread_run_queue_wait_excludes_sleep_time(

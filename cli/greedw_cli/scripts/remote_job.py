@@ -256,7 +256,6 @@ class RemoteJob:
         with contextlib.suppress(DaemonError):
             if (job := self._status()) is not None:
                 self._members.print_mode(job)
-                self._members.print_waste(job)
 
     def _read_model_file(self) -> ModelFile | None:
         """Return the model file of any job of this program, which no other run has."""
