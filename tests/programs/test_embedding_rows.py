@@ -67,7 +67,7 @@ def test_no_saving_is_expected_without_a_sparse_gradient(make_program, change):
 
 def parallel_mode(spec, signatures=None):
     times = times_of((400, 400))
-    chosen = choose_job_mode(spec, *cluster_of([20, 20]), times, None, 0, signatures)
+    chosen = choose_job_mode(spec, *cluster_of([20, 20]), times, None, signatures)
     return candidates_of(chosen)[ModeName.DATA_PARALLEL]
 
 

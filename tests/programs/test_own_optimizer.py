@@ -401,7 +401,7 @@ def loss(model, batch):
 def test_local_sgd_is_not_chosen_for_parts_that_may_keep_their_own_weights(
     make_program: MakeProgram, body: str, name: str
 ) -> None:
-    spec, _ = examine_program(make_program(source_of(body)), batch=12)
+    spec, _ = examine_program(make_program(source_of(body, has_batch_norm=False)), batch=12)
     spec = spec.with_mode(choice=OpenChoice(rounds_min=1))  # as with --local-steps auto
     choice = describe_choice(choose(spec, 100, (100, 100)), spec, {})
     assert (ModeName.LOCAL_SGD in choice.takes_ms) == (not name)
