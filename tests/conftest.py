@@ -5,6 +5,7 @@ import logging
 import os
 import signal
 import subprocess
+from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from functools import cache
@@ -46,6 +47,7 @@ os.environ["OPENBLAS_THREAD_TIMEOUT"] = "4"
 LOOPS.provide = planner_loops  # as in a daemon, large clusters use the compiled planner
 
 SLOW_DESELECTED = pytest.StashKey[int]()
+COLLECTED_CASES = pytest.StashKey[Counter[str]]()
 WITH_DAEMONS = ("shell", "scripts", "runs", "slurm", "stored")
 WITHOUT_KERNELS = frozenset(
     {"links", "log", "membership", "node", "reduction", "simulation", "wire"}
@@ -111,6 +113,20 @@ def pytest_make_collect_report(
         )
         report.result[:] = report.result[first:] + report.result[:first]
     return report
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Apply the markers that depend on the position of a parametrized test's case."""
+    if not isinstance(item, pytest.Function):
+        return
+    collected = item.parent.stash.setdefault(COLLECTED_CASES, Counter())
+    collected[item.originalname] += 1
+    position = collected[item.originalname]
+    if position > 1 and item.get_closest_marker("slow_variants"):
+        item.add_marker("slow")
+    boundary = item.get_closest_marker("boundary")
+    if boundary and position > boundary.kwargs.get("cases", position):
+        item.own_markers.remove(boundary)
 
 
 @pytest.hookimpl(trylast=True)

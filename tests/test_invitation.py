@@ -34,11 +34,13 @@ SAMPLE = Invitation(ClusterId("c" * 32), b"i" * 8, b"s" * 16, (Address("192.0.2.
 ALPHABET = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 
 
+@pytest.mark.slow
 @given(invitations)
 def test_token_round_trips(invitation: Invitation) -> None:
     assert parse_token(format_token(invitation)) == invitation
 
 
+@pytest.mark.slow
 @given(invitations, st.data())
 def test_token_ignores_case_whitespace_and_dashes(
     invitation: Invitation, data: st.DataObject
@@ -172,6 +174,7 @@ def test_text_that_is_not_a_token_is_refused_with_the_reason(text: str, words: s
         parse_token(text)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=80))
 def test_arbitrary_text_raises_only_token_error(text: str) -> None:
     for candidate in (text, "gw1-" + text):

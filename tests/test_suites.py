@@ -19,7 +19,7 @@ def test_every_rule_names_an_existing_path_and_existing_tests():
 
 def test_every_file_with_slow_tests_is_selected_by_some_rule():
     selected = affected_files(map(str, RULES))
-    slow = [name for name in ALL_FILES if re.search(r"mark\.slow\b", (ROOT / name).read_text())]
+    slow = [name for name in ALL_FILES if re.search(r"mark\.slow", (ROOT / name).read_text())]
     in_directories = [name for name in slow if name.count("/") > 1]
     assert sorted(set(in_directories) - set(selected)) == []
 

@@ -133,6 +133,7 @@ def test_close_removes_network_and_kills_its_processes(bed: Bed) -> None:
         assert f"{PREFIX}-" not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ["allreduce.py", "changes.py", "delays.py"])
 def test_script_reports_missing_requirements(script: str) -> None:
     done = subprocess.run(

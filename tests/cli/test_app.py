@@ -26,6 +26,7 @@ main()
 """
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("module", "command"),
     [("typer", "--version"), ("greedw_cli.observation.status", "status"), ("numpy", "demo")],
@@ -49,6 +50,7 @@ def run_in_shell(line: str) -> "subprocess.CompletedProcess[str]":
     )
 
 
+@pytest.mark.slow
 def test_command_does_not_import_modules_of_other_commands() -> None:
     script = "import sys, greedw_cli.app as a; sys.argv = ['greedw', 'paths']\ntry: a.main()\n"
     script += "finally: print(sorted({'numba', 'greedw_cli.experiments.demo'} & set(sys.modules)))"
@@ -62,6 +64,7 @@ def test_command_does_not_import_modules_of_other_commands() -> None:
     assert (done.returncode, done.stdout.splitlines()[-1]) == (Exit.DONE, "[]")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this machine has no /dev/full")
 @pytest.mark.parametrize("command", ["paths --json", "config show", "--help", "--version"])
 def test_full_output_device_gives_a_readable_error(command: str) -> None:
@@ -72,6 +75,7 @@ def test_full_output_device_gives_a_readable_error(command: str) -> None:
     assert len(rest) == 1
 
 
+@pytest.mark.slow
 def test_closed_stdout_is_an_error_and_closed_stderr_is_not(
     tmp_path: Path,
 ) -> None:
@@ -84,5 +88,6 @@ def test_closed_stdout_is_an_error_and_closed_stderr_is_not(
     assert (done.returncode, done.stdout) == (Exit.NOT_RUNNING, "")
 
 
+@pytest.mark.slow
 def test_broken_pipe_is_not_an_error() -> None:
     assert run_in_shell("greedw paths | true").stderr == ""

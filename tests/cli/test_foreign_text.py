@@ -85,6 +85,7 @@ def test_check_shows_labels_as_text(greedw: Run, tmp_path: Path) -> None:
     assert r"(a\x1b[2J 9, b\u202e 9)" in greedw("check", file).out
 
 
+@pytest.mark.slow
 def test_traceback_of_an_unexpected_exception_is_text() -> None:
     code = (
         "from greedw_cli import app, commands\n"

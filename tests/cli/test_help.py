@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 import typer.main
 
 from greedw_cli.commands import app
@@ -18,6 +19,7 @@ def test_help_starts_with_the_five_main_commands(greedw):
     assert re.findall(r"(?m)^│ (\w+)", first_panel) == ["up", "run", "status", "stop", "down"]
 
 
+@pytest.mark.slow
 def test_no_help_shows_a_python_type(greedw):
     for words in command_lines(typer.main.get_command(app)):
         shown = greedw(*words, "--help")

@@ -78,6 +78,7 @@ def mean_of(parts: Sequence[Gradient], units: int) -> Gradient:
     return total
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(
     payload_bytes=st.one_of(st.integers(4, 300), st.integers(4, 200_000)),

@@ -34,6 +34,7 @@ def expected() -> dict[str, Any]:
     return digests()
 
 
+@pytest.mark.slow
 def test_another_process_gives_identical_bits(expected: dict[str, Any]) -> None:
     assert train_in_subprocess() == expected
 

@@ -90,6 +90,7 @@ def train(job: Job, spec: JobSpec, rounds: int, nodes: int) -> tuple[bytes, list
     return state.tobytes(), losses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", training_kinds())
 def test_state_and_losses_do_not_depend_on_node_count_or_failures(kind: str) -> None:
     spec = spec_of(kind)

@@ -55,6 +55,7 @@ def test_compiled_kernel_is_cached_per_type_signature(cache_dir: Path) -> None:
     assert len(list(cache_dir.iterdir())) == 2
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "damage",
     [

@@ -123,6 +123,7 @@ def test_reference_gradient_matches_finite_differences(parameters: Floats) -> No
         assert math.isclose((high - low) / (2 * step), expected, rel_tol=1e-4), name
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("samples", range(1, SAMPLES_MAX + 1))
 def test_loss_and_gradient_match_reference(
     model: MnistCnn, parameters: Floats, samples: int

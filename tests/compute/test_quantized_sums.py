@@ -78,6 +78,7 @@ def held_out_loss(spec: JobSpec, rounds: int) -> float:
     return found.loss_sum / found.samples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "rounds"), [(MNIST_2NN, 60), (TEXT_CNN, 40)])
 def test_loss_after_same_samples_is_within_half_a_percent_of_float32(
     kind: str, rounds: int

@@ -22,6 +22,7 @@ def random_array(*shape, filled=1.0):
     return np.where(random.random(shape) < filled, random.standard_normal(shape), 0).astype("f4")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("filled", [0.0, 0.05, 0.3, 1.0])
 @pytest.mark.parametrize("adds", [False, True])
 @pytest.mark.parametrize("is_transposed", [False, True])

@@ -165,6 +165,7 @@ def outputs_of(spec: JobSpec, count: int) -> tuple[object, ...]:
     )
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", training_kinds())
 @pytest.mark.parametrize("reduction", [Reduction.FLOAT32, Reduction.EXACT])
 def test_training_has_same_bits_and_kernels_with_any_thread_count(

@@ -53,6 +53,7 @@ def spec_of_module() -> JobSpec:
     return make_spec(JobId("job-1"), MNIST_2NN, "", facts.digest, 8000, 2000, 2, 300, 0.15, 0.9, 1)
 
 
+@pytest.mark.slow
 def test_defaults_reach_a_good_accuracy_on_the_held_out_digits(make_spec: MakeSpec) -> None:
     defaults = DEFAULTS[MNIST_2NN]
     spec = make_spec(epochs=defaults.epochs, batch=defaults.batch, momentum=defaults.momentum)

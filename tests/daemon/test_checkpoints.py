@@ -338,6 +338,7 @@ def test_files_are_synced_before_the_rename_and_old_checkpoints_are_removed_last
     assert min(removals) > renamed + 1
 
 
+@pytest.mark.slow
 def test_intact_checkpoint_is_loaded_after_a_kill_at_any_write_step(
     tmp_path: Path,
 ) -> None:
@@ -377,6 +378,7 @@ def test_intact_checkpoint_is_loaded_after_a_kill_at_any_write_step(
 # -- disk failures ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("code", "advice"),
     [

@@ -22,6 +22,7 @@ needs_root = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow
 def test_invalid_setting_exits_with_78_and_is_logged_at_error_priority(
     tmp_path: Path,
 ) -> None:
@@ -39,6 +40,7 @@ def test_invalid_setting_exits_with_78_and_is_logged_at_error_priority(
     assert second.startswith("<3>for example")
 
 
+@pytest.mark.slow
 @needs_root
 def test_full_disk_exits_with_1_so_that_the_start_is_retried(tmp_path: Path) -> None:
     inside = ["unshare", "--mount", "--propagation", "private", "sh", "-c", FILL, "sh", tmp_path]

@@ -104,6 +104,7 @@ def test_export_includes_labels_and_model_metadata(
         assert about["scale"] == 255
 
 
+@pytest.mark.slow
 def test_labels_too_large_for_the_header_do_not_prevent_a_checkpoint(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path
 ) -> None:

@@ -118,6 +118,7 @@ def test_worker_sees_only_its_device(device, listed, expected):
     assert (name, variables.get(GPUS_VARIABLE)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fork")
 @pytest.mark.parametrize(
     ("environment", "gpu"),

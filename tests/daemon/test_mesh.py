@@ -133,6 +133,7 @@ def test_commit_is_delivered_intact_whether_or_not_its_entry_was_just_proposed(
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_simultaneous_dials_keep_one_connection_and_lose_no_messages(
     run_scenario: RunScenario,
 ) -> None:

@@ -180,6 +180,7 @@ async def interleave(host, rng):
         assert host.violations == []
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("ending", ["drain", "halt", "close", "failed write"])
 def test_effects_and_writes_stay_in_order_in_seeded_interleavings(run_scenario, start, ending):
     async def run_seed(rng):

@@ -51,6 +51,7 @@ def single_member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]
     assert daemon.end()[0] == 0
 
 
+@pytest.mark.slow
 def test_service_manager_is_notified_of_readiness_liveness_and_shutdown(
     tmp_path: Path, start: Start
 ) -> None:
@@ -91,6 +92,7 @@ def test_shutdown_call_stops_the_daemon(tmp_path: Path, start: Start) -> None:
     assert daemon.process.wait(WAIT_S) == 0
 
 
+@pytest.mark.slow
 def test_daemon_exits_with_its_parent_when_configured_to(tmp_path: Path) -> None:
     program = (
         "import os, subprocess, sys, time\n"
@@ -161,6 +163,7 @@ def test_ipv6_works_from_end_to_end(tmp_path: Path, start: Start) -> None:
     assert a.call("status")["address"].startswith("[::1]:")
 
 
+@pytest.mark.slow
 def test_daemon_stopped_by_a_signal_rejoins_on_restart(tmp_path: Path, start: Start) -> None:
     a = start(tmp_path / "a", "--name", "a").started()
     a.call("init", name="lab")
@@ -176,6 +179,7 @@ def test_daemon_stopped_by_a_signal_rejoins_on_restart(tmp_path: Path, start: St
     assert b.call("status")["incarnation"] == 3  # the offline join also used an incarnation
 
 
+@pytest.mark.slow
 def test_killed_member_is_replaced_by_its_next_incarnation(tmp_path: Path, start: Start) -> None:
     names = ["a", "b", "c"]
     daemons = {name: start(tmp_path / name, "--name", name).started() for name in names}
@@ -193,6 +197,7 @@ def test_killed_member_is_replaced_by_its_next_incarnation(tmp_path: Path, start
     wait_for(lambda: all(daemon.members() == names for daemon in daemons.values()))
 
 
+@pytest.mark.slow
 def test_leave_frees_the_directory_and_keeps_the_daemon_running(
     tmp_path: Path, start: Start
 ) -> None:
@@ -263,6 +268,7 @@ def test_interrupted_train_command_leaves_no_job(single_member: Process) -> None
     wait_for(lambda: not single_member.workers() and single_member.call("jobs")["jobs"] == [])
 
 
+@pytest.mark.slow
 def test_second_signal_stops_the_daemon_immediately(tmp_path: Path, start: Start) -> None:
     a = start(tmp_path / "a", "--name", "a").started()
     b = start(tmp_path / "b", "--name", "b").started()
@@ -281,6 +287,7 @@ def test_second_signal_stops_the_daemon_immediately(tmp_path: Path, start: Start
     assert "second signal" in log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.0, 0.02, 0.05, 0.1, 0.2, 0.4])
 def test_commands_right_after_the_start_find_the_daemon(
     tmp_path: Path, start: Start, delay_s: float
@@ -317,6 +324,7 @@ def test_second_daemon_for_a_directory_exits_immediately(
     assert f"in use by process {single_member.process.pid}" in log
 
 
+@pytest.mark.slow
 def test_closing_the_terminal_shuts_the_daemon_down_cleanly(tmp_path: Path, start: Start) -> None:
     screen, terminal = os.openpty()
     daemon = start(tmp_path / "a", terminal=terminal).started()
@@ -375,6 +383,7 @@ def test_port_in_use_is_reported_with_a_retryable_exit_code(tmp_path: Path, star
     assert "Traceback" not in log
 
 
+@pytest.mark.slow
 def test_peers_with_the_same_name_are_examined_by_their_names_in_the_status(
     tmp_path: Path, start: Start
 ) -> None:

@@ -11,6 +11,7 @@ import pytest
 from greedw_daemon.configuration.sources import user_directory
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("umask", [0o777, 0o277, 0o000])
 def test_state_directory_is_private_regardless_of_the_umask(tmp_path, umask):
     place = tmp_path / "deeper" / "state"

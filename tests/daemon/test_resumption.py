@@ -66,6 +66,7 @@ def train(job: Job, spec: JobSpec, state: StateBytes, first: int, stop: int) -> 
     return state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cut", "optimizer"),
     [

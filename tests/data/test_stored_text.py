@@ -123,6 +123,7 @@ def test_archives_and_other_non_text_files_are_rejected_with_their_type(file: Pa
             assert refused.value.hint
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pack", [gzip.compress, bz2.compress, lzma.compress])
 def test_truncated_compressed_file_is_reported_with_its_last_valid_line(
     file: Path, pack: Callable[[bytes], bytes]

@@ -348,6 +348,7 @@ def test_metrics_of_the_last_attempt_are_kept() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_random_trees_and_chunk_sizes_give_the_correct_result() -> None:
     async def scenario() -> None:
         rng = np.random.default_rng(5)
@@ -372,6 +373,7 @@ def test_random_trees_and_chunk_sizes_give_the_correct_result() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_root_of_the_largest_star_resumes_all_paused_children() -> None:
     async def test() -> None:
         async with Cluster(MEMBERS_MAX) as cluster:

@@ -67,6 +67,7 @@ def _short_timeout(monkeypatch):
     monkeypatch.setattr(bulk_connector, "DIRECTION_TIMEOUT_S", 0.2)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("count", "outbound_only", "stripes"),
     [
@@ -113,6 +114,7 @@ def test_second_attempt_succeeds_when_a_firewall_starts_to_drop_dials(monkeypatc
     run_on_idle_clock(asyncio.wait_for(scenario(), WAIT_S))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("turns", range(14))
 def test_attempt_succeeds_after_replacing_one_that_requested_a_connection(turns):
     async def scenario():

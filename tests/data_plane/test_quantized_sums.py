@@ -39,6 +39,7 @@ def all_reduce(plan: Callable[[int], list[Trees]], parts: list[Vector], **sizes:
     return np.frombuffer(only, np.float32)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("plan", PLANS)
 def test_result_is_the_mean_within_one_quantization_step_per_hop(
     plan: Callable[[int], list[Trees]],

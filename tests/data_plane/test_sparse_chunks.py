@@ -55,6 +55,7 @@ def all_reduce(plan, kind, *, is_sparse):
     return found
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ElementKind)
 @pytest.mark.parametrize("plan", PLANS)
 def test_sparse_all_reduce_has_the_same_result_with_fewer_bytes(plan, kind):

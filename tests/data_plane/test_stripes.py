@@ -36,6 +36,7 @@ DEEP = BucketLayout((262_144,))
 """A layout larger than the windows and buffers of a few small chunks."""
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("count", [2, 3, 5])
 @pytest.mark.parametrize("plan", PLANS)
 def test_result_is_the_numpy_sum_along_each_stripes_tree_on_every_node(
@@ -288,6 +289,7 @@ def test_a_second_connection_supersedes_those_of_its_own_stripe_only() -> None:
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("first", PLANS)
 @pytest.mark.parametrize("second", PLANS)
 def test_higher_ballot_with_different_stripes_replaces_a_running_attempt(

@@ -55,6 +55,7 @@ def test_mode_keeps_the_users_values_and_has_the_workers_sizes(
     assert unpack(pack(spec), JobSpec) == spec
 
 
+@pytest.mark.slow
 def test_core_does_not_read_the_task():
     names = {"task", "program", "text", "graph", "rule", "schedule", "seed", "clip_norm"}
     root = Path(greedw_p2p.__file__).parent

@@ -34,6 +34,7 @@ def home(tmp_path, monkeypatch):
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_activated", [False, True])
 def test_new_environment_has_the_users_pytorch_and_settings_but_no_secrets(home, is_activated):
     site = Path(sysconfig.get_path("purelib", "posix_user", {"userbase": f"{home}/.local"}))

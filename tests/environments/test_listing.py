@@ -25,6 +25,7 @@ def write_list(directory, *parts):
     (directory / PACKAGE_LIST_FILE).write_bytes(msgspec.msgpack.encode(parts))
 
 
+@pytest.mark.slow
 def test_list_has_imported_loaded_and_declared_packages_but_no_local_ones(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     install(tmp_path, "trainer", "2+local", ["tokens", "numpy", "speedup; extra == 'fast'"])

@@ -20,6 +20,7 @@ from tests.node.scheduling.test_slow_loading import SECOND_US, formed
 from tests.support.statuses import job_with
 
 
+@pytest.mark.slow
 def test_job_waits_minutes_for_an_installing_member_and_all_members_show_it():
     cluster = formed(100_000, 100_000, 100_000, load_s=300)
     job, late = cluster.submit(1, epochs=1_000), cluster.hosts[2]

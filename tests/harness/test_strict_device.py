@@ -51,6 +51,7 @@ def compare_with_cpu() -> None:
     assert all(torch.equal(one.cpu(), other) for one, other in zip(*results, strict=True))
 
 
+@pytest.mark.slow
 def test_optimizers_and_arithmetic_give_the_bits_of_the_cpu() -> None:
     run_on_device(compare_with_cpu)
 
@@ -92,5 +93,6 @@ def provoke_faults() -> None:
         values.sum()
 
 
+@pytest.mark.slow
 def test_device_counts_copies_and_fails_like_a_gpu() -> None:
     run_on_device(provoke_faults)

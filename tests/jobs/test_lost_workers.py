@@ -55,6 +55,7 @@ def freeze(harness: JobHarness) -> None:
     os.waitid(os.P_PID, harness.pid, os.WSTOPPED | os.WNOWAIT)
 
 
+@pytest.mark.slow
 def test_killed_worker_is_replaced_from_a_snapshot_and_the_job_reaches_the_same_states(
     spec: JobSpec, state: bytes
 ) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 
 import numpy as np
+import pytest
 
 from greedw_p2p.description.mode import LocalSgd, OpenChoice, Reduction
 from greedw_p2p.ids import NO_STATE, EntryId, StateDigest
@@ -13,6 +14,7 @@ from tests.daemon.snapshots import flat_state, snapshot_of
 from .conftest import HOLDER, FakeNode, loaded_job, run
 
 
+@pytest.mark.slow
 def test_worker_keeps_fetched_parameters_in_every_mode_and_trains_like_a_new_one(spec):
     local, int8 = spec.with_mode(local=LocalSgd(1)), spec.with_mode(reduction=Reduction.INT8)
     values = np.random.default_rng(0).normal(0, 0.01, local.state_bytes // 4)

@@ -106,6 +106,7 @@ def test_obstacle_to_local_sgd_is_reported(step_ms, samples, obstacle):
     assert ModeName.LOCAL_SGD not in found.takes_ms
 
 
+@pytest.mark.slow
 @given(
     samples=st.integers(32, 5_000),
     steps=st.integers(1, 3_000),
@@ -125,6 +126,7 @@ def test_every_choice_gives_a_valid_job_with_the_users_hyperparameters(
     assert spec.schedule.warmup_rounds < spec.rounds
 
 
+@pytest.mark.slow
 @given(steps=st.integers(1, 3_000), keep=st.integers(1, 500), mbit=st.sampled_from([1, 12, 5_000]))
 def test_fastest_keeps_a_scripts_steps_and_averages_often_enough(steps, keep, mbit):
     plain = script_spec(steps, (keep,))

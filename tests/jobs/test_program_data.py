@@ -136,6 +136,7 @@ def damage(path: Path) -> None:
         file.write(b"damage")
 
 
+@pytest.mark.slow
 def test_files_reach_a_member_once_and_then_only_the_changed_ones(tmp_path: Path) -> None:
     async def main() -> None:
         a = Machine(tmp_path / "a")
@@ -157,6 +158,7 @@ def test_files_reach_a_member_once_and_then_only_the_changed_ones(tmp_path: Path
     run(main())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("served_bytes", [100_000, 1_050_000])
 def test_download_resumes_from_a_restarted_member_that_has_no_open_job(
     tmp_path: Path, served_bytes: int
@@ -274,6 +276,7 @@ def test_needed_program_protects_its_packs_without_an_open_job(tmp_path: Path) -
     run(main())
 
 
+@pytest.mark.slow
 def test_concurrent_uploads_with_equal_or_overlapping_data_all_arrive(tmp_path: Path) -> None:
     async def main() -> None:
         a = Machine(tmp_path / "a")

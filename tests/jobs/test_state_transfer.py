@@ -67,6 +67,7 @@ def test_a_state_is_fetched_into_a_job_that_was_loaded_without_one(spec: JobSpec
     run(test())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [

@@ -123,6 +123,7 @@ def test_double_stars_of_equal_nodes_show_every_uplink_and_downlink() -> None:
         assert bed.down(node) == pytest.approx(100 * MBIT, rel=0.1)
 
 
+@pytest.mark.slow
 def test_noise_of_eight_percent_rarely_changes_the_published_cells() -> None:
     bed = TrafficTestbed(_network([*[200] * 4, 100, 100, 50, 50]))
     bed.jitter(0.08)
@@ -137,6 +138,7 @@ def test_noise_of_eight_percent_rarely_changes_the_published_cells() -> None:
 # -- a network that changes ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["up", "down"])
 def test_slowdown_and_recovery_of_a_leaf_are_each_detected_within_two_rounds(
     direction: str,
@@ -157,6 +159,7 @@ def test_slowdown_and_recovery_of_a_leaf_are_each_detected_within_two_rounds(
             assert bed.pair(other, leaf) > 150 * MBIT, "the node is slow, not its links"
 
 
+@pytest.mark.slow
 def test_slow_hub_is_distinguished_from_its_neighbors_within_two_rounds() -> None:
     bed = _probed(_network([200] * 8))
     bed.network.up[3] = bed.network.down[3] = 20 * MBIT
@@ -197,6 +200,7 @@ def test_slow_ring_node_is_distinguished_from_its_links_in_the_next_round(
                 assert found == pytest.approx(expected * MBIT, rel=0.1)
 
 
+@pytest.mark.slow
 def test_slow_ring_link_is_not_attributed_to_its_endpoints() -> None:
     network = _network([200] * 8)
     bed = _probed(network)

@@ -156,6 +156,7 @@ class Model:
         return qualifies(required_configs(self.machines[n].disk for n in numbers), incarnations)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(data=st.data(), size=st.integers(1, 5))
 def test_qualifying_sets_intersect_and_none_qualifies_while_a_quorum_is_alive(

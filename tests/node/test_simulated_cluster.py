@@ -93,6 +93,7 @@ def disturb(cluster: SimCluster, rng: random.Random, staying: list[int], left: l
         cluster.leave(leaver)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_random_run_trains_every_sample_once_with_equal_replicas(seed: int) -> None:
     cluster = random_run(seed)
@@ -138,6 +139,7 @@ def test_link_estimates_become_precise_within_seconds_ignoring_crashed_member() 
     assert cluster.status(2).topology.links_known == 6  # the links among the three survivors
 
 
+@pytest.mark.slow
 def test_training_continues_after_founder_leaves() -> None:
     cluster = training(4, seed=11, epochs=20)
     cluster.run_for(200_000)
@@ -202,6 +204,7 @@ def test_silent_peer_is_excluded_within_five_seconds_and_rejoins_when_it_resumes
     )
 
 
+@pytest.mark.slow
 def test_younger_of_two_nodes_freezes_until_oldest_is_reachable_again() -> None:
     cluster = training(2, seed=23, epochs=50)
     cluster.pause(0, for_us=20 * SECOND_US)
@@ -213,6 +216,7 @@ def test_younger_of_two_nodes_freezes_until_oldest_is_reachable_again() -> None:
     cluster.run_until(lambda: finished(cluster, 0, 1), within_us=60 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_oldest_of_two_nodes_continues_without_the_other() -> None:
     cluster = training(2, seed=23, epochs=50)
     cluster.crash(1)
@@ -249,6 +253,7 @@ def test_job_continues_after_worker_failure_while_the_rest_are_a_quorum() -> Non
     assert cluster.oracle.rounds == cluster.jobs(0)[-1].rounds
 
 
+@pytest.mark.slow
 def test_job_fails_with_worker_errors_when_the_rest_are_not_a_quorum() -> None:
     cluster = training(4, seed=37, epochs=5_000)
     cluster.run_for(100_000)
@@ -325,6 +330,7 @@ def test_job_is_refused_immediately_with_reason_when_no_quorum_is_reachable() ->
     assert all(cluster.job_state(n) == "" for n in range(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_the_leader", [True, False])
 def test_failed_submission_does_not_start_when_quorum_returns(
     by_the_leader: bool,

@@ -49,6 +49,7 @@ def test_lagging_member_ends_its_backoff_when_rounds_wait_for_it(
     cluster.run_until(lambda: cluster.oracle.rounds > reached + 2, within_us=4 * SECOND_US)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(4))
 def test_round_is_retried_as_soon_as_the_required_worker_is_back(seed: int) -> None:
     cluster = SimCluster.formed(3, seed)
@@ -72,6 +73,7 @@ def test_round_is_retried_as_soon_as_the_required_worker_is_back(seed: int) -> N
     )
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("full_size_probes")
 def test_simulator_detects_job_that_stalls_although_a_quorum_could_continue() -> None:
     cluster = SimCluster.formed(3, seed=3)

@@ -89,6 +89,7 @@ def test_cells_and_reports_of_non_members_are_ignored() -> None:
     assert view.speeds == ()
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(st.data())
 def test_the_view_does_not_depend_on_the_order_within_config_and_delta(data: st.DataObject) -> None:

@@ -458,6 +458,7 @@ def test_active_set_is_reselected_when_one_of_its_members_leaves() -> None:
     assert view.standby == NODES[4:5]
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from([5, 50, 500, 1000]), min_size=2, max_size=8), st.data())
 def test_active_set_is_a_quorum_and_no_other_mode_is_clearly_faster(
     mbits: list[int], data: st.DataObject

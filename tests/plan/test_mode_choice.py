@@ -121,6 +121,7 @@ def test_first_round_of_local_sgd_is_shared_by_speed():
 _TIMES = st.sampled_from([0, 1, 1_000, 10**6, 2**62 - 1])
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.lists(st.builds(StepTime, _TIMES, _TIMES), min_size=1, max_size=3))
 def test_any_reported_times_give_a_choice_that_peers_accept(reported):

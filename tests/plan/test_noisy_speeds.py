@@ -30,6 +30,7 @@ def first_shares(seed, slowdowns):
     return shares
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("slowdown", "best"), [(1, 16), (2, 10.5), (4, 6)])
 def test_shares_stay_near_the_optimum(slowdown, best):
     runs = (first_shares(seed, [slowdown] * 200)[20:] for seed in range(10))

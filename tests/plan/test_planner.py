@@ -198,6 +198,7 @@ def test_plan_with_one_slow_node_is_within_ten_percent_of_the_bound() -> None:
     assert plan.predicted_ns < 1.10 * plan.bound_ns
 
 
+@pytest.mark.slow
 def test_planning_a_thousand_nodes_runs_no_loop_over_their_million_pairs() -> None:
     planner_loops()
     rng = random.Random(3)  # noqa: S311 - seeded, not secret
@@ -243,6 +244,7 @@ def test_an_edge_to_avoid_is_not_in_the_tree(count: int) -> None:
         assert plan.root == view.members[0]
 
 
+@pytest.mark.slow
 @given(
     count=st.integers(2, 9),
     star=st.booleans(),

@@ -108,6 +108,7 @@ def test_stripes_adapt_when_a_cut_is_halved_removed_or_restored() -> None:
         assert found * 92 <= 100 * predict(best, network, view.workload), style
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", [name for name in SHAPED if len(SHAPED[name]) == 8])
 @pytest.mark.parametrize("style", [PlanStyle.AUTO, PlanStyle.GREEDY])
 def test_noise_within_the_dead_band_rarely_changes_the_stripes(name: str, style: PlanStyle) -> None:

@@ -47,11 +47,13 @@ def test_slower_rounds_are_left_once_for_the_submitting_node(times_ms: list[int]
     assert seconds < 1.03 * STEPS
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("rounds", "slow_ms"), [(1, 20_000), (2, 5_000), (10, 1_150)])
 def test_faster_rounds_survive_passing_delays(rounds: int, slow_ms: int) -> None:
     assert train(lambda step: slow_ms if step % 100 < rounds else 700)[0] == [None]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("first", [100, 200, 270])
 def test_earlier_gains_outweigh_the_slow_rounds_during_an_evaluation(first: int) -> None:
     assert train(lambda step: 1_800 if first <= step < first + 20 else 700)[0] == [None]

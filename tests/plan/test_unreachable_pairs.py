@@ -79,6 +79,7 @@ def partly_connected_networks(draw: st.DrawFn) -> tuple[tuple[LinkCell, ...], in
     return with_unreachable(cells_of(rates, sites=sites), pairs), count, pairs
 
 
+@pytest.mark.slow
 @given(partly_connected_networks(), st.sampled_from(PlanStyle), st.sampled_from([0, 1_000, MEDIUM]))
 def test_no_tree_of_any_style_uses_an_unreachable_pair(
     network: tuple[tuple[LinkCell, ...], int, Pairs], style: PlanStyle, nbytes: int

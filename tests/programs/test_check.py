@@ -11,6 +11,7 @@ from .test_numpy_programs import LINE
 READS = LINE.replace("def data():", "def data():\n    print('hello', open('table.tsv').read())")
 
 
+@pytest.mark.slow
 def test_check_reports_training_requirements_without_a_cluster(
     make_program: MakeProgram, run_greedw: RunCommand
 ) -> None:
@@ -35,6 +36,7 @@ def test_check_reports_training_requirements_without_a_cluster(
     }
 
 
+@pytest.mark.slow
 def test_check_prints_readable_summary_and_lists_extra_files(
     make_program: MakeProgram, run_greedw: RunCommand
 ) -> None:
@@ -46,6 +48,7 @@ def test_check_prints_readable_summary_and_lists_extra_files(
     assert "copy" not in done.stdout
 
 
+@pytest.mark.slow
 def test_check_finds_the_files_that_a_program_reads_and_prints_its_output_once(
     make_program: MakeProgram, run_greedw: RunCommand
 ) -> None:
@@ -64,6 +67,7 @@ def test_check_finds_the_files_that_a_program_reads_and_prints_its_output_once(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "code", "message"),
     [
@@ -80,6 +84,7 @@ def test_failing_program_ends_check_with_error_and_no_traceback(
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_an_interrupted_check_leaves_no_process_behind(
     make_program: MakeProgram, start_greedw: StartCommand
 ) -> None:

@@ -165,12 +165,14 @@ def use_the_device(path: Path) -> None:
     assert not devices.is_lost(torch.device("cpu"))
 
 
+@pytest.mark.slow
 def test_accelerator_is_selected_seeded_probed_and_its_errors_are_explained(
     make_program: MakeProgram,
 ) -> None:
     run_on_device(use_the_device, make_program(CNN))
 
 
+@pytest.mark.slow
 def test_check_names_the_device(make_program: MakeProgram, run_greedw: RunCommand) -> None:
     done = run_greedw("check", make_program(ON_DEVICE + CNN), "--batch", 8)
     assert done.returncode == 0, done.stderr

@@ -37,6 +37,7 @@ def spec_with(make_program, change="", **options):
     return examine_program(make_program(SOURCE.format(change=change)), batch=32, **options)[0]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("reduction", "change"),
     [*((one.value, "") for one in Reduction), ("float32", "table.sparse = True")],
@@ -53,6 +54,7 @@ def test_estimate_matches_the_encoded_gradient(make_program, reduction, change):
     assert sent_bytes(spec.with_mode(local=LocalSgd(2))) == spec.gradient_bytes
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "change",
     [

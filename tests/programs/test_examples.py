@@ -24,23 +24,27 @@ def train(name: str, rounds: int = 4, **settings: object) -> Rounds:
     return training
 
 
+@pytest.mark.slow
 def test_numpy_example_learns_digits() -> None:
     trained = train("arrays", 40, batch=32, micro_batch_size=16)
     assert trained.replica.evaluate(0, 200).correct > 100
 
 
+@pytest.mark.slow
 def test_cnn_example_with_batch_norm_learns_digits() -> None:
     pytest.importorskip("torch", reason=NO_TORCH).set_num_threads(1)
     trained = train("cnn", 20, batch=32, micro_batch_size=16, learning_rate=0.05)
     assert trained.arrays()["1.num_batches_tracked"] == 20
 
 
+@pytest.mark.slow
 def test_gpt_example_learns_characters() -> None:
     pytest.importorskip("torch", reason=NO_TORCH).set_num_threads(1)
     trained = train("gpt", 4, batch=4, micro_batch_size=2)
     assert trained.losses[-1] < np.log(256)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reduction", [Reduction.FLOAT32, Reduction.INT8])
 def test_lora_example_sends_only_adapter_and_classifier_parameters(
     tmp_path: Path, reduction: Reduction

@@ -57,6 +57,7 @@ def test_bfloat16_model_with_a_constant_buffer_is_exported_and_predicts(
     np.testing.assert_allclose(answer["predictions"], expected.float(), atol=0.01)
 
 
+@pytest.mark.slow
 def test_predict_leaves_the_gpu_to_a_running_program_unless_a_device_is_given(
     train: Train, state_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

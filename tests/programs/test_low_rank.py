@@ -119,6 +119,7 @@ def test_decompression_does_not_depend_on_the_order_or_the_precision_of_products
     assert torch.equal(expanded(), expected)
 
 
+@pytest.mark.slow
 def test_training_keeps_the_loss_with_far_fewer_bytes(make_program):
     path = make_program(SOURCE)
     plain, compressed = (

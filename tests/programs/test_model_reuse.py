@@ -42,6 +42,7 @@ def models_created(path: Path) -> int:
     return len((path.parent / "made").read_text())
 
 
+@pytest.mark.slow
 def test_reopened_job_trains_like_a_fresh_one_in_every_mode(path: Path) -> None:
     programs = ProgramLoader()
     spec, _ = examine_program(path, programs, batch=8, micro_batch=4)
@@ -51,6 +52,7 @@ def test_reopened_job_trains_like_a_fresh_one_in_every_mode(path: Path) -> None:
     assert reopened == [result_of(one, ProgramLoader()) for one in modes_of(spec)]
 
 
+@pytest.mark.slow
 def test_initial_parameters_can_come_from_the_snapshot_of_another_mode(path: Path) -> None:
     local, plain, *_ = modes_of(examine_program(path, batch=8, micro_batch=4)[0])
     for source, target in ((local, plain), (plain, local)):

@@ -49,6 +49,7 @@ MASK = "(torch.rand(len(x), 2) < 0.15)"
 INNER = attention_source("F.dropout(model[0](x)[:, :6])")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("result", "kind"),
     [

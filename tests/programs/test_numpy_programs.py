@@ -36,6 +36,7 @@ def gradient(model, batch):
 """
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("reduction", Reduction)
 def test_numpy_model_learns_and_exact_sums_are_independent_of_the_split(
     make_program: MakeProgram, reduction: Reduction

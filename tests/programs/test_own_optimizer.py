@@ -47,6 +47,7 @@ def train_with_takeovers(rounds: Rounds, step: str = "train") -> None:
             evaluation = HeldOutLoss(number + 1, rounds.evaluate().mean_loss)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("clip_norm", [0.0, 0.3])
 def test_single_node_mode_has_the_plain_loops_bits_through_takeovers(
@@ -69,6 +70,7 @@ def test_single_node_mode_has_the_plain_loops_bits_through_takeovers(
     assert name != "plateau" or parts[0].param_groups[0]["lr"] < 0.01
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", ["adadelta", "one cycle", "plateau"])
 @pytest.mark.parametrize("reduction", ["float32", "exact", "int8"])
 def test_data_parallel_replicas_stay_identical_and_follow_the_plain_loop(
@@ -197,6 +199,7 @@ def test_sparse_adam_trains_in_both_modes(make_program: MakeProgram) -> None:
         )
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("body", "message"),
     [
@@ -307,6 +310,7 @@ class WithMasters(optim.Optimizer):
 """
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("body", "model"),
     [
@@ -328,6 +332,7 @@ def test_snapshot_keeps_the_dtype_and_the_memory_format_of_the_state(
     assert rounds.replica.digest() == undisturbed.replica.digest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "schedule",
     [

@@ -12,6 +12,7 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 SCHEDULE = "\n    return own, schedules.ExponentialLR(own, 0.9)"
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("options", "given", "equivalent"),
     [

@@ -65,6 +65,7 @@ def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "al
     return spec
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", [*FEATURES, *LOSSES])
 def test_each_feature_gives_the_plain_result_and_whole_batches_only_if_needed(
     make_program: MakeProgram, name: str
@@ -75,6 +76,7 @@ def test_each_feature_gives_the_plain_result_and_whole_batches_only_if_needed(
     assert spec.program.findings.is_splittable == (name not in NEED_WHOLE_BATCHES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(24), 120, 226])
 def test_seeded_programs_give_the_plain_result_in_every_mode(
     make_program: MakeProgram, seed: int

@@ -90,6 +90,7 @@ def json_output(done: "subprocess.CompletedProcess[str]") -> dict[str, Any]:
     return answer
 
 
+@pytest.mark.slow
 def test_predict_handles_held_out_samples_files_and_standard_input(
     train: Train, predict: RunCommand, tmp_path: Path
 ) -> None:
@@ -136,6 +137,7 @@ def test_predict_function_can_be_added_after_training(
         predictions_of(rounds, str(path))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("function", "message"),
     [
@@ -156,6 +158,7 @@ def test_faulty_predict_function_is_reported_with_the_users_lines(
         predictions_of(rounds)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("function", "message"),
     [

@@ -136,12 +136,14 @@ def in_fresh_process(function: Callable[[Path], object], path: Path) -> list[str
     return subprocess.check_output(command, text=True, cwd=Path(__file__).parents[2]).splitlines()
 
 
+@pytest.mark.slow
 def test_micro_batch_of_free_size_shrinks_to_fit_the_memory(make_program: MakeProgram) -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     (size,) = in_fresh_process(fitted, make_program(TORCH_MEMORY_INTENSIVE))
     assert 8 <= int(size) < 32
 
 
+@pytest.mark.slow
 def test_oversized_micro_batch_is_rejected_by_extrapolating_from_a_few_samples(
     make_program: MakeProgram,
 ) -> None:
@@ -150,6 +152,7 @@ def test_oversized_micro_batch_is_rejected_by_extrapolating_from_a_few_samples(
     assert "--micro-batch" in hint
 
 
+@pytest.mark.slow
 def test_worker_rejects_job_that_exceeds_memory_and_accepts_the_next(
     start_worker: "StartWorker",  # noqa: F811
     make_program: MakeProgram,

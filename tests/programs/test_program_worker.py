@@ -71,6 +71,7 @@ SLOW = CNN.replace(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, None], ids=["killed", "stopped"])
 def test_loaders_give_bit_identical_gradients_and_exit_with_the_worker(
     start_worker: "StartWorker",  # noqa: F811
@@ -99,6 +100,7 @@ def test_loaders_give_bit_identical_gradients_and_exit_with_the_worker(
     uvloop.run(main())
 
 
+@pytest.mark.slow
 def test_program_uses_the_configured_number_of_threads(
     start_worker: "StartWorker",  # noqa: F811
     make_program: MakeProgram,

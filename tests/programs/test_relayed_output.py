@@ -4,6 +4,8 @@ import os
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from .conftest import MakeProgram, RunCommand, StartCommand
 from .tiny import TINY
 
@@ -19,6 +21,7 @@ print("no newline", end="")
 """
 
 
+@pytest.mark.slow
 def test_output_of_a_program_is_complete_and_has_no_control_characters(
     make_program: MakeProgram, run_greedw: RunCommand
 ) -> None:
@@ -28,6 +31,7 @@ def test_output_of_a_program_is_complete_and_has_no_control_characters(
     assert "\n".join(lines) in done.stderr
 
 
+@pytest.mark.slow
 def test_partial_line_is_shown_and_a_remaining_child_does_not_block_the_command(
     make_program: MakeProgram, start_greedw: StartCommand, tmp_path: Path
 ) -> None:

@@ -66,6 +66,7 @@ def replace_when_read(file: Path, successor: Path, *, is_delivered: bool) -> thr
     return thread
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_delivered", [True, False])
 @pytest.mark.parametrize("name", [MANIFEST, STATE])
 def test_export_takes_the_successor_of_a_checkpoint_that_is_replaced_while_it_is_read(
@@ -83,6 +84,7 @@ def test_export_takes_the_successor_of_a_checkpoint_that_is_replaced_while_it_is
         np.testing.assert_array_equal(arrays["weights"], rounds.arrays()["weights"])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fork")
 def test_program_does_not_need_the_directory_of_its_checkpoint(
     rounds: Rounds, tmp_path: Path

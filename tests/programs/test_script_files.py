@@ -227,6 +227,7 @@ def test_project_beyond_the_limit_sends_all_used_files_and_names_the_others(home
     assert "not sent: a.py." in files.data.notes[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("read", "copy_name"), [("native", "copy"), ("text", "a 'copy'")])
 def test_absolute_paths_in_the_project_lead_to_the_copy(home, read, copy_name):
     project = home / "my project"
@@ -255,6 +256,7 @@ def late(): return [native(ROOT + "/" + name) for name in {unsent}], sorted(os.l
     assert names_of(send(project, is_shared=True)) == {"train.py", "d/1"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lookup", ["os.path.exists(R + '/d/2')", "Path(R, 'e/1').is_file()", "glob.glob(R + '/d/*')"]
 )
@@ -282,6 +284,7 @@ def test_paths_in_source_stay_equal_to_those_in_data(home):
     send(create(home / "p", {"train.py": source, "bad.txt": f"{home}/p/d/1", "d/1": "", "d/2": ""}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["absolute_paths.ABSOLUTE", "file_selection.DATA"])
 def test_large_data_at_an_absolute_path_is_not_sent(home, monkeypatch, limit):
     monkeypatch.setattr(f"{relocation.__package__}.{limit}_FILES_MAX", 2)
@@ -345,6 +348,7 @@ def test_only_whole_paths_of_sent_files_are_translated(home):
     assert FileLayout().translate("/a", copy) == "/a"
 
 
+@pytest.mark.slow
 def test_listings_have_the_submitters_order(home, tmp_path):
     source = f"""
 os.mkdir("made")
@@ -373,6 +377,7 @@ result = list(map(native, [*sample, sys.argv[1]]))
     send(project, "train.py", f"{home}/short/a.txt")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["p", "../../opt/lib", "p/.venv/src/lib"])
 def test_editable_installation_is_sent_with_its_version_and_data(home, place):
     source = """

@@ -230,6 +230,7 @@ READING = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_hidden", [True, False], ids=["other machine", "same machine"])
 def test_other_ranks_read_what_rank_0_has_saved(run, user, is_hidden):
     write("data/sent.txt", "old")
@@ -275,6 +276,7 @@ WRITING = """
 """
 
 
+@pytest.mark.slow
 def test_outputs_are_collected_without_overwriting_also_in_a_second_run(run):
     originals = {"notes.txt": "mine", "old/model.pt": "kept", "data/large": "x" * 2_000_000}
     originals["data/long"] = "y" * 2_000_000
@@ -293,6 +295,7 @@ def test_outputs_are_collected_without_overwriting_also_in_a_second_run(run):
         assert "large.rank1" in result.notes[0]
 
 
+@pytest.mark.slow
 def test_sent_samples_and_idle_steps_need_no_round_trips(run, user):
     for number in range(200):
         write(f"data/{number}/sample", str(number))
@@ -313,6 +316,7 @@ def test_sent_samples_and_idle_steps_need_no_round_trips(run, user):
     run(source, "train.py", str(user / "more"))
 
 
+@pytest.mark.slow
 def test_refused_paths_give_errors_with_a_remedy(run, user):
     for name in (".env", "secrets.json", ".sent/file", user / "other/file", user / "added/file"):
         write(name, "private")
@@ -336,6 +340,7 @@ def test_refused_paths_give_errors_with_a_remedy(run, user):
     assert not os.path.exists(".envrc")
 
 
+@pytest.mark.slow
 def test_shell_script_starts_modules_and_console_scripts(run, user, monkeypatch):
     write(user / "library/own/__init__.py")
     write(user / "library/own/__main__.py", "import train")
@@ -355,6 +360,7 @@ def test_shell_script_starts_modules_and_console_scripts(run, user, monkeypatch)
     assert Path("a1").read_text() == Path("b1").read_text() == "value"
 
 
+@pytest.mark.slow
 def test_launcher_in_a_shell_script_gives_all_ranks_the_users_settings(
     run, user, tmp_path, monkeypatch
 ):
@@ -383,6 +389,7 @@ def test_launcher_in_a_shell_script_gives_all_ranks_the_users_settings(
     assert credentials_note(packed("sh", "go.sh")).startswith("only rank 0 gets HF_TOKEN from")
 
 
+@pytest.mark.slow
 def test_slow_rank_0_and_the_others_find_the_same_checkpoint(run, user):
     write(user / "elsewhere/last.pt")
     write(user / "labels/1")
@@ -400,6 +407,7 @@ def test_slow_rank_0_and_the_others_find_the_same_checkpoint(run, user):
     assert warning.text.startswith(f"warning: rank 1 cannot read {user}/labels/1: ranks share")
 
 
+@pytest.mark.slow
 def test_ranks_replace_their_parts_of_a_checkpoint_from_torchrun(run):
     for rank in range(2):
         write(f"last/__{rank}_0.distcp", "old")
@@ -414,6 +422,7 @@ def test_ranks_replace_their_parts_of_a_checkpoint_from_torchrun(run):
     assert note.endswith("last/__1_0.distcp.old")
 
 
+@pytest.mark.slow
 def test_modules_and_data_beside_the_project_are_shared_once_rank_0_uses_them(run, user):
     write(user / "near/package/__init__.py")
     write(user / "near/package/part.py", "X = 1")
@@ -429,6 +438,7 @@ def test_modules_and_data_beside_the_project_are_shared_once_rank_0_uses_them(ru
     run(source)
 
 
+@pytest.mark.slow
 def test_editable_package_is_sent(run, user, monkeypatch):
     write(user / "source/own/__init__.py", "X = 1")
     origin = {"url": f"file://{user}/source", "dir_info": {"editable": True}}
@@ -444,6 +454,7 @@ def test_editable_package_is_sent(run, user, monkeypatch):
     run(source)
 
 
+@pytest.mark.slow
 def test_no_process_outlives_a_killed_daemon(run):
     source = """
         if rank:
@@ -462,6 +473,7 @@ def test_no_process_outlives_a_killed_daemon(run):
                 time.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_member_refuses_a_missing_package_and_a_full_disk(run, user, monkeypatch):
     (failure,) = run("", free=2**60, statuses=[0, 1]).messages
     assert "free-disk" in failure.text
@@ -480,6 +492,7 @@ def test_member_refuses_a_missing_package_and_a_full_disk(run, user, monkeypatch
     assert "lazy==1 outer==1" in failure.hint
 
 
+@pytest.mark.slow
 def test_packing_omits_old_outputs_large_unrelated_files_and_secrets():
     write("train.py", "import helper; open('corpus.bin')")
     write("unused.yaml", "password: hunter2hunter2")
@@ -499,6 +512,7 @@ def test_packing_omits_old_outputs_large_unrelated_files_and_secrets():
     assert set(program.files) == {"train.py", "helper.py", "labels.csv", "corpus.bin", "start.pt"}
 
 
+@pytest.mark.slow
 def test_end_of_a_computed_path_in_a_shell_script_is_not_shared(user):
     write(user / "other/file")
     write("go.sh", f'ls "${{A}}"{user}/other $(pwd){user}/other # {user}/other')
@@ -536,6 +550,7 @@ def test_server_validates_requests(user, tmp_path, monkeypatch):
     assert server.finish() == []
 
 
+@pytest.mark.slow
 def test_home_directory_is_shared_only_as_far_as_rank_0_uses_it(run, monkeypatch):
     monkeypatch.setenv("HOME", os.getcwd())
     write("input.txt", "1")

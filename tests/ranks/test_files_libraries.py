@@ -55,6 +55,7 @@ check(2)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not all(map(find_spec, LIBRARIES)), reason=f"needs {LIBRARIES}")
 def test_ranks_load_and_replace_checkpoints_after_a_restart(greedw, tmp_path, monkeypatch):
     (tmp_path / "project").mkdir()

@@ -80,6 +80,7 @@ def wait_until(condition):
         time.sleep(0.1)
 
 
+@pytest.mark.slow
 def test_more_ranks_than_nodes_get_every_sum(run, trio):
     done = run(trio, "torchrun", "--nproc_per_node", 4, SCRIPT, 6)
 
@@ -88,6 +89,7 @@ def test_more_ranks_than_nodes_get_every_sum(run, trio):
     assert "4 ranks on a (2), b and c. The global batch is 4 times" in done.err
 
 
+@pytest.mark.slow
 def test_the_summary_and_the_status_name_the_slowest_rank(run, greedw, trio):
     done = run(trio, "--ranks", "all", "--without", "c", SCRIPT, 12, "slow")
 
@@ -99,6 +101,7 @@ def test_the_summary_and_the_status_name_the_slowest_rank(run, greedw, trio):
         assert "--without b would train about" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
@@ -117,6 +120,7 @@ def test_a_faulty_rank_ends_the_run_with_its_cause(run, trio, fault, message):
     wait_until(lambda: not rank_processes(trio))
 
 
+@pytest.mark.slow
 def test_rank_0_can_save_after_sigterm_also_below_a_shell(run, trio):
     handler = """
 import signal, sys, time
@@ -134,6 +138,7 @@ signal.signal(signal.SIGTERM, save if __import__("os").environ["RANK"] == "0" el
     assert Path("last.pt").exists()
 
 
+@pytest.mark.slow
 def test_a_command_that_cannot_be_started_is_named(run, trio):
     Path("broken.sh").write_text("#!/missing/interpreter\n")
     Path("broken.sh").chmod(0o700)
@@ -145,6 +150,7 @@ def test_a_command_that_cannot_be_started_is_named(run, trio):
     assert not list(trio.first.state_dir.glob("runs/*/spare-*"))
 
 
+@pytest.mark.slow
 def test_disk_space_for_the_output_is_released_at_the_end(run, trio):
     done = run(trio, "--ranks", 1, "sh", "-c", f"seq 30000; python {SCRIPT} 1")
 
@@ -152,6 +158,7 @@ def test_disk_space_for_the_output_is_released_at_the_end(run, trio):
     assert not list(trio.first.state_dir.glob("runs/*/spare-*"))
 
 
+@pytest.mark.slow
 def test_a_run_restarts_only_as_often_as_allowed(run, trio):
     once = run(trio, "--ranks", 2, "--max-restarts", 2, SCRIPT, 4, "crash-once")
     always = run(trio, "--ranks", 2, "--max-restarts", 1, SCRIPT, 4, "crash")
@@ -160,6 +167,7 @@ def test_a_run_restarts_only_as_often_as_allowed(run, trio):
     assert (always.code, always.out.count("step 1 ")) == (1, 2), always
 
 
+@pytest.mark.slow
 def test_ranks_without_any_collective_are_an_error(run, trio):
     Path("alone.py").write_text("")
 
@@ -169,6 +177,7 @@ def test_ranks_without_any_collective_are_an_error(run, trio):
     assert "each has worked on its own copy" in done.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -187,6 +196,7 @@ def test_wrong_options_are_refused(run, trio, options, message):
     assert message in done.err, done
 
 
+@pytest.mark.slow
 def test_jobs_and_ranks_share_the_queue_and_stop_ends_all_ranks(greedw, start_greedw, trio):
     at_c = "--state-dir", trio.daemons["c"].state_dir
     first = EndlessRun(start_greedw, trio)
@@ -270,6 +280,7 @@ def test_ranks_run_on_machines_that_cannot_connect_to_each_other(start_greedw, f
     assert "3 ranks on b, a and c" in endless.output
 
 
+@pytest.mark.slow
 def test_a_member_without_permission_fails_the_run_with_the_remedies(run, form):
     done = run(form("a", "b"), "--ranks", "all", SCRIPT, 1)
 

@@ -22,6 +22,7 @@ NAMES = {name * 32: name for name in "abc"}
 A, B, C = NAMES
 
 
+@pytest.mark.slow
 def test_simulated_runs_keep_their_invariants_and_repair_results():
     outcomes = [run_seed(CampaignSpec(0, 0, "ranks"), seed) for seed in range(150)]
 
@@ -39,6 +40,7 @@ def ignore_pause(self, orders, original=Participant.on_orders):
     original(self, replace(orders, is_paused=False))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
     [

@@ -50,6 +50,7 @@ def blocks_in(values: Vector) -> list[Vector]:
     return [values[first : first + 60] for first in range(0, len(values), 60)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 def test_quantization_and_dequantization_are_bit_equal_to_numpy(size: int) -> None:
     for seed, special in enumerate((0.0, -0.0, 1e-45, 3e38, *SPECIAL)):

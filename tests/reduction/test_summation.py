@@ -26,6 +26,7 @@ def numbers(*shape: int, seed: int) -> Vector:
     return (rng.standard_normal(shape) * scale).astype(np.float32)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("parts", range(9))
 @pytest.mark.parametrize("divisor", [1, 3, 16_777_217])
 def test_sum_is_bit_equal_to_numpy_for_all_small_sizes_odd_offsets_and_several_blocks(

@@ -314,6 +314,7 @@ def trees(draw: st.DrawFn) -> SimTree:
     )
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=200)
 @given(tree=trees(), rng=st.randoms(use_true_random=False))
 def test_every_node_gets_the_sum_in_tree_order_for_any_trees_and_event_order(
@@ -343,6 +344,7 @@ def test_all_tree_pairs_of_four_nodes_finish_under_extreme_and_random_schedules(
         tree.check_end()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("up", "down"), list(product(rooted_trees(3), repeat=2)))
 def test_three_nodes_finish_in_every_order_of_events(
     up: tuple[int, ...], down: tuple[int, ...]

@@ -135,6 +135,7 @@ print(json.dumps([facts, random.random()]))
 """
 
 
+@pytest.mark.slow
 def test_unrelated_subprocesses_and_the_users_sitecustomize_are_undisturbed(monkeypatch):
     write("own/sitecustomize.py", "OWN = 1")
     write("train.py", DESCRIBE)
@@ -158,6 +159,7 @@ os.execvpe(command[0], command, os.environ.copy())
 """
 
 
+@pytest.mark.slow
 def test_every_way_to_start_python_keeps_the_hook():
     write("launch.py", LAUNCHER)
     write("train.py", "import sys; print('greedw_cli' in sys.modules)")
@@ -165,12 +167,14 @@ def test_every_way_to_start_python_keeps_the_hook():
     assert run("launch.py") == (0, 5 * "True\n" + warning)
 
 
+@pytest.mark.slow
 def test_python_of_a_shell_script_follows_an_environment_that_it_activates():
     write("other/python", "#!/bin/sh\necho other $1; exit 4")
     in_place = 'PATH="${PATH%%:*}:$PWD/other:${PATH#*:}"'  # as conda does
     assert run("sh", "-c", f"{in_place}; python train.py") == (4, "other train.py\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -184,6 +188,7 @@ def test_launcher_of_several_ranks_is_refused_once(command):
     assert "Traceback" not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stopped", [True, False])
 def test_stop_and_shutdown_end_a_subprocess_in_another_session(is_stopped):
     write("train.py", "import os, time; os.setsid(); print(os.getpid()); time.sleep(200)")
@@ -239,6 +244,7 @@ except Exception:
 """
 
 
+@pytest.mark.slow
 def test_error_that_hydra_would_print_is_short_and_has_its_hint():
     write("hydra/__init__.py", "")
     write("hydra/core/utils.py", HYDRA_RESULT)

@@ -92,6 +92,7 @@ def run(tmp_path):
     return run_code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [MEMBER, RESTART], ids=["member", "restart"])
 def test_random_changes_look_real_and_lose_nothing(run, tmp_path, start):
     for top in ("real", "protected"):
@@ -114,6 +115,7 @@ def test_random_changes_look_real_and_lose_nothing(run, tmp_path, start):
         assert content is True or (tmp_path / "protected" / name).read_bytes().startswith(content)
 
 
+@pytest.mark.slow
 def test_member_reads_back_what_libraries_and_commands_write(run, out):
     pytest.importorskip("safetensors.torch", reason="safetensors is not installed")
     before = contents(out.parent / "results")
@@ -202,6 +204,7 @@ def test_next_worker_starts_without_the_outputs_of_the_last(run):
     assert [run(MEMBER, code).stdout for _ in range(2)] == ["['a.py']\n"] * 2
 
 
+@pytest.mark.slow
 def test_pools_end_share_the_view_and_leave_no_process(run, out):
     code = """
         import multiprocessing, os, signal, sys, time
@@ -278,6 +281,7 @@ def test_restart_keeps_earlier_files_while_it_reads_a_submitted_one(run, out):
     assert contents(out) == before
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The `srun` command is available")
 def test_members_trainer_keeps_its_paths_and_reaches_no_service(tmp_path):
     lightning = pytest.importorskip("lightning.pytorch", reason="pip install lightning")

@@ -54,6 +54,7 @@ def scripts(draw):
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(scripts(), st.integers(1, 60), st.integers(0, BATCH - 1))
 def test_rounds_end_at_all_kept_steps_and_cover_each_sample_once(script, round_steps, missing):

@@ -119,6 +119,7 @@ def test_ctrl_c_stops_the_benchmark_job(three: LocalCluster, start_greedw: Start
     assert ended["state"] == "stopped"
 
 
+@pytest.mark.slow
 def test_unreachable_member_is_named(three: LocalCluster, greedw: Run) -> None:
     three.daemons["lab-1"].kill()
     try:

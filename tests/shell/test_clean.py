@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import msgspec
+import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 from tests.jobs.test_programs import packed_of, parts_of
@@ -13,6 +14,7 @@ from tests.shell.test_queue import WAIT_S, Run, command
 from tests.support.training import Training
 
 
+@pytest.mark.slow
 def test_jobs_submitted_at_once_finish_and_their_last_copy_is_not_removed_unasked(
     form: Callable[..., LocalCluster], greedw: Run
 ) -> None:

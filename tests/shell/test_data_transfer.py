@@ -61,6 +61,7 @@ def fetched_digests(daemon: DaemonProcess) -> list[str]:
     return [path.parent.name for path in daemon.state_dir.glob("data/*/whole")]
 
 
+@pytest.mark.slow
 def test_data_is_sent_to_machines_with_missing_or_different_data_and_cached(
     cluster: LocalCluster, write_digits: WriteDigits, greedw: Run
 ) -> None:

@@ -96,6 +96,7 @@ def test_demo_prints_a_human_readable_summary(temporary: Path) -> None:
     assert leftovers(temporary) == []
 
 
+@pytest.mark.slow
 def test_demo_reports_poor_accuracy_and_keeps_state_and_logs_on_request(
     temporary: Path, greedw: Run, tmp_path: Path
 ) -> None:
@@ -179,6 +180,7 @@ def read_until(descriptor: int, text: str) -> str:
     return seen
 
 
+@pytest.mark.slow
 def test_repeated_ctrl_c_still_cleans_up(temporary: Path, start_greedw: Start) -> None:
     process = start_greedw("demo", "--nodes", 1, "--epochs", 1000)
     wait_for_output(process, "round ")

@@ -151,6 +151,7 @@ def test_evicted_live_member_is_disconnected_and_cannot_rejoin(
     assert alive_members(cluster.first.status()) == others
 
 
+@pytest.mark.slow
 def test_job_can_be_stopped_after_all_faults(
     cluster: LocalCluster, job: Training, greedw: Run
 ) -> None:

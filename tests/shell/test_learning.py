@@ -4,6 +4,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from greedw_daemon.harness.cluster import LocalCluster
 
 Run = Callable[..., Any]
@@ -16,6 +18,7 @@ TEXTS = "".join(
 )
 
 
+@pytest.mark.slow
 def test_model_keeps_its_vocabulary_on_other_members_after_the_data_is_deleted(
     form: Callable[..., LocalCluster], greedw: Run, tmp_path: Path
 ) -> None:
@@ -36,6 +39,7 @@ def test_model_keeps_its_vocabulary_on_other_members_after_the_data_is_deleted(
     )
 
 
+@pytest.mark.slow
 def test_job_that_learned_nothing_is_reported_also_after_a_daemon_restart(
     form: Callable[..., LocalCluster],
     greedw: Run,

@@ -112,6 +112,7 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     assert job["accuracy"] > 0.85
 
 
+@pytest.mark.slow
 def test_fastest_times_the_first_job_on_every_member_and_is_recommended_afterwards(
     prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
 ) -> None:

@@ -34,6 +34,7 @@ def invite(cluster: LocalCluster, greedw: Run) -> str:
     return str(answer.out.splitlines()[-1])
 
 
+@pytest.mark.slow
 def test_daemon_on_an_unprepared_directory_waits_for_init_and_join(
     prepare: Prepare, greedw: Run
 ) -> None:
@@ -51,6 +52,7 @@ def test_daemon_on_an_unprepared_directory_waits_for_init_and_join(
     cluster.wait_for_members(["a", "b"])
 
 
+@pytest.mark.slow
 def test_init_and_join_prepare_a_directory_before_its_daemon_starts(
     prepare: Prepare, greedw: Run
 ) -> None:
@@ -68,6 +70,7 @@ def test_init_and_join_prepare_a_directory_before_its_daemon_starts(
     cluster.wait_for_members(["a", "b"])
 
 
+@pytest.mark.slow
 def test_invite_prints_only_the_token_on_stdout(pair: LocalCluster, greedw: Run) -> None:
     answer = greedw("invite", "--ttl", "15m", "--uses", 3, "--state-dir", pair.first.state_dir)
     assert answer.out.startswith("gw1-")
@@ -78,6 +81,7 @@ def test_invite_prints_only_the_token_on_stdout(pair: LocalCluster, greedw: Run)
     assert as_json["token"].startswith("gw1-")
 
 
+@pytest.mark.slow
 def test_join_reports_a_typo_in_the_token(greedw: Run, tmp_path: Path) -> None:
     token = format_token(UNISSUED)
     wrong = token[:-1] + ("q" if token[-1] != "q" else "p")
@@ -87,6 +91,7 @@ def test_join_reports_a_typo_in_the_token(greedw: Run, tmp_path: Path) -> None:
     assert "Traceback" not in answer.err
 
 
+@pytest.mark.slow
 def test_join_reports_a_token_of_another_version(greedw: Run, tmp_path: Path) -> None:
     answer = greedw("join", "gw2" + format_token(UNISSUED)[3:], "--state-dir", tmp_path)
     assert answer.code == 6, answer
@@ -94,6 +99,7 @@ def test_join_reports_a_token_of_another_version(greedw: Run, tmp_path: Path) ->
     assert "Traceback" not in answer.err
 
 
+@pytest.mark.slow
 def test_join_names_an_unreachable_address(greedw: Run, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as closed:
         port = closed.getsockname()[1]
@@ -104,6 +110,7 @@ def test_join_names_an_unreachable_address(greedw: Run, tmp_path: Path) -> None:
     assert "Traceback" not in answer.err
 
 
+@pytest.mark.slow
 def test_single_use_token_is_refused_the_second_time(pair: LocalCluster, greedw: Run) -> None:
     token = invite(pair, greedw)
     for name, code in (("first", 0), ("second", 5)):
@@ -111,6 +118,7 @@ def test_single_use_token_is_refused_the_second_time(pair: LocalCluster, greedw:
         assert answer.code == code, answer
 
 
+@pytest.mark.slow
 def test_revoked_invitation_is_refused(pair: LocalCluster, greedw: Run) -> None:
     where = ("--state-dir", pair.first.state_dir)
 
@@ -126,6 +134,7 @@ def test_revoked_invitation_is_refused(pair: LocalCluster, greedw: Run) -> None:
     assert greedw("join", token, "--state-dir", pair.directory / "late").code == 5
 
 
+@pytest.mark.slow
 def test_second_join_of_a_member_is_refused_and_changes_nothing(
     pair: LocalCluster, greedw: Run
 ) -> None:
@@ -138,6 +147,7 @@ def test_second_join_of_a_member_is_refused_and_changes_nothing(
     assert alive_members(pair.first.status()) == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_prepared_directory_is_refused_without_a_daemon_too(greedw: Run, tmp_path: Path) -> None:
     assert greedw("init", "--state-dir", tmp_path / "node").code == 0
     again = greedw("init", "--state-dir", tmp_path / "node")
@@ -159,6 +169,7 @@ def test_file_in_place_of_the_state_directory_is_named(
     assert "Traceback" not in answer.err
 
 
+@pytest.mark.slow
 def test_daemon_names_the_busy_port_and_exits_with_1(prepare: Prepare) -> None:
     cluster = prepare("a")
     cluster.directory.mkdir(mode=0o700)
@@ -192,6 +203,7 @@ def test_second_daemon_on_a_directory_is_refused_and_the_first_keeps_running(
     assert alive_members(pair.first.status()) == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_signal_makes_a_daemon_leave_cleanly(form: Form) -> None:
     cluster = form("a", "b", "c")
     staying = ["a", "b", "c"]
@@ -248,6 +260,7 @@ def test_machine_that_joins_during_a_job_catches_up_and_computes_with_the_others
     cluster.wait_for(lambda: len(final_digests()) == 1, WAIT_S, "all to have the same state")
 
 
+@pytest.mark.slow
 def test_last_member_to_leave_reports_that_the_cluster_no_longer_exists(
     form: Form, greedw: Run
 ) -> None:

@@ -71,6 +71,7 @@ def test_doctor_reports_the_latency_of_a_peer(pair: LocalCluster, greedw: Run) -
     assert "responds in" in of_one.out
 
 
+@pytest.mark.slow
 def test_top_runs_until_q_and_restores_the_terminal(pair: LocalCluster) -> None:
     ours, theirs = pty.openpty()
     before = termios.tcgetattr(theirs)
@@ -149,6 +150,7 @@ def test_verbose_status_has_a_row_for_each_member(pair: LocalCluster, greedw: Ru
     assert (first.split()[0], second.split()[0]) == ("a", "b")
 
 
+@pytest.mark.slow
 def test_metrics_endpoint_counts_training_rounds(
     form: Callable[..., LocalCluster], greedw: Run
 ) -> None:

@@ -76,6 +76,7 @@ def fetched_sizes(daemon: DaemonProcess) -> list[str]:
     return re.findall(r'event="data fetched" .*size="([^"]+)"', daemon.log())
 
 
+@pytest.mark.slow
 def test_files_that_a_program_reads_reach_all_members_and_only_changes_are_sent_again(
     cluster: LocalCluster, program: Path, greedw: Run
 ) -> None:
@@ -139,6 +140,7 @@ def test_late_member_and_resume_get_the_data_after_the_submitter_has_died(
     assert fetched_sizes(c) == ["21.6 MB"] * 2
 
 
+@pytest.mark.slow
 def test_member_that_accepts_less_data_refuses_the_job_by_name(
     form: Callable[..., LocalCluster], program: Path, greedw: Run
 ) -> None:

@@ -101,6 +101,7 @@ def test_all_commands_give_a_program_the_same_arguments_variables_and_seed(
     assert np.load(tmp_path / "model.npz")["extra"].tolist() == [2.5] * 3
 
 
+@pytest.mark.slow
 def test_missing_arguments_and_variables_are_explained(
     on: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -119,6 +120,7 @@ def test_missing_arguments_and_variables_are_explained(
     assert "has not read the arguments" in on("a", "check", path, "--", "--columns", 1).out
 
 
+@pytest.mark.slow
 def test_check_and_train_name_files_that_are_not_sent_with_the_job(on: Run, tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     path = from_files(tmp_path, "../rows/*.npy").rename(tmp_path / "mine" / "tables.py")
@@ -126,6 +128,7 @@ def test_check_and_train_name_files_that_are_not_sent_with_the_job(on: Run, tmp_
         assert "copy of its files, and looks for ../rows" in on("a", command, path, code=6).err
 
 
+@pytest.mark.slow
 def test_changed_data_is_refused_by_resume_and_not_needed_by_export_or_predict(
     on: Run, tmp_path: Path
 ) -> None:
@@ -149,6 +152,7 @@ def test_changed_data_is_refused_by_resume_and_not_needed_by_export_or_predict(
     assert "may not be the job's" in after.err
 
 
+@pytest.mark.slow
 def test_resume_with_a_new_learning_rate_scales_the_rates_of_parameter_groups(
     on: Run, tmp_path: Path
 ) -> None:
@@ -162,6 +166,7 @@ def test_resume_with_a_new_learning_rate_scales_the_rates_of_parameter_groups(
     np.testing.assert_allclose(*found, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_export_needs_no_program_permission_because_it_runs_no_program(
     on: Run, tmp_path: Path
 ) -> None:

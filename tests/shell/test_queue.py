@@ -90,6 +90,7 @@ def test_queued_program_and_data_run_in_order_after_their_submitter_is_killed(
     )
 
 
+@pytest.mark.slow
 def test_queue_survives_a_restart_of_the_only_member_and_train_follows_its_job(
     form: Callable[..., LocalCluster], greedw: Run, start_greedw: Run, tmp_path: Path
 ) -> None:

@@ -25,6 +25,7 @@ def is_in_new_lineage(lineage_before: str, daemon: DaemonProcess) -> bool:
     return bool(status["state"] == "member" and status["lineage"] != lineage_before)
 
 
+@pytest.mark.slow
 def test_killed_single_founder_is_a_member_again_after_a_restart(form: Form) -> None:
     cluster = form("a")
     daemon = cluster.first

@@ -30,6 +30,7 @@ def cluster(networked: Callable[..., LocalCluster]) -> LocalCluster:
     return networked("a", "b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [(), ("--together",), ("--local-steps", 4)])
 def test_train_and_audit_report_an_exception_and_a_non_finite_held_out_sample(
     cluster: LocalCluster, greedw: Run, tmp_path: Path, mode: tuple[object, ...]

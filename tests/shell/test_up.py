@@ -220,6 +220,7 @@ def test_failed_join_leaves_no_daemon(
     assert not is_running(tmp_path / "b")
 
 
+@pytest.mark.slow
 def test_failed_start_quotes_the_daemon(
     greedw: Callable[..., Any], form: Callable[..., Any], tmp_path: Path
 ) -> None:
@@ -229,6 +230,7 @@ def test_failed_start_quotes_the_daemon(
     assert f"greedwd: cannot listen on {taken}: the port is in use" in answer.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
@@ -248,6 +250,7 @@ def test_invalid_argument_changes_nothing(
     assert not (tmp_path / "a").exists()
 
 
+@pytest.mark.slow
 def test_public_address_needs_a_confirmation(tmp_path: Path) -> None:
     require_namespaces()
     script = 'ip link add eth0 up type bridge && ip address add 11.0.0.5/24 dev eth0 && exec "$@"'
@@ -267,6 +270,7 @@ def test_public_address_needs_a_confirmation(tmp_path: Path) -> None:
     assert not (tmp_path / "a").exists()
 
 
+@pytest.mark.slow
 def test_address_follows_the_route_to_the_cluster_and_names_are_resolved(tmp_path: Path) -> None:
     require_namespaces()
     (tmp_path / "hosts").write_text("192.168.1.7 attic.lan\n127.0.1.1 desk\n", encoding="ascii")

@@ -40,6 +40,7 @@ def survivors(disk: Disk, seed: int) -> list[int]:
     return [found.index for _, found in disk.checkpoints()]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("done", range(STEPS + 1))
 def test_a_checkpoint_survives_power_loss_at_any_step_of_writing_a_new_one(

@@ -40,6 +40,7 @@ def test_hang_after_the_first_share_has_the_watchdogs_short_timeout(rounds: int)
     assert f"restarted after {HANG_TIMEOUT_US_MIN // SECOND_US} s" in str(lost.fields["reason"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "numbers"), [(1, (0,)), (2, (0,)), (2, (0, 1)), (3, (0, 1))])
 def test_queued_job_starts_after_a_job_with_hanging_workers_is_stopped(
     hosts: int, numbers: tuple[int, ...]

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.executor.job_executor import RESTARTS_MAX
 from greedw_p2p.testing.campaign import CampaignSpec
@@ -78,12 +80,14 @@ def test_samples_that_raise_on_every_machine_fail_the_job_and_the_next_one_runs(
     assert [job.state for job in cluster.jobs(1)] == ["failed", "running"]
 
 
+@pytest.mark.slow
 def test_others_do_not_wait_for_a_member_that_hangs_on_an_earlier_entry() -> None:
     """The member cannot reach the entry of its latest attempt, so it joins no attempt."""
     planned = CampaignSpec(118, 119, profile="programs", only=frozenset({0, 4})).run_plan(118)
     assert run(planned).fault == ""
 
 
+@pytest.mark.slow
 def test_member_without_worker_does_not_vote_for_a_state_that_most_others_lack() -> None:
     """Later proposers would have to adopt that value, and correct replicas would refuse it."""
     planned = replace(CampaignSpec(15, 16, profile="programs").run_plan(15), faults=())

@@ -44,6 +44,7 @@ def test_distant_node_restarted_in_solo_mode_is_admitted_in_data_parallel_mode()
     assert run_seed(CampaignSpec(7598, 7599, profile="far"), 7598).fault == ""
 
 
+@pytest.mark.slow
 def test_cluster_recovers_from_round_blocked_by_crashed_member_and_failed_worker() -> None:
     """The third member accepted the round. The two running members reincarnate and continue."""
     outcome = run_seed(CampaignSpec(9972, 9973, profile="alone"), 9972)
@@ -84,6 +85,7 @@ def test_diverged_replica_is_replaced_once_although_the_nearest_peer_has_copied_
     assert [note.event for note in notes].count("replica rounded differently") == 1
 
 
+@pytest.mark.slow
 def test_trace_is_determined_by_the_seed() -> None:
     campaign = CampaignSpec(0, 100, profile="mixed")
     one = run_seed(campaign, 7).trace
@@ -104,12 +106,14 @@ def test_trace_does_not_depend_on_the_hash_seed() -> None:
     assert found == str(traces())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 5, 8])
 def test_trace_does_not_depend_on_the_sharing_of_plans(seed: int) -> None:
     planned = CampaignSpec(seed, seed + 1).run_plan(seed)
     assert Run(planned).go().trace == run(planned).trace
 
 
+@pytest.mark.slow
 def test_nodes_of_a_simulation_share_each_view_and_plan(monkeypatch: pytest.MonkeyPatch) -> None:
     folded: list[View] = []
 
@@ -153,6 +157,7 @@ def test_targeted_faults_reach_every_step() -> None:
     assert missing == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("profile", "seed", "only"),
     [
@@ -168,11 +173,13 @@ def test_oracle_does_not_require_impossible_progress(
     assert run_seed(CampaignSpec(seed, seed + 1, profile=profile, only=chosen), seed).fault == ""
 
 
+@pytest.mark.slow
 def test_crash_while_joining_attempt_with_computed_share_violates_no_invariant() -> None:
     planned = CampaignSpec(144, 145, profile="mixed", only=frozenset({4, 8, 9})).run_plan(144)
     assert run(planned).fault == ""
 
 
+@pytest.mark.slow
 def test_partial_sum_from_older_lineage_is_not_used_for_same_entry_and_ballot() -> None:
     """Host 1 still buffers a partial sum from before all other hosts lost power."""
     planned = CampaignSpec(5505, 5506, profile="stripes", only=frozenset({0, 1, 6})).run_plan(5505)

@@ -42,6 +42,7 @@ def round_us(*, stealing: bool, slower: int) -> int:
     return ends_us[-1] - ends_us[-2]
 
 
+@pytest.mark.slow
 def test_stealing_more_than_halves_the_cost_of_a_fourfold_mid_round_slowdown() -> None:
     usual = round_us(stealing=True, slower=1)
     assert round_us(stealing=False, slower=1) == usual
@@ -50,6 +51,7 @@ def test_stealing_more_than_halves_the_cost_of_a_fourfold_mid_round_slowdown() -
     assert round_us(stealing=True, slower=4) - usual < cost / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["crash", "pause", "isolate"])
 @pytest.mark.parametrize("step", STEALING_STEPS)
 def test_thief_or_straggler_may_fail_at_any_step(step: str, action: str) -> None:

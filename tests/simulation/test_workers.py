@@ -17,6 +17,7 @@ from greedw_p2p.testing.runner import run
 SECOND_US = 1_000_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_rounds_are_correct_despite_frequent_worker_crashes(seed: int) -> None:
     rng = random.Random(f"workers {seed}")  # noqa: S311 - seeded, not secret
@@ -41,6 +42,7 @@ def test_worst_case_worker_crashes_alone_violate_no_invariant() -> None:
             assert run_seed(CampaignSpec(seed, seed + 1, profile="mixed"), seed).fault == ""
 
 
+@pytest.mark.slow
 def test_others_continue_without_stalled_worker_until_it_resumes() -> None:
     cluster = SimCluster.formed(3, seed=3)
     job = cluster.submit(0, epochs=100_000)

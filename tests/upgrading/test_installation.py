@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import greedw_daemon
 import greedw_p2p
 
@@ -41,6 +43,7 @@ assert not installation.has_changed(), "the original code was restored"
 """
 
 
+@pytest.mark.slow
 def test_replaced_code_is_detected_and_blocks_new_jobs_until_it_is_restored(tmp_path):
     for package in (greedw_p2p, greedw_daemon):
         directory = Path(str(package.__file__)).parent

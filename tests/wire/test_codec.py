@@ -145,6 +145,7 @@ def test_heartbeat_has_the_documented_bytes() -> None:
 # -- round trips -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ALL_TYPES, ids=lambda kind: kind.__name__)
 @settings(max_examples=10, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
@@ -186,6 +187,7 @@ def test_unknown_kind_is_refused_by_number(number: int) -> None:
         decode(number, b"\x90", CONTROL_TYPES)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ALL_TYPES, ids=lambda kind: kind.__name__)
 @settings(max_examples=10, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
@@ -199,6 +201,7 @@ def test_truncated_or_extended_header_is_refused_by_name(
             decode(KIND_OF[kind], wrong, (kind,))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ALL_TYPES, ids=lambda kind: kind.__name__)
 @settings(max_examples=10, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
@@ -246,6 +249,7 @@ def test_bomb_is_refused_in_little_memory(bomb: bytes) -> None:
     assert _peak_of(try_all) < 256 * KIB
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ALL_TYPES, ids=lambda kind: kind.__name__)
 @settings(max_examples=2, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())

@@ -103,6 +103,7 @@ def peak_of(call: Callable[[], None]) -> int:
         tracemalloc.stop()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ALL_TYPES, ids=lambda kind: kind.__name__)
 @settings(
     max_examples=MESSAGES_OF_EACH_KIND * SCALE,

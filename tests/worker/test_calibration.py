@@ -192,6 +192,7 @@ def test_fixed_cost_stays_within_bounds_for_any_timings(
         assert 0 <= cost.fixed_us_of(compute_us, count) <= compute_us
 
 
+@pytest.mark.slow
 def test_cpu_quota_bounds_the_time_of_a_pass_that_ran_at_full_speed() -> None:
     spec = JobRequest("mnist-2nn", batch=64).spec(JobId("job-1"), open_data("mnist-2nn", ""))
     replica = open_replica(spec)

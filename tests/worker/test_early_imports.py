@@ -29,6 +29,7 @@ given, cache, everything = os.environ["GIVEN"], os.getenv("CACHE"), list(os.envi
 """
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("library", "script", "is_kept"),
     [

@@ -51,6 +51,7 @@ def assert_near(found: Gradient, expected: Gradient) -> None:
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-6 * np.abs(expected).max())
 
 
+@pytest.mark.slow
 def test_blocks_ranges_and_extensions_form_one_trajectory(
     opened: InProcessJob, whole: Gradient
 ) -> None:

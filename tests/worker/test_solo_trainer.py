@@ -91,6 +91,7 @@ def test_segment_is_bit_identical_to_plain_loop_and_has_all_evaluations(
     assert solo.state().tobytes() == expected.tobytes()
 
 
+@pytest.mark.slow
 def test_segment_trained_in_place_keeps_committed_state(tmp_path: Path) -> None:
     path = tmp_path / "texts.tsv"
     path.write_text("".join(f"{n % 2}\tword{n % 7} word{n % 31}\n" for n in range(100)))
@@ -134,6 +135,7 @@ def test_job_end_is_reported_once_and_includes_uncommitted_segment(
     assert (end.losses, end.evaluations) == (first.losses + last.losses, last.evaluations)
 
 
+@pytest.mark.slow
 def test_final_state_reaches_daemon(spec: JobSpec, run_loop, start_worker):
     short = msgspec.structs.replace(spec, batch=1400, epochs=9, target_accuracy=0.01)
 
@@ -185,6 +187,7 @@ def test_no_state_is_transferred_shortly_before_final_state() -> None:
     assert not job_ends_soon(1, 10_000, 1, 0)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("follows", [(0, 1), (7, 1), (1, 2)])
 def test_segment_that_does_not_follow_previous_one_starts_from_committed_state(
     solo: InProcessJob, follows: tuple[int, int]

@@ -271,6 +271,7 @@ def test_labels_that_would_make_a_snapshot_unreadable_are_left_out(opened: InPro
 # -- opening a job ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_worker_reports_its_data_and_startup_stages(
     start_worker: "StartWorker", spec: JobSpec, job: Job
 ) -> None:

@@ -190,6 +190,7 @@ uvloop.run(main(sys.argv[1] == "computes"))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("does", ["idles", "computes", "is suspended"])
 def test_no_worker_outlives_a_killed_daemon(does: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FAULT_VARIABLE, "hang:60")  # a long computation

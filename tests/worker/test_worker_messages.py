@@ -85,6 +85,7 @@ def test_truncation_keeps_end_of_text() -> None:
     assert messages.truncate_text("x" * TEXT_CHARS_MAX + "the cause").endswith("the cause")
 
 
+@pytest.mark.slow
 def test_request_with_the_most_device_losses_fits_into_a_packet() -> None:
     losses = (messages.DeviceLost(2**40, "x" * FAULT_CHARS_MAX),) * messages.LOSSES_MAX
     assert messages.encode(messages.ReopenJob(SPEC, b"/" * 4096, losses))

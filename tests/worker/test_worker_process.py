@@ -93,6 +93,7 @@ def has_children() -> bool:
 # -- the worker fails ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_variants
 def test_killed_worker_is_reported_once_with_the_signal(
     start_worker: "StartWorker", run_loop: "RunLoop"
 ) -> None:
@@ -214,6 +215,7 @@ def test_worker_that_stops_reading_requests_is_killed_and_reported(
     uvloop.run(main())
 
 
+@pytest.mark.slow
 def test_descriptor_exhaustion_raises_worker_error_and_leaks_none(
     start_worker: "StartWorker",
 ) -> None:
@@ -411,6 +413,7 @@ def test_pending_request_raises_when_worker_is_stopped(
     uvloop.run(main())
 
 
+@pytest.mark.slow_variants
 def test_kill_needs_no_event_loop(recorder: "Recorder", run_loop: "RunLoop") -> None:
     workers: list[Worker] = []
 

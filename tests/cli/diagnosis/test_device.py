@@ -28,6 +28,7 @@ def use_interpreter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable
     return use
 
 
+@pytest.mark.slow
 @needs_torch
 @pytest.mark.parametrize(
     ("device", "verdict", "text"),

@@ -119,6 +119,7 @@ def test_missing_kernel_cache_and_fused_multiply_add_are_warnings(tmp_path: Path
     assert (slow, fast) == ([Verdict.WARN] * 2, [Verdict.OK] * 2)
 
 
+@pytest.mark.slow
 def test_machine_that_meets_the_daemon_requirements_passes(tmp_path: Path) -> None:
     place = tmp_path / ("long-" * 12) / ("path-" * 12) / "not yet there"
     place.parent.mkdir(parents=True)

@@ -49,6 +49,7 @@ def node(tmp_path: Path) -> Iterator[Path]:
         daemon.kill()
 
 
+@pytest.mark.slow
 def test_log_file_is_shown_even_if_the_daemon_hangs(node: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-P", "-m", "greedw_cli", "logs", "-n", "2", "--state-dir", str(node)],
@@ -57,6 +58,7 @@ def test_log_file_is_shown_even_if_the_daemon_hangs(node: Path) -> None:
     assert (done.returncode, done.stdout, done.stderr) == (Exit.DONE, "two\nthree\n", "")
 
 
+@pytest.mark.slow
 def test_follow_escapes_control_characters_and_tail_exits_with_the_command(
     node: Path, tmp_path: Path
 ) -> None:

@@ -100,6 +100,7 @@ def test_wrong_gradient_is_a_failure(run_check):
     assert case.text.startswith("the result differs from python's (greedw.train)")
 
 
+@pytest.mark.slow
 @needs_torch
 def test_error_of_the_first_run_is_reported_and_ends_the_test(run_check):
     source = script_without_training("open(os.path.expanduser('~/absent'))")
@@ -111,6 +112,7 @@ def test_error_of_the_first_run_is_reported_and_ends_the_test(run_check):
     assert "No such file or directory: '~/absent'" in findings["training"].text
 
 
+@pytest.mark.slow
 @needs_torch
 def test_script_that_hangs_is_ended(run_check, monkeypatch):
     monkeypatch.setattr(script_runner, "RUN_TIMEOUT_S", 0.1)
@@ -120,6 +122,7 @@ def test_script_that_hangs_is_ended(run_check, monkeypatch):
     assert findings["training"].text == "float32: python did not end within 0.1 s"
 
 
+@pytest.mark.slow
 @needs_torch
 def test_ctrl_c_stops_the_run(run_check):
     source = script_without_training(f"os.kill({os.getpid()}, 2); time.sleep(600)")
@@ -130,6 +133,7 @@ def test_ctrl_c_stops_the_run(run_check):
     assert raised.value.exit_code == 130
 
 
+@pytest.mark.slow
 @needs_torch
 def test_monitor_finds_a_past_peak_above_the_idle_memory(tmp_path):
     code = f"""
@@ -163,6 +167,7 @@ def test_peer_is_a_usage_error(greedw, tmp_path):
     assert greedw("doctor", "b", "--training", "--state-dir", tmp_path).code == 2
 
 
+@pytest.mark.slow
 def test_missing_pytorch_and_running_job_are_failures(greedw, form, tmp_path):
     code = (
         "import runpy, sys; sys.modules['torch'] = None; runpy.run_module('$3', None, '__main__')"

@@ -38,6 +38,7 @@ def faulty() -> Generator[Mutant]:
         yield mutant
 
 
+@pytest.mark.slow
 def test_json_for_passing_seeds_is_one_object_with_the_documented_fields(
     simulate: Simulate,
 ) -> None:
@@ -62,6 +63,7 @@ def test_text_summary_counts_seeds_violations_and_stalls(simulate: Simulate) -> 
     assert output.rstrip().endswith("0 violations, 0 stalls")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("faulty")
 def test_failing_seed_exits_with_1_and_prints_its_replay_command_and_minimal_faults(
     simulate: Simulate,
@@ -85,6 +87,7 @@ def test_replay_of_a_shrunk_run_fails_again(simulate: Simulate) -> None:
     assert json.loads(output)["violations"] == 1
 
 
+@pytest.mark.slow
 def test_mutants_are_reported_with_the_number_of_seeds_needed_to_detect_them(
     simulate: Simulate,
 ) -> None:

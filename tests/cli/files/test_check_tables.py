@@ -20,6 +20,7 @@ def write(file: Path, *lines: str) -> Path:
     return file
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("separator", [",", ";", "\t"])
 @pytest.mark.parametrize("heading", ["", "label,Inhalt", "Art,Inhalt", "Art,text"])
 @pytest.mark.parametrize(

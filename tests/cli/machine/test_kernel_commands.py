@@ -37,6 +37,7 @@ def test_bench_kernels_times_a_step_of_each_model(greedw: Run) -> None:
     assert (report["machine"]["torch"] is not None) == has_torch
 
 
+@pytest.mark.slow
 def test_bench_kernels_shows_only_its_own_times_without_pytorch(
     greedw: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -102,6 +102,7 @@ def test_eight_documented_lines_of_numpy_classify_digits_as_predict_does(
     assert output == str(predicted_labels(greedw, tmp_path / "images.idx", "--state-dir", digits))
 
 
+@pytest.mark.slow
 def test_documented_lines_of_numpy_classify_texts_as_predict_does(
     texts: Path, greedw: Run, tmp_path: Path
 ) -> None:

@@ -157,6 +157,7 @@ def test_daemon_waits_for_its_address_and_reports_the_wait(machine: Machine) -> 
         assert daemon.wait(WAIT_S) == 0
 
 
+@pytest.mark.slow
 def test_port_in_use_is_reported_before_waiting_for_an_address(machine: Machine) -> None:
     assert "0.0.0.0:7946: the port is in use" in machine.output_of(
         PORT_IN_USE, str(machine.state_dir)

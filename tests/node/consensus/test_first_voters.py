@@ -1,5 +1,7 @@
 """The result of a solo segment goes to a quorum first, and to the rest once chosen."""
 
+import pytest
+
 from greedw_p2p.ids import MemberId
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node import effects
@@ -53,6 +55,7 @@ def test_accept_goes_only_to_a_quorum_and_all_members_commit_soon() -> None:
     )
 
 
+@pytest.mark.slow
 def test_accept_goes_to_next_member_when_a_first_voter_crashes() -> None:
     cluster, recipients = training_solo()
     gone = next(n for n, host in enumerate(cluster.hosts) if host.member.id in recipients.newest())

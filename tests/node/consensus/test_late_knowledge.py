@@ -1,5 +1,7 @@
 """Recovery when only crashed nodes know the latest decision of a lineage."""
 
+import pytest
+
 from greedw_p2p.node.status import NodeState
 from greedw_p2p.testing.cluster import SimCluster, member_names
 from greedw_p2p.wire.messages import Accept, Commit, Entries, NewLineage, Prepare
@@ -14,6 +16,7 @@ def are_members(cluster: SimCluster, *numbers: int) -> bool:
     )
 
 
+@pytest.mark.slow
 def test_successor_known_only_to_crashed_node_is_awaited_and_adopted_after_restart() -> None:
     cluster = SimCluster(4, seed=31)
     cluster.found()

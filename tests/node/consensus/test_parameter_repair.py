@@ -1,5 +1,6 @@
 """Members whose optimizers round differently. The oracle compares their parameters."""
 
+import pytest
 from msgspec.structs import replace
 
 from greedw_p2p.description.repair_schedule import is_repaired_after, mean_repair_interval
@@ -39,6 +40,7 @@ def test_unlike_members_are_repaired_and_never_fetch_the_state() -> None:
     assert not any(mismatches(cluster, number) for number in range(3))
 
 
+@pytest.mark.slow
 def test_fastest_job_is_repaired_only_before_evaluations_and_survives_a_lost_worker() -> None:
     cluster = SimCluster.formed(3, seed=2)
     for host, rounding in zip(cluster.hosts, (1, 2, 3), strict=True):
@@ -66,6 +68,7 @@ def test_fastest_job_is_repaired_only_before_evaluations_and_survives_a_lost_wor
     assert [n for n in range(1, 2_501) if is_repaired_after(unevaluated, n)] == [1000, 2000, 2500]
 
 
+@pytest.mark.slow
 def test_member_that_differs_despite_an_equal_signature_is_repaired_from_then_on() -> None:
     cluster, job = training(1, 1, 1)
     cluster.hosts[2].corrupt_next_state(job)

@@ -44,11 +44,13 @@ def finish_us(cluster: SimCluster, shares: list[int]) -> list[int]:
     ]
 
 
+@pytest.mark.slow
 def test_shares_of_equal_hosts_are_equal() -> None:
     cluster = training(4, seed=5)
     assert [shares_at(cluster, number) for number in (3, 10, 40)] == [[64] * 4] * 3
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("victim", range(4))
 def test_shares_rebalance_within_three_rounds_of_a_fourfold_slowdown(victim: int) -> None:
     cluster = training(4, seed=7)
@@ -79,6 +81,7 @@ def test_hosts_of_unequal_speed_finish_together_from_the_second_round_on() -> No
     assert max(ends) - min(ends) <= 80
 
 
+@pytest.mark.slow
 def test_shares_change_at_most_six_times_in_sixty_rounds_with_low_noise() -> None:
     cluster = SimCluster(4, 13)
     sample_times_us = [1_000, 1_000, 2_000, 4_000]

@@ -1,10 +1,13 @@
 """The leader publishes the members' rounding signatures only if they differ."""
 
+import pytest
+
 from .test_parameter_repair import training
 
 SECOND_US = 1_000_000
 
 
+@pytest.mark.slow
 def test_unlike_signatures_reach_every_view_and_go_with_their_member() -> None:
     cluster, _ = training(5, 5, 7)
     cluster.run_for(SECOND_US)
@@ -16,6 +19,7 @@ def test_unlike_signatures_reach_every_view_and_go_with_their_member() -> None:
     assert cluster.hosts[0].node.ledger.view.workload.rounding_signatures is None
 
 
+@pytest.mark.slow
 def test_equal_signatures_are_not_published() -> None:
     cluster, _ = training(5, 5, 5)
     cluster.run_for(SECOND_US)

@@ -93,6 +93,7 @@ def test_skipped_local_steps_are_missing_in_the_audit() -> None:
     assert {fault.kind for fault in report.faults} == {FaultKind.SKIPPED_STEPS}
 
 
+@pytest.mark.slow
 def test_audit_omits_epochs_whose_skipped_steps_exceed_the_fault_limit() -> None:
     known = FAULTS_MAX // 4
     report = audit_of(ended({1: skips_one_sample}, epochs=known + 2))

@@ -41,6 +41,7 @@ def wait_for_trainer(cluster: SimCluster, number: int) -> None:
     assert 2 <= host.node.ledger.index - index <= 5, "expected solo segments and few other entries"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["stop", "pause", "trainer leaves", "another leaves"])
 def test_request_ends_the_current_segment_early(action: str) -> None:
     cluster = training(100, 300, 900)
@@ -68,6 +69,7 @@ def test_job_can_be_stopped_in_first_segment_after_trainer_crashes() -> None:
     cluster.run_until(lambda: ledger.running_job is None, within_us=SECOND_US)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1, 2])
 def test_a_faster_newcomer_takes_over(members: int) -> None:
     cluster = training(400, 900, 100, members=members)
@@ -76,6 +78,7 @@ def test_a_faster_newcomer_takes_over(members: int) -> None:
     wait_for_trainer(cluster, 2)
 
 
+@pytest.mark.slow
 def test_training_returns_to_a_host_after_its_pause() -> None:
     cluster = training(100, 300, 900)
     wait_for_trainer(cluster, 0)
@@ -85,6 +88,7 @@ def test_training_returns_to_a_host_after_its_pause() -> None:
     wait_for_trainer(cluster, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit_us", [(600, 50, 600, 200), (600, 50, 200, 600)])
 def test_second_fastest_host_takes_over_when_fastest_crashes(unit_us: tuple[int, ...]) -> None:
     cluster = training(*unit_us)
@@ -112,6 +116,7 @@ def test_rounds_that_prove_slower_than_one_machine_end_and_do_not_return() -> No
     assert [kind for kind, _ in groupby(kinds.values())] == [EntryKind.ROUND, EntryKind.SEGMENT]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("passed", "segments"), [(1, 1), (10**9, 2)])
 def test_stop_first_commits_the_steps_that_a_script_has_read(passed: int, segments: int) -> None:
     cluster = training(100, 300, 900)

@@ -89,6 +89,7 @@ STEPS: dict[str, Callable[[ControlMessage], bool]] = {
 }
 
 
+@pytest.mark.slow
 @any_failure
 @pytest.mark.parametrize(("hosts", "receivers"), [(3, 0), (3, 1), (5, 1), (5, 2)])
 @pytest.mark.parametrize("step", ["start", "ack", "accept", "commit"])
@@ -109,6 +110,7 @@ def test_training_continues_when_a_node_fails_at_any_step(
     assert cluster.oracle.rounds == cluster.jobs(alive[0])[-1].rounds
 
 
+@pytest.mark.slow
 @any_failure
 @pytest.mark.parametrize("step", ["prepare", "promise", "start", "accept"])
 def test_training_continues_when_takeover_candidate_also_fails(step: str, failure: str) -> None:
@@ -141,6 +143,7 @@ def idle(hosts: int, seed: int) -> SimCluster:
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("full_size_probes")
 @any_failure
 @pytest.mark.parametrize("hosts", [3, 6])
@@ -161,6 +164,7 @@ def test_idle_cluster_replaces_failed_leader_with_exactly_one_entry(
     assert cluster.status(living[0]).committed == entries + 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("full_size_probes")
 def test_idle_cluster_commits_nothing_while_leader_is_alive() -> None:
     cluster = idle(4, seed=22)
@@ -169,6 +173,7 @@ def test_idle_cluster_commits_nothing_while_leader_is_alive() -> None:
     assert cluster.status(0).committed == entries
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("full_size_probes")
 def test_job_that_is_submitted_while_the_leader_is_dead_runs() -> None:
     cluster = idle(5, seed=23)
@@ -198,6 +203,7 @@ def heal_partition(cluster: SimCluster) -> None:
                 cluster.unblock(one, other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_training_continues_when_two_of_five_crash_simultaneously(seed: int) -> None:
     cluster = training(5, seed)
@@ -208,6 +214,7 @@ def test_training_continues_when_two_of_five_crash_simultaneously(seed: int) -> 
     cluster.run_until(lambda: cluster.oracle.rounds >= rounds + 3, within_us=WITHIN_US)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_majority_continues_while_minority_freezes_and_later_rejoins(seed: int) -> None:
     cluster = training(5, seed)
@@ -251,6 +258,7 @@ def test_permanently_broken_link_neither_stops_training_nor_makes_leadership_fla
     assert len(moved) <= 2, moved
 
 
+@pytest.mark.slow
 def test_three_of_five_continue_when_leader_and_one_survivor_cannot_reach_each_other() -> None:
     cluster = training(5, seed=4)
     leader = leader_of(cluster, 0)
@@ -295,6 +303,7 @@ def test_third_attempt_at_a_round_uses_a_star_and_succeeds() -> None:
 # -- delays that are not failures -------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_one_minute_round_does_not_trigger_takeover() -> None:
     cluster = SimCluster.formed(3, seed=31)
     cluster.run_for(8 * SECOND_US)

@@ -25,6 +25,7 @@ def finished(cluster: SimCluster, numbers: list[int]) -> bool:
     return all(cluster.job_state(number) == "finished" for number in numbers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_training_continues_after_evicting_members_that_crashed_at_random_times(seed: int) -> None:
     rng = random.Random(seed)  # noqa: S311 - a test is seeded, not secret
@@ -68,6 +69,7 @@ def test_evicting_unknown_name_fails_and_lists_the_members() -> None:
     assert reply.fault is RequestFault.USAGE
 
 
+@pytest.mark.slow
 def test_former_member_can_be_found_for_eviction_by_name_or_id() -> None:
     cluster = SimCluster.formed(3, seed=5)
     gone = cluster.hosts[2]
@@ -150,6 +152,7 @@ def test_newcomer_that_left_during_admission_is_removed_automatically(seed: int)
     cluster.run_until(lambda: cluster.are_members(0, 1, 2), within_us=10 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_silent_member_is_removed_automatically_after_two_minutes_and_not_sooner() -> None:
     cluster = SimCluster.formed(5, seed=17)
     cluster.run_for(8 * SECOND_US)
@@ -182,6 +185,7 @@ def test_member_unreachable_only_from_leader_is_not_removed() -> None:
     assert cluster.are_members(0, 1, 2, 3)
 
 
+@pytest.mark.slow
 def test_eviction_timer_resets_when_member_returns_in_time() -> None:
     cluster = SimCluster.formed(3, seed=29)
     away = next(n for n in range(3) if cluster.status(0).members[-1].name == f"host-{n}")

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -282,6 +283,7 @@ def test_broken_link_causes_no_suspicion_and_both_ends_list_their_relays() -> No
         assert {m.state for m in cluster.status(number).members} == {"alive"}
 
 
+@pytest.mark.slow
 def test_idle_cluster_suspects_no_member() -> None:
     cluster = SimCluster.formed(5, seed=17)
     cluster.run_for(60 * SECOND_US)

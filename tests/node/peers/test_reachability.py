@@ -24,6 +24,7 @@ def disconnect(cluster: SimCluster, one: int, other: int) -> None:
     cluster.block(other, one)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trains", [False, True])
 def test_newcomer_unreachable_from_leader_is_admitted(trains: bool) -> None:
     cluster = SimCluster(4, seed=3)

@@ -79,6 +79,7 @@ def test_secondary_node_is_refused_as_tie_breaker() -> None:
     assert "has no vote; name its machine" in cluster.hosts[0].replies[-1].error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     assert run(plan_seed(seed, GPUS, nodes=None, kinds=frozenset(KINDS))).fault == ""

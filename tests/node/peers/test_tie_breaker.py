@@ -54,6 +54,7 @@ def test_chosen_member_trains_while_the_oldest_sleeps(asked: int) -> None:
     wait_for_vote(cluster, "host-1")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("hosts", "restarted"), [(2, [0]), (2, [1]), (2, [0, 1]), (4, [1]), (4, [0, 1, 2, 3])]
 )
@@ -113,6 +114,7 @@ def test_delayed_request_does_not_undo_a_later_choice() -> None:
     wait_for_vote(cluster, "host-0")
 
 
+@pytest.mark.slow
 def test_failed_requests_say_why_and_change_nothing() -> None:
     cluster = training(2)
     unknown = choose(cluster, 0, "desk")
@@ -129,6 +131,7 @@ def test_failed_requests_say_why_and_change_nothing() -> None:
     wait_for_rounds(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_invariants_hold_while_the_vote_moves_under_faults(seed: int) -> None:
     assert run(plan_seed(seed, TIE_BREAKER, nodes=None, kinds=frozenset(KINDS))).fault == ""

@@ -48,6 +48,7 @@ def formed(hosts: int, closed: range, seed: int) -> SimCluster:
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "first_closed"), [(6, 1), (6, 2), (3, 1)])
 def test_cluster_behind_routers_trains_and_no_plan_uses_an_unreachable_pair(
     hosts: int, first_closed: int
@@ -88,6 +89,7 @@ def test_pair_is_removed_from_unreachable_pairs_when_it_can_connect_again() -> N
     assert unreachable_pairs(cluster) == {(1, 3), (2, 3)}
 
 
+@pytest.mark.slow
 def test_restarted_or_paused_member_creates_no_unreachable_pairs() -> None:
     cluster = SimCluster.formed(5, seed=7)
 
@@ -105,6 +107,7 @@ def test_restarted_or_paused_member_creates_no_unreachable_pairs() -> None:
     assert_all_reachable_for(12 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_unreachable_pairs_of_a_crashed_machine_are_kept() -> None:
     cluster = formed(5, range(2, 5), seed=8)
     before = unreachable_pairs(cluster)
@@ -113,6 +116,7 @@ def test_unreachable_pairs_of_a_crashed_machine_are_kept() -> None:
     assert unreachable_pairs(cluster) == before
 
 
+@pytest.mark.slow
 def test_member_behind_a_router_can_leave() -> None:
     cluster = formed(6, range(1, 6), seed=9)
     cluster.leave(5)
@@ -120,6 +124,7 @@ def test_member_behind_a_router_can_leave() -> None:
     cluster.run_until(lambda: not cluster.hosts[5].is_up, within_us=20 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_another_publicly_reachable_machine_takes_over_when_leader_crashes() -> None:
     cluster = formed(7, range(2, 7), seed=10)
     for host in cluster.hosts:

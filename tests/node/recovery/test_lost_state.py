@@ -34,6 +34,7 @@ def events_of(cluster: SimCluster, number: int) -> list[str]:
     return [note.event for note in cluster.hosts[number].notes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", range(3))
 def test_node_catches_up_after_each_crash_and_is_not_taken_for_faulty(victim: int) -> None:
     cluster, job = training(3, 5)
@@ -46,6 +47,7 @@ def test_node_catches_up_after_each_crash_and_is_not_taken_for_faulty(victim: in
     assert cluster.oracle.recovery.count == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [1, 2, 3, 4])
 def test_job_returns_to_a_checkpoint_within_seconds_if_all_workers_die(hosts: int) -> None:
     cluster, job = training(hosts, EPOCH_ROUNDS + 10)
@@ -68,6 +70,7 @@ def test_members_reincarnate_and_continue_when_state_is_lost_with_oldest_member(
     assert cluster.oracle.recovery.count == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", range(3))
 def test_job_returns_to_a_checkpoint_that_only_one_member_has(holder: int) -> None:
     cluster, job = training(3, 1)
@@ -99,6 +102,7 @@ def test_job_fails_if_its_worker_always_dies_before_the_next_checkpoint() -> Non
     assert f"checkpoint of round {EPOCH_ROUNDS}" in cluster.jobs(0)[-1].reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "load_s"), [(1, 90), (3, 30)])
 def test_slow_load_after_the_return_to_a_checkpoint_causes_no_second_one(
     hosts: int, load_s: int

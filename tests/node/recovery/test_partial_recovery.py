@@ -1,10 +1,13 @@
 """Recovery when some members keep running and others have restarted."""
 
+import pytest
+
 from greedw_p2p.node.status import NodeState
 
 from .slow_jobs import SECOND_US, assert_job_finishes, lineages, oldest_first, round_of, training
 
 
+@pytest.mark.slow
 def test_survivors_and_one_restarted_member_recover_without_the_absent_members() -> None:
     cluster = training(5, seed=23)
     first, second, third, fourth, fifth = oldest_first(cluster)
@@ -26,6 +29,7 @@ def test_survivors_and_one_restarted_member_recover_without_the_absent_members()
     assert cluster.oracle.recovery.count == 1
 
 
+@pytest.mark.slow
 def test_lineage_is_kept_when_paused_members_resume_in_time() -> None:
     cluster = training(5, seed=24)
     old = lineages(cluster)
@@ -39,6 +43,7 @@ def test_lineage_is_kept_when_paused_members_resume_in_time() -> None:
     assert lineages(cluster) == old
 
 
+@pytest.mark.slow
 def test_mutually_unreachable_survivors_recover_with_restarted_members() -> None:
     cluster = training(4, seed=25)
     first, second, third, fourth = oldest_first(cluster)
@@ -62,6 +67,7 @@ def test_mutually_unreachable_survivors_recover_with_restarted_members() -> None
 # -- two nodes ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_oldest_of_two_members_continues_without_the_other() -> None:
     cluster = training(2, seed=4)
     old = lineages(cluster)
@@ -74,6 +80,7 @@ def test_oldest_of_two_members_continues_without_the_other() -> None:
     assert lineages(cluster) == old
 
 
+@pytest.mark.slow
 def test_younger_of_two_freezes_and_resumes_with_its_state_after_oldest_restarts() -> None:
     cluster = training(2, seed=5)
     oldest, younger = oldest_first(cluster)
@@ -105,6 +112,7 @@ def test_final_digest_of_younger_of_two_is_still_shown_in_the_successor_lineage(
     assert cluster.jobs(oldest)[-1].digests[name] == shown
 
 
+@pytest.mark.slow
 def test_younger_of_two_resumes_in_same_lineage_when_oldest_was_only_paused() -> None:
     cluster = training(2, seed=6)
     old = lineages(cluster)

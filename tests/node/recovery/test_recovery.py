@@ -98,6 +98,7 @@ def test_job_of_sole_member_resumes_from_newest_checkpoint() -> None:
 # -- power loss -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 def test_three_nodes_recover_from_power_loss_in_any_restart_order(
     order: tuple[int, ...],
@@ -149,6 +150,7 @@ def test_two_of_five_that_restarted_wait_for_a_third() -> None:
     cluster.run_until(lambda: are_members(cluster, 1, 3, 4), within_us=RECOVER_AFTER_US * 2)
 
 
+@pytest.mark.slow
 def test_quorum_that_survives_partial_power_loss_keeps_its_lineage() -> None:
     cluster = training(5, seed=9)
     old = lineages(cluster)
@@ -176,6 +178,7 @@ def write_accepted_config(cluster: SimCluster, number: int, change: Config) -> N
     disk.durable = msgspec.structs.replace(durable, accepted=accepted)
 
 
+@pytest.mark.slow
 def test_partitioned_pair_with_merely_accepted_config_starts_no_lineage() -> None:
     """Using only the newest config on any disk, {A, D}, would wrongly allow a recovery."""
     cluster = SimCluster(4, seed=11)
@@ -247,6 +250,7 @@ def test_newcomers_reincarnate_when_named_in_an_accepted_config_they_never_recei
     assert len(lineages(cluster)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_two_mutually_unreachable_recovery_proposers_start_one_lineage(seed: int) -> None:
     """All NACKs and a quarter of the ACKs are lost. The oracle counts the votes."""
@@ -306,6 +310,7 @@ def test_recovery_proposer_that_crashes_at_any_point_leaves_one_lineage(seed: in
     assert len(lineages(cluster)) == 1
 
 
+@pytest.mark.slow
 def test_full_disk_delays_a_recovery_but_does_not_stop_it() -> None:
     cluster = training(2, seed=15)
     oldest, _younger = oldest_first(cluster)
@@ -365,6 +370,7 @@ def test_forced_recovery_preview_names_members_that_this_incarnation_has_not_met
     assert sorted(names.split(", ")) == gone
 
 
+@pytest.mark.slow
 def test_forced_recovery_resumes_from_the_surviving_state() -> None:
     cluster, left, gone = with_lost_quorum(seed=17)
     before = round_of(cluster, left)
@@ -404,6 +410,7 @@ def test_forced_recovery_is_refused_when_automatic_recovery_is_possible() -> Non
     cluster.run_until(lambda: are_members(cluster, 0, 1), within_us=40 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_old_members_without_quorum_join_the_forced_lineage() -> None:
     cluster = training(5, seed=20)
     group, rest = [0, 1], [2, 3, 4]

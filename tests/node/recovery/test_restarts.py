@@ -42,6 +42,7 @@ def all_restart(cluster, after):
     return [host.disk.newest_checkpoint(lineage) for host in cluster.hosts]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("hosts", [1, 2, 3, 5])
 def test_all_members_restart_after_same_entry_and_job_resumes_within_seconds(hosts):
     cluster = training(hosts, seed=hosts)
@@ -60,6 +61,7 @@ def test_all_members_restart_after_same_entry_and_job_resumes_within_seconds(hos
     assert genesis.state.next_round > reached
 
 
+@pytest.mark.slow
 def test_member_waiting_to_restart_restarts_immediately_for_a_past_entry():
     cluster = training(3, seed=7)
     host = cluster.hosts[2]

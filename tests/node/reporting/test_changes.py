@@ -52,6 +52,7 @@ def test_member_with_new_incarnation_is_reported_as_replaced() -> None:
     assert notes_of(cluster, 0, "member removed") == []
 
 
+@pytest.mark.slow
 def test_takeover_is_reported_with_reason_and_excluded_member() -> None:
     cluster = running(4, seed=23)
     leader = leader_of(cluster)
@@ -94,6 +95,7 @@ def test_tree_and_shares_are_reported_only_on_change_and_with_measurements() -> 
     assert "host-1 " in str(newest["shares"])
 
 
+@pytest.mark.slow
 def test_every_event_has_a_short_lowercase_name_and_scalar_fields() -> None:
     cluster = running(4, seed=25)
     cluster.crash(leader_of(cluster))

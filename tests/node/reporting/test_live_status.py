@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 import msgspec
+import pytest
 
 from greedw_p2p.ids import JobId
 from greedw_p2p.membership.heartbeat import DEVICE_CHARS_MAX, LiveProgress
@@ -28,6 +29,7 @@ def with_details(host: SimHost, live: Callable[[], LiveProgress | None]) -> None
     host.deliver = deliver_with_details  # type: ignore[method-assign]
 
 
+@pytest.mark.slow
 def test_every_member_shows_the_devices_and_progress_that_is_ahead_of_the_log() -> None:
     cluster, live = SimCluster.formed(3, seed=5), list[LiveProgress]()
     for host in cluster.hosts:

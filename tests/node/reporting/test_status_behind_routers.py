@@ -22,6 +22,7 @@ def cluster() -> SimCluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_member_behind_a_router_sees_all_others_and_starts_a_job(cluster: SimCluster) -> None:
     status = cluster.status(4)
     assert (status.state, status.hears_quorum, status.pause) == (NodeState.MEMBER, True, "")

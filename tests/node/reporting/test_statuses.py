@@ -118,6 +118,7 @@ def test_reported_quorum_size_depends_on_whether_oldest_member_is_reachable() ->
     assert cluster.status(other).quorum == 3
 
 
+@pytest.mark.slow
 def test_job_start_wait_resume_and_peer_departure_are_each_logged_once() -> None:
     cluster = formed(3, seed=83)
     cluster.submit(0, epochs=300)
@@ -136,6 +137,7 @@ def test_job_start_wait_resume_and_peer_departure_are_each_logged_once() -> None
     )
 
 
+@pytest.mark.slow
 def test_survivor_of_oldest_member_explains_automatic_and_forced_recovery() -> None:
     cluster = formed(2, seed=89)
     cluster.submit(0, epochs=300)
@@ -200,6 +202,7 @@ def has_stopped(host: SimHost) -> bool:
     return host.stopped is not None
 
 
+@pytest.mark.slow
 def test_former_members_learn_which_member_they_must_wait_for() -> None:
     cluster = formed(4, seed=97)
     cluster.submit(0, epochs=500)

@@ -36,6 +36,7 @@ def submit(cluster: SimCluster, number: int, *left_out: int, epochs: int = 2) ->
     cluster.hosts[number].deliver(events.SubmitJob(REQUEST, spec, INITIAL_STATE))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("left_out", range(3))
 def test_job_finishes_without_excluded_member_regardless_of_leader(left_out: int) -> None:
     cluster = SimCluster.formed(3, seed=11)
@@ -56,6 +57,7 @@ def test_job_finishes_without_excluded_member_regardless_of_leader(left_out: int
     )
 
 
+@pytest.mark.slow
 def test_excluded_member_is_shown_in_status_and_causes_no_warnings() -> None:
     cluster = SimCluster.formed(4, seed=3)
     submit(cluster, 1, 2, epochs=10_000)
@@ -124,6 +126,7 @@ def test_excluded_member_votes_on_evictions_and_on_stopping_the_job() -> None:
     cluster.run_until(lambda: cluster.job_state(2) == "stopped", within_us=60 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_restarted_excluded_member_waits_for_job_to_end_and_reports_why() -> None:
     cluster = SimCluster.formed(4, seed=21)
     cluster.hosts[3].refusal_reason = "it was asked"

@@ -1,5 +1,7 @@
 """Members with a permanently failed worker still vote and serve the state that it saved."""
 
+import pytest
+
 from greedw_p2p.ids import MemberId
 from greedw_p2p.node import effects, events
 from greedw_p2p.testing.cluster import SimCluster
@@ -114,6 +116,7 @@ def test_member_without_worker_votes_for_a_round_if_it_has_the_preceding_state()
     assert cluster.oracle.recovery.count == 0
 
 
+@pytest.mark.slow
 def test_member_that_cannot_vote_on_rounds_reincarnates_when_it_blocks_the_others() -> None:
     cluster = training(seed=7)
     first = cluster.jobs(0)[-1].round
@@ -134,6 +137,7 @@ def test_member_that_cannot_vote_on_rounds_reincarnates_when_it_blocks_the_other
     assert cluster.oracle.liveness.all_are_members()
 
 
+@pytest.mark.slow
 def test_newcomer_that_refused_running_job_joins_once_loading_is_permitted() -> None:
     cluster = SimCluster(4, seed=12)
     cluster.found()

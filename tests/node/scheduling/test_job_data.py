@@ -22,6 +22,7 @@ def computes(cluster: SimCluster, number: int) -> bool:
     return next(member.can_compute for member in members if member.is_self)
 
 
+@pytest.mark.slow
 def test_job_starts_without_member_with_slow_data_transfer_and_includes_it_later() -> None:
     cluster = without_data(3, 5, 2)
     started_us = cluster.agenda.now_us
@@ -47,6 +48,7 @@ def test_job_waits_for_a_quorum_with_data_and_lists_the_rest_in_one_message() ->
     assert sum(host.data.is_present for host in cluster.hosts) >= 2
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(4))
 def test_data_comes_from_another_member_when_its_holder_dies(seed: int) -> None:
     cluster = without_data(4, seed, 3)
@@ -93,6 +95,7 @@ def test_origin_that_fails_to_serve_data_is_logged_once() -> None:
     assert [note.fields["peer"] for note in logged] == ["host-0"]
 
 
+@pytest.mark.slow
 def test_refusal_waits_for_members_that_load_slowly_and_groups_equal_reasons() -> None:
     cluster = SimCluster.formed(6, seed=3)
     for number in (1, 2):

@@ -65,6 +65,7 @@ def has_vote(cluster: SimCluster, number: int) -> bool:
     return cluster.oracle.liveness.newest_config().tie_breaker.node == cluster.hosts[number].node_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("hosts", [2, 3, 4])
 def test_excluded_submitter_has_no_worker_and_gets_the_final_state(hosts: int, mode: str) -> None:
@@ -81,6 +82,7 @@ def test_excluded_submitter_has_no_worker_and_gets_the_final_state(hosts: int, m
     wait_for_state(cluster, cluster.submit(0), "finished")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "origin"), [(2, 0), (2, 1), (3, 0)])
 def test_queued_job_runs_without_the_tie_breaker(hosts: int, origin: int) -> None:
     cluster, first = busy(hosts)
@@ -113,6 +115,7 @@ def test_job_continues_when_one_of_two_included_members_leaves() -> None:
     wait_for_progress(cluster, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_job_without_its_submitter_finishes_after_a_restart(seed: int) -> None:
     rng, hosts = random.Random(seed), 2 + seed % 2  # noqa: S311
@@ -128,6 +131,7 @@ def test_job_without_its_submitter_finishes_after_a_restart(seed: int) -> None:
     wait_for_state(cluster, JOB, "finished", within_s=120)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_queued", [False, True])
 @pytest.mark.parametrize(("hosts", "unsuitable"), [(2, 0), (2, 1), (3, 0), (3, 2)])
 def test_unsuitable_member_is_left_out_with_a_note(
@@ -148,6 +152,7 @@ def test_unsuitable_member_is_left_out_with_a_note(
         assert status.health_warnings == ()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("hosts", [2, 3])
 def test_unsuitable_joiner_is_left_out_with_a_note(hosts: int) -> None:
     cluster = SimCluster.formed(hosts, seed=4)
@@ -222,6 +227,7 @@ def test_only_included_member_saves_its_last_rounds_when_it_leaves() -> None:
     assert "greedw resume" in status.reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [2, 3])
 def test_job_trains_if_a_former_leader_resets_the_mode_just_before_the_start(
     hosts: int, monkeypatch: pytest.MonkeyPatch
@@ -239,6 +245,7 @@ def test_job_trains_if_a_former_leader_resets_the_mode_just_before_the_start(
     wait_for_state(cluster, JOB, "finished")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [6, 13])
 def test_jobs_that_leave_out_members_survive_random_faults(seed: int) -> None:
     assert run(plan_seed(seed, EXCLUSIONS, nodes=None, kinds=frozenset(KINDS))).fault == ""

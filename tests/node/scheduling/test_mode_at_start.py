@@ -27,6 +27,7 @@ def leader_of(cluster):
     return [host.node_id for host in cluster.hosts].index(cluster.hosts[0].node.ledger.leader)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("origin", [0, 2])
 def test_submitter_learns_the_mode_that_every_members_timing_has_led_to(origin):
     cluster = formed(200, 100, 400, load_s=3)
@@ -55,6 +56,7 @@ def test_next_leader_chooses_again_after_the_workers_have_changed_their_mode():
     assert cluster.hosts[origin].replies[-1].chosen.members == 2
 
 
+@pytest.mark.slow
 def test_queued_job_gets_its_mode_from_the_members_that_are_present_at_its_start():
     cluster = formed(100, 100, 100)
     first = cluster.submit(0, epochs=100_000)
@@ -66,6 +68,7 @@ def test_queued_job_gets_its_mode_from_the_members_that_are_present_at_its_start
     assert finished_spec(cluster, 0, job).mode.local.members == 2
 
 
+@pytest.mark.slow
 def test_member_that_is_still_loading_at_the_start_joins_in_the_chosen_mode():
     cluster = formed(2_000, 2_000, 2_000, load_s=12)
     job = cluster.submit(0, samples=6_400, epochs=100, alone=True, auto_steps=True)

@@ -60,6 +60,7 @@ def started(host: SimHost) -> list[object]:
     return [note.fields["job"] for note in host.notes if note.event == "job started"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("hosts", "alone"), [(1, True), (2, False), (3, False), (3, True)])
 def test_queued_jobs_have_positions_and_no_workers_and_run_in_order(
     hosts: int, alone: bool
@@ -104,6 +105,7 @@ def test_job_that_may_not_wait_cannot_overtake_the_queue() -> None:
     assert reply_to(cluster, 2, cluster.submit(2)).fault is RequestFault.BUSY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", range(3))
 @pytest.mark.parametrize("submitter", [0, 2])
 def test_acknowledged_job_survives_the_death_of_any_member(submitter: int, victim: int) -> None:
@@ -117,6 +119,7 @@ def test_acknowledged_job_survives_the_death_of_any_member(submitter: int, victi
     assert started(cluster.hosts[survivor]) == [first, job]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("hosts", [1, 3])
 def test_queue_survives_a_power_failure_that_returns_to_an_older_checkpoint(hosts: int) -> None:
     cluster, first = busy(hosts)
@@ -150,6 +153,7 @@ def test_job_starts_again_if_power_fails_before_its_first_checkpoint() -> None:
     assert wait_for_state(cluster, job, "finished").round == 4
 
 
+@pytest.mark.slow
 def test_job_is_not_reported_as_queued_before_another_member_has_it() -> None:
     cluster, _ = busy(2)
     cluster.hosts[1].queue_files.transfer_us = 20 * SECOND_US
@@ -186,6 +190,7 @@ def test_stop_removes_a_queued_job_and_its_files() -> None:
     assert all(host.disk.queued_jobs == {kept} for host in cluster.hosts)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("after_us", [0, 100_000, 300_000, 600_000])
 def test_canceled_submission_never_runs(after_us: int) -> None:
     cluster, first = busy(3)
@@ -199,6 +204,7 @@ def test_canceled_submission_never_runs(after_us: int) -> None:
         assert (started(host), host.workers, host.disk.queued_jobs) == ([first], {}, set())
 
 
+@pytest.mark.slow
 def test_full_queue_refuses_a_job() -> None:
     cluster, _ = busy(2)
     for _ in range(QUEUE_LENGTH_MAX):

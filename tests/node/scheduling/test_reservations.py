@@ -1,5 +1,6 @@
 """Runs with ranks hold a place in the job queue."""
 
+import pytest
 from msgspec.structs import replace
 
 from greedw_p2p.node import events
@@ -26,6 +27,7 @@ def turn(cluster):
     return cluster.hosts[0].node.rank_facts().turn
 
 
+@pytest.mark.slow
 def test_a_run_has_its_turn_between_jobs_and_leaves_no_record(monkeypatch):
     cluster, first = busy(3)
     runs = reserve(cluster, 1, monkeypatch)

@@ -38,6 +38,7 @@ def took_us(cluster, origin=0, epochs=15):
     return cluster.agenda.now_us - started_us
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", [0, 1])
 @pytest.mark.parametrize("load_s", [4, 60])
 def test_job_takes_as_long_as_on_one_machine_plus_a_bounded_wait(origin, load_s):
@@ -51,6 +52,7 @@ def test_job_takes_as_long_as_on_one_machine_plus_a_bounded_wait(origin, load_s)
     assert (len(job.digests), len(set(job.digests.values()))) == (3, 1)
 
 
+@pytest.mark.slow
 def test_slow_loading_second_machine_participates_once_ready():
     one_us, both_us = (took_us(formed(*[5_000] * count), epochs=2) for count in (1, 2))
     solo = (20 * SECOND_US - DATA_WAIT_US) / one_us
@@ -76,6 +78,7 @@ def test_every_member_names_the_member_that_is_still_loading():
     assert reasons == {f"waiting for {late}"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", [0, 1])
 def test_job_that_is_stopped_around_its_start_does_not_continue(origin):
     def submitted():

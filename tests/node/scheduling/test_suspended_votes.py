@@ -36,6 +36,7 @@ def training(laptops=2, desktops=1, mode="auto"):
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_desktop_trains_for_two_laptops_and_returns_their_votes(mode):
     cluster = training(mode=mode)
@@ -68,6 +69,7 @@ def test_votes_return_only_when_the_laptops_are_back():
     wait_for_voters(cluster, 0, 1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lost", "other"), [(3, 4), (4, 3)])
 def test_job_survives_the_loss_of_either_of_two_desktops(lost, other):
     cluster = training(laptops=3, desktops=2, mode="together")
@@ -79,6 +81,7 @@ def test_job_survives_the_loss_of_either_of_two_desktops(lost, other):
     wait_for_progress(cluster, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarted", [[2], [0, 1], [0, 1, 2]])
 def test_job_continues_after_restarts(restarted):
     cluster = training()
@@ -92,6 +95,7 @@ def test_job_continues_after_restarts(restarted):
     wait_for_voters(cluster, 0, 1, 2)
 
 
+@pytest.mark.slow
 def test_unsuitable_majority_that_joins_through_a_recovery_is_left_out():
     cluster = SimCluster.formed(3, seed=6)
     submit_without_first(cluster, epochs=LONG)

@@ -94,6 +94,7 @@ class ScriptRun(FaultHooks):
         return sum(note.event == event for host in self.cluster.hosts for note in host.notes)
 
 
+@pytest.mark.slow
 @both_modes
 def test_job_waits_without_alarms_until_half_of_the_members_have_space(solo: bool) -> None:
     run = ScriptRun(None, 29, 10, solo=solo)
@@ -140,6 +141,7 @@ def test_report_for_another_job_gives_no_space(solo: bool) -> None:
     run.wait_before(10, "host-0 and host-1")
 
 
+@pytest.mark.slow
 def test_standby_member_neither_counts_nor_copies_the_state_at_every_wait() -> None:
     run = ScriptRun(20, 20, 20, None, None, solo=True, standby=4)
     for kept in (30, 40, 50):
@@ -163,6 +165,7 @@ def test_segment_ends_before_its_kept_step_if_the_space_shrinks() -> None:
     assert job.waits_for
 
 
+@pytest.mark.slow
 @both_modes
 def test_member_without_a_worker_neither_counts_nor_takes_over(solo: bool) -> None:
     run = ScriptRun(10, 10, 10, solo=solo)
@@ -177,6 +180,7 @@ def test_member_without_a_worker_neither_counts_nor_takes_over(solo: bool) -> No
     run.wait_for_job("finished", STEPS)
 
 
+@pytest.mark.slow
 @both_modes
 def test_members_join_leave_and_fail_and_jobs_queue_and_stop_during_the_wait(solo: bool) -> None:
     run = ScriptRun(10, 10, 10, solo=solo)
@@ -198,6 +202,7 @@ def test_members_join_leave_and_fail_and_jobs_queue_and_stop_during_the_wait(sol
     assert first.round < 20
 
 
+@pytest.mark.slow_variants
 @both_modes
 def test_coordinated_restart_completes_during_the_wait(solo: bool) -> None:
     run = ScriptRun(10, 10, solo=solo)

@@ -125,6 +125,7 @@ def wait_until_it_computes(cluster: SimCluster, number: int, *, within_us: int) 
 # -- newcomers ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(6))
 def test_newcomer_is_admitted_and_computes_while_the_job_runs(seed: int) -> None:
     cluster = training(2, 3, seed)
@@ -157,6 +158,7 @@ def test_newcomer_fetches_from_another_member_when_source_crashes_mid_transfer()
     assert "state not fetched" in events_of(cluster, 4)
 
 
+@pytest.mark.slow
 def test_newcomer_asks_the_nearest_member_for_the_state() -> None:
     cluster = training(3, 4, seed=13)
     newcomer = cluster.hosts[3]
@@ -173,6 +175,7 @@ def test_newcomer_asks_the_nearest_member_for_the_state() -> None:
     assert set(asked) == {cluster.hosts[1].node_id}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", [0, 30, 100, 400, 900, 1500])
 def test_catching_up_ends_cleanly_when_the_job_is_stopped_meanwhile(after_ms: int) -> None:
     cluster = training(3, 4, seed=17)
@@ -189,6 +192,7 @@ def test_catching_up_ends_cleanly_when_the_job_is_stopped_meanwhile(after_ms: in
     )
 
 
+@pytest.mark.slow
 def test_newcomer_that_cannot_run_job_reports_why_and_is_admitted_after_it_ends() -> None:
     cluster = training(3, 4, seed=19, epochs=40)
     cluster.hosts[3].refusal_reason = "there is no data set at /data/mnist"
@@ -201,6 +205,7 @@ def test_newcomer_that_cannot_run_job_reports_why_and_is_admitted_after_it_ends(
     assert cluster.job_state(0) == "finished"
 
 
+@pytest.mark.slow
 def test_restarted_member_is_readmitted_while_the_job_runs() -> None:
     cluster = training(3, 3, seed=23)
     cluster.crash(2)
@@ -271,6 +276,7 @@ def test_member_that_missed_an_admission_continues_with_only_the_new_member() ->
     cluster.run_until(lambda: cluster.oracle.rounds > reached + 3, within_us=20 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_member_gets_snapshot_when_missed_results_are_no_longer_retained() -> None:
     cluster = SimCluster.formed(4, seed=31)
     for host in cluster.hosts:
@@ -298,6 +304,7 @@ def test_snapshot_is_of_the_state_after_a_committed_entry() -> None:
     assert all(chosen[found.entry.id()].state == found.state for found in served)
 
 
+@pytest.mark.slow
 def test_member_without_the_state_serves_no_snapshot() -> None:
     cluster = training(3, 3, seed=41)
     cluster.hosts[1].kill_worker(job_of(cluster), "ValueError: bad")
@@ -336,6 +343,7 @@ def test_member_whose_worker_is_back_before_the_next_round_fetches_its_lost_stat
     assert events_of(cluster, 1).count("state installed") == 1
 
 
+@pytest.mark.slow
 def test_job_continues_without_failed_worker_and_fails_without_quorum_of_workers() -> None:
     cluster = training(3, 3, seed=53)
     job = job_of(cluster)
@@ -356,6 +364,7 @@ def test_job_continues_without_failed_worker_and_fails_without_quorum_of_workers
 # -- jobs that start without all members ------------------------------------------------
 
 
+@pytest.mark.slow
 def test_job_starts_without_crashed_member_which_catches_up_after_restart() -> None:
     cluster = SimCluster.formed(4, seed=59)
     cluster.crash(3)
@@ -368,6 +377,7 @@ def test_job_starts_without_crashed_member_which_catches_up_after_restart() -> N
     wait_until_it_computes(cluster, 3, within_us=5 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_job_starts_without_paused_member_which_catches_up_after_resuming() -> None:
     cluster = SimCluster.formed(4, seed=61)
     set_sample_time(cluster, 1_000)

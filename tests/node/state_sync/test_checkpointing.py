@@ -96,6 +96,7 @@ def test_job_stopped_mid_epoch_is_checkpointed_at_its_last_round() -> None:
         assert written.entry.job.phase is JobPhase.STOPPED
 
 
+@pytest.mark.slow
 def test_long_epoch_is_written_every_thirty_seconds() -> None:
     cluster = SimCluster.formed(2, seed=5)
     requests = CheckpointRequests(cluster)

@@ -64,6 +64,7 @@ def all_have(cluster: SimCluster, job: JobId) -> Callable[[], bool]:
     return lambda: None not in final_states(cluster, job)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [20, 80])
 def test_member_that_was_stalled_at_job_end_gets_final_state(rounds: int) -> None:
     """With the longer job, the missed entries are no longer retained either."""
@@ -130,6 +131,7 @@ def test_member_that_restarts_before_receiving_final_state_gets_it_afterward() -
     assert len({*final_states(cluster, job)}) == 1
 
 
+@pytest.mark.slow
 def test_member_without_checkpoint_that_was_down_at_job_end_gets_final_state() -> None:
     cluster, job = training(rounds=80)
     cluster.crash(LAST)
@@ -185,6 +187,7 @@ def test_next_job_does_not_wait_for_missing_final_state_which_is_logged_once() -
     assert "another job has started" in str(note.fields["reason"])
 
 
+@pytest.mark.slow
 def test_unavailable_final_state_is_logged_once_and_fetched_from_returning_member() -> None:
     cluster, job = training(rounds=20)
     cluster.loses = lambda _host, send: isinstance(send.message, SnapshotOffer)

@@ -64,6 +64,7 @@ def wait_for_hold(cluster: SimCluster) -> None:
     assert rounds_within(cluster, SECOND_US // 4) == 0
 
 
+@pytest.mark.slow
 def test_newcomer_needs_at_most_a_second_transfer_if_its_hold_request_arrives_late() -> None:
     cluster = joining_slowly(2)  # the request waits on the slow link for more than ten rounds
     fetches = Fetches(cluster, 3)
@@ -71,6 +72,7 @@ def test_newcomer_needs_at_most_a_second_transfer_if_its_hold_request_arrives_la
     assert 1 <= fetches.states <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, 3])
 def test_newcomer_is_admitted_after_one_transfer_that_outlasts_the_retained_results(
     seed: int,
@@ -144,6 +146,7 @@ FAILURES: dict[str, Callable[[SimCluster], None]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", FAILURES)
 def test_hold_ends_when_the_newcomer_fails(failure: str) -> None:
     cluster = joining_slowly()
@@ -171,6 +174,7 @@ def keep_requesting(cluster: SimCluster, number: int, *, makes_progress: bool) -
     cluster.join(number)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("makes_progress", "limit_us"), [(False, STALL_US), (True, LIMIT_US_MIN)])
 def test_hold_is_bounded_and_followed_by_a_cooldown(*, makes_progress: bool, limit_us: int) -> None:
     cluster = training(2, 3, seed=13, unit_us=100_000)
@@ -182,6 +186,7 @@ def test_hold_is_bounded_and_followed_by_a_cooldown(*, makes_progress: bool, lim
     assert cluster.job_state(0) == "running"
 
 
+@pytest.mark.slow
 def test_hold_is_granted_again_after_the_cooldown() -> None:
     cluster = training(2, 3, seed=13, unit_us=100_000)
     keep_requesting(cluster, 2, makes_progress=False)
@@ -214,6 +219,7 @@ def test_hold_lasts_no_longer_than_the_rest_of_the_job() -> None:
 # -- single-node mode -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1, 3])
 def test_long_segment_ends_early_and_its_state_is_the_only_transfer(members: int) -> None:
     cluster = large_job(members, members + 1, alone=True, unit_us=1_000)

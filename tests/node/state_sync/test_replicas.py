@@ -34,6 +34,7 @@ def leader_of(cluster: SimCluster) -> int:
     return next(n for n, host in enumerate(cluster.hosts) if host.name == leader)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("hosts", [3, 5])
 @pytest.mark.parametrize("leads", [True, False])
 @pytest.mark.parametrize("seed", range(2))

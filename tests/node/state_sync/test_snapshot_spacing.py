@@ -2,6 +2,8 @@
 
 import itertools
 
+import pytest
+
 from greedw_p2p.log.entry import EntryKind
 
 from .large_jobs import INTERVAL_US, SECOND_US, large_job
@@ -13,6 +15,7 @@ def gaps_us(times_us: list[int]) -> list[int]:
     return [after - before for before, after in itertools.pairwise(times_us)]
 
 
+@pytest.mark.slow
 def test_only_the_first_and_the_final_checkpoint_ignore_the_interval() -> None:
     cluster = large_job(2, 2)
     requests = CheckpointRequests(cluster)
@@ -44,6 +47,7 @@ def test_first_segment_is_short_and_each_segment_is_a_checkpoint() -> None:
     assert [round(gap / (10 * SECOND_US)) for gap in gaps] == [3, 6, 6]
 
 
+@pytest.mark.slow
 def test_standby_member_copies_once_per_interval_although_rounds_are_long() -> None:
     cluster = large_job(4, 4, alone=True, unit_us=2 * SECOND_US, slow=3)
     cluster.run_for(INTERVAL_US)

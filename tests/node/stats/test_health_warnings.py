@@ -62,6 +62,7 @@ def test_slow_links_slow_machine_join_and_crash_cause_no_warnings() -> None:
     assert collect_warnings(cluster, 40) == set()
 
 
+@pytest.mark.slow
 def test_every_member_warns_when_rounds_take_far_longer_than_predicted() -> None:
     cluster = training(3, seed=4, unit_us=10_000)
     proposed: set[tuple[str, str, int]] = set()
@@ -101,6 +102,7 @@ def test_warning_names_repeatedly_failing_link_until_it_is_stable() -> None:
     assert warnings_of(cluster) == [(), (), ()]
 
 
+@pytest.mark.slow
 def test_warning_names_member_that_responds_but_sends_no_heartbeats() -> None:
     cluster = training(3, seed=6)
     mute = cluster.hosts[1]
@@ -120,6 +122,7 @@ def test_daemon_warns_when_its_own_tick_loop_has_stalled() -> None:
     assert warning.advice.startswith("restart greedwd on host-1")
 
 
+@pytest.mark.slow
 def test_failed_worker_is_reported_by_its_node_and_the_leader_and_later_by_all() -> None:
     cluster = training(3, seed=8)
     leader = next(n for n in range(3) if cluster.status(0).leader == f"host-{n}")

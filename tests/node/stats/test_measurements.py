@@ -49,6 +49,7 @@ def formed(hosts: int, seed: int) -> RecordingCluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_links_of_departed_node_are_dropped_from_gossip() -> None:
     cluster = formed(4, seed=61)
     leaver = cluster.hosts[2].node_id

@@ -86,6 +86,7 @@ class CutAtAccept:
 # -- newcomers and stragglers ---------------------------------------------------------------------
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(3))
 def test_newcomer_is_not_admitted_by_the_entry_that_starts_a_job(seed: int) -> None:
     cluster = SimCluster(3, seed, NetworkOptions(delay_us_min=20_000, delay_us_max=60_000))
@@ -98,6 +99,7 @@ def test_newcomer_is_not_admitted_by_the_entry_that_starts_a_job(seed: int) -> N
     cluster.run_until(lambda: finished(cluster, 0, 1), within_us=60 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_member_that_missed_more_entries_than_are_retained_participates_again() -> None:
     cluster = SimCluster(9, seed=6)
     cluster.found()
@@ -153,6 +155,7 @@ def test_node_churn_does_not_grow_gossip_beyond_message_limit() -> None:
 # -- lost messages and lost bulk data ---------------------------------------------------
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", [Start, Accept, Commit, PrepareJob])
 def test_round_ends_though_the_first_messages_of_a_kind_are_lost(kind: type) -> None:
     cluster = SimCluster.formed(4, seed=8)
@@ -161,6 +164,7 @@ def test_round_ends_though_the_first_messages_of_a_kind_are_lost(kind: type) -> 
     cluster.run_until(lambda: finished(cluster, *range(4)), within_us=60 * SECOND_US)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pair", [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)])
 def test_failed_attempt_is_retried_although_failure_report_is_lost(pair: tuple[int, int]) -> None:
     cluster = training(4, seed=17)
@@ -170,6 +174,7 @@ def test_failed_attempt_is_retried_although_failure_report_is_lost(pair: tuple[i
     cluster.run_until(lambda: finished(cluster, *range(4)), within_us=60 * SECOND_US)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(3))
 def test_result_that_got_lost_in_the_tree_is_fetched(seed: int) -> None:
     cluster = SimCluster.formed(5, seed)
@@ -178,6 +183,7 @@ def test_result_that_got_lost_in_the_tree_is_fetched(seed: int) -> None:
     cluster.run_until(lambda: finished(cluster, *range(5)), within_us=60 * SECOND_US)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_job_stops_although_result_of_its_last_round_is_lost(seed: int) -> None:
     cluster = SimCluster.formed(5, seed)
@@ -197,6 +203,7 @@ def test_job_stops_although_result_of_its_last_round_is_lost(seed: int) -> None:
 # -- leaving --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("hosts", [2, 3, 5])
 @pytest.mark.parametrize("seed", range(4))
 def test_all_members_can_leave_within_one_tick(hosts: int, seed: int) -> None:
@@ -259,6 +266,7 @@ def test_leave_without_quorum_fails_and_names_the_leader() -> None:
     assert cluster.status(leaver).state.value == "frozen"
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("wait_ms", range(12))
 def test_newcomer_that_leaves_immediately_does_not_remain_a_member(wait_ms: int) -> None:
     cluster = SimCluster(3, seed=5)
@@ -310,6 +318,7 @@ def in_a_long_round() -> tuple[SimCluster, int, list[int]]:
     return cluster, leader, [number for number in range(5) if number != leader]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["stop", "leave", "evict"])
 @pytest.mark.parametrize("leader_dies", [False, True])
 def test_request_waits_for_a_long_round_even_across_a_takeover(
@@ -329,6 +338,7 @@ def test_request_waits_for_a_long_round_even_across_a_takeover(
     assert cluster.agenda.now_us - requested_us > 15 * SECOND_US, "the request did not have to wait"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["stop", "leave", "evict"])
 def test_request_fails_when_leader_is_running_but_unreachable(action: str) -> None:
     cluster, leader, (other, *_, requester) = in_a_long_round()
@@ -340,6 +350,7 @@ def test_request_fails_when_leader_is_running_but_unreachable(action: str) -> No
     cluster.run_until(lambda: any(errors_of(cluster, requester)), within_us=16 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_stop_that_has_failed_is_not_carried_out_by_a_later_leader() -> None:
     cluster, leader, others = in_a_long_round()
     cluster.crash(leader)
@@ -356,6 +367,7 @@ def test_stop_that_has_failed_is_not_carried_out_by_a_later_leader() -> None:
     assert cluster.job_state(other) == "running"
 
 
+@pytest.mark.slow
 def test_second_job_does_not_wait_for_the_round_of_a_dead_leader() -> None:
     cluster, leader, (*_, requester) = in_a_long_round()
     cluster.crash(leader)
@@ -364,6 +376,7 @@ def test_second_job_does_not_wait_for_the_round_of_a_dead_leader() -> None:
     cluster.run_until(lambda: any(errors_of(cluster, requester)), within_us=16 * SECOND_US)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("stopper", [0, 1, 2])
 def test_job_that_is_only_preparing_can_be_stopped(stopper: int) -> None:
     cluster = SimCluster.formed(3, seed=4)
@@ -418,6 +431,7 @@ def test_job_is_refused_when_a_worker_dies_before_the_start(victim: int) -> None
     assert cluster.oracle.rounds == 0
 
 
+@pytest.mark.slow
 def test_member_that_missed_job_preparation_catches_up() -> None:
     cluster = SimCluster.formed(3, seed=10)
     cluster.hosts[1].load_us = 20 * SECOND_US

@@ -93,6 +93,7 @@ def idle_fraction(machines: Sequence[Machine], shares: Sequence[int]) -> float:
     return 1 - sum(ends) / len(ends) / max(ends)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 4, 8])
 def test_equal_nodes_on_busy_cores_keep_equal_shares_for_minutes(count: int) -> None:
     # 20 rounds per second. Each node computes for 2 ms and waits 0 ms, 4 ms or longer.

@@ -109,6 +109,7 @@ networks = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(network=networks, nbytes=sizes)
 def test_best_candidate_is_predicted_between_the_bound_and_every_baseline(

@@ -294,6 +294,7 @@ def _random_network(rng: random.Random, count: int) -> Network:
     return _network([rng.randrange(10, 50) for _ in range(count)], hops, slow)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("count", [6, 7, 8, 16, 24, 32, 48, 64])
 def test_building_trees_of_up_to_64_nodes_does_not_block_the_event_loop(count: int) -> None:
     # Measured: up to 110,000 lines (2 to 3 ms).
