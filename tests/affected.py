@@ -16,9 +16,12 @@ ROOT = Path(__file__).parent.parent
 EVERYTHING = "*"
 
 # Each group is a list of patterns below tests/.
-CLUSTER = "links node plan reduction simulation shell/test_fa*.py shell/test_training*.py"
+CLUSTER = (
+    "description executor links log membership node plan reduction simulation wire"
+    " shell/test_fa*.py shell/test_training*.py"
+)
 MEMBERS = "daemon shell/test_members.py shell/test_hosts.py shell/test_behind_routers.py"
-JOBS = "compute jobs worker shell stored"
+JOBS = "compute data jobs worker shell stored"
 PROGRAMS = (
     "programs environments cli/diagnosis shell/test_*program*.py shell/test_pytorch_results.py"
     " shell/test_own_optimizers.py shell/test_steps_and_metrics.py"
@@ -40,9 +43,9 @@ TESTS_OF = {
         "data jobs kernels models optim": [JOBS],
         "analysis loading program_errors.py programs pytorch": [PROGRAMS, SCRIPTS],
         "adapters": [SCRIPTS],
-        "shipping": [PROGRAMS, SCRIPTS, RANKS],
+        "import_hooks.py interception shipping": ["interception", PROGRAMS, SCRIPTS, RANKS],
         "inference snapshot.py": [RESULTS, PROGRAMS],
-        "invitation.py": [MEMBERS, SETUP],
+        "invitation.py": [MEMBERS, SETUP, "test_invitation.py"],
     },
     "daemon/greedw_daemon": {
         "data_plane": [CLUSTER, RANKS, "data_plane"],
