@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import json
 import os
 import shutil
 import signal
@@ -39,6 +40,9 @@ UPGRADE_S = 300.0
 
 STOP_S = 30.0
 
+OVERLAPPED_SPAN = 9
+"""The kind of span with which 0.4.0 traces the steps that it takes during an all-reduce."""
+
 
 pytestmark = pytest.mark.slow
 
@@ -59,6 +63,15 @@ def add_current_kernels(release):
     (release / "kernels").mkdir(exist_ok=True)
     for kernel in KERNELS.glob("*.nbc"):
         shutil.copy(kernel, release / "kernels")
+
+
+def install_this_version(installed, release):
+    """Replace the link to a release's code with the code under test."""
+    installed.unlink()
+    installed.mkdir()
+    for package in PACKAGES:
+        (installed / package.name).symlink_to(package)
+    add_current_kernels(release)
 
 
 @pytest.fixture(scope="module")
@@ -228,14 +241,16 @@ def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
 
 
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-def test_upgrade_from_0_3_0_keeps_a_running_script_and_its_job(
-    prepare, greedw, pytestconfig, tmp_path
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+def test_upgrade_keeps_a_running_script_and_its_job(
+    prepare, greedw, pytestconfig, tmp_path, version
 ):
-    release = unpack("0.3.0", pytestconfig)
+    release = unpack(version, pytestconfig)
     # Cached kernels are named by their source, so the release reuses those that have not changed.
     add_current_kernels(release)
-    sample = archives.unpack(STORED / "runs" / "0.3.0.tar.xz", tmp_path / "sample")
-    installed, pauses = tmp_path / "installed", tmp_path / "pauses"
+    sample = archives.unpack(STORED / "runs" / f"{version}.tar.xz", tmp_path / "sample")
+    # greedw run would send the release's code with the script from any other directory.
+    installed, pauses = tmp_path / "site-packages", tmp_path / "pauses"
     installed.symlink_to(release / "code")
     pauses.mkdir()
     for pause in ("running.job", "running.script"):
@@ -258,11 +273,7 @@ def test_upgrade_from_0_3_0_keeps_a_running_script_and_its_job(
         try:
             (job,) = cluster.wait_for(lambda: a.call("jobs")["jobs"], TRAIN_S, "a job")
             wait_for_round(cluster, a, job["id"], 45)  # past a state that the script has not read
-            installed.unlink()
-            installed.mkdir()
-            for package in PACKAGES:
-                (installed / package.name).symlink_to(package)
-            add_current_kernels(release)
+            install_this_version(installed, release)
             target = greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()["target"]
             assert a.status()["build"] == target != old_build
             wait_for_round(cluster, a, job["id"], round_at(a, job["id"]) + 1)
@@ -274,6 +285,51 @@ def test_upgrade_from_0_3_0_keeps_a_running_script_and_its_job(
     archives.assert_same_output(sample, "running", output, first_epoch=1)
     archives.assert_same_weights(sample, "running", sample / "project" / "running.npz")
     assert a.call("audit", job=job["id"])["audit"]["complete"]
+
+
+@pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
+def test_upgrade_from_0_4_0_keeps_a_job_with_overlapped_local_steps(
+    prepare, greedw, pytestconfig, tmp_path
+):
+    release = unpack("0.4.0", pytestconfig)
+    add_current_kernels(release)
+    # The choice of --local-steps auto depends on timing, so the job comes from the sample.
+    sample = archives.unpack(STORED / "auto" / "0.4.0.tar.xz", tmp_path / "sample")
+    stored = json.loads((sample / "jobs.json").read_text())["interrupted"]
+    job, installed = stored["id"], tmp_path / "installed"
+    installed.symlink_to(release / "code")
+    cluster = prepare("attic", "b")
+    run_from(cluster, installed, release / "kernels")
+    a, b = cluster.daemons.values()
+    cluster.make_directory()
+    shutil.copytree(sample / a.name, a.state_dir)
+    cluster.start()
+    wait_for_round(cluster, a, job, stored["export"]["round"] + 1)
+    at_a = ("--state-dir", a.state_dir)
+    token = greedw("invite", "--json", *at_a).json()["token"]
+    assert greedw("join", "--programs", token, "--state-dir", b.state_dir).code == 0
+
+    def have_overlapped_steps():
+        nodes = a.call("trace", timeout_s=TRAIN_S, rounds=3)["nodes"]
+        kinds = [{kind for kind, *_ in node["spans"]} for node in nodes]
+        return sum(OVERLAPPED_SPAN in found for found in kinds) == 2
+
+    cluster.wait_for(have_overlapped_steps, UPGRADE_S, "both members to overlap their steps")
+    old_build = a.status()["build"]
+    install_this_version(installed, release)
+    target = greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()["target"]
+    assert a.status()["build"] == b.status()["build"] == target != old_build
+    wait_for_round(cluster, b, job, round_at(a, job) + 5)
+    assert stop_and_audit(greedw, cluster, job)
+
+    def final_status():
+        (status,) = (one for one in a.call("jobs")["jobs"] if one["id"] == job)
+        return status if status["state"] == "stopped" and len(status["digests"]) == 2 else None
+
+    ended = cluster.wait_for(final_status, TRAIN_S, "the digests of both members")
+    assert len(set(ended["digests"].values())) == 1
+    assert ended["local_steps"] == stored["local_steps"]
+    assert ended["held_out_loss"] < archives.TRAINED_LOSS_MAX
 
 
 def health_warning(daemon, subject):

@@ -8,6 +8,9 @@ import numpy as np
 
 EPOCH_LINE = re.compile(r"^epoch (\d+) loss (\S+) norm (\S+)$", re.MULTILINE)
 
+TRAINED_LOSS_MAX = 0.35
+"""Held-out loss below which ``programs/circle.py`` has learned. It starts at about 0.7."""
+
 
 def unpack(archive: Path, directory: Path) -> Path:
     """Extract the archive into a directory, and return the directory."""

@@ -25,9 +25,11 @@ MEMBERS = ("attic", "cellar", "desk")
 GUEST = "guest"
 """A node that joins and is then evicted."""
 
-WAIT_S = 180.0
-OMITTED = ("lock", "lock.host", "reserve", "control.sock")
-"""Files that a daemon recreates. The reserve is 256 KiB of random bytes."""
+PACKAGES = ("greedw_p2p", "daemon/greedw_daemon", "cli/greedw_cli", "cli/greedw")
+
+WAIT_S = 600.0
+OMITTED = ("lock", "lock.host", "reserve", "control.sock", "runs/*/spare-*")
+"""Files that greedw recreates. The reserve and the spare files are random bytes."""
 
 DATA = "/proc/self/cwd"
 """Location of the jobs' data, which is part of the sample. A job stores this path; it resolves
@@ -35,6 +37,19 @@ through the daemon's working directory, so it is valid wherever the sample is un
 
 RUN_EPOCHS = {"completed": 2, "finished": 4, "running": 20, "queued": 3}
 """The runs of the sample in runs/, in order of submission. Only the first script has ended."""
+
+AUTO_OPTIONS = ("--batch", 8, "--lr", 0.01, "--local-steps", "auto")
+
+_EMULATE = """
+import pathlib, sys
+from greedw_daemon.emulation.conditions import Conditions, NodeConditions
+file, node = pathlib.Path(sys.argv[1]), NodeConditions(2, 2, float(sys.argv[2]))
+names = sys.argv[3:]
+if not file.exists():
+    Conditions.create(file, dict.fromkeys(names, node))
+for name in names:
+    Conditions(file).set(name, node)
+"""
 
 
 class Release:
@@ -46,25 +61,49 @@ class Release:
         self._commands = []
         self._ports = {name: free_port() for name in (*MEMBERS, GUEST)}
         kept = {name: value for name, value in os.environ.items() if "GREEDW" not in name}
-        path = os.pathsep.join(str(source / part) for part in ("", "daemon", "cli"))
-        self.environment = kept | {"PYTHONPATH": path, "GREEDW_CONFIG": os.devnull}
+        # greedw run would send the release's code with each script from any other directory.
+        installed = sample.parent / "site-packages"
+        for package in PACKAGES:
+            shutil.copytree(source / package, installed / Path(package).name)
+        self.environment = kept | {"PYTHONPATH": str(installed), "GREEDW_CONFIG": os.devnull}
         self.environment["PAUSES"] = str(sample.parent / "pauses")  # see programs/train.py
+        # Runs record their interpreter and PATH, which must not name the maintainer's directories.
+        (prefix := sample.parent / "python").symlink_to(sys.prefix)
+        self.python = prefix / Path(sys.executable).relative_to(sys.prefix)
+        self.environment["PATH"] = os.pathsep.join((str(self.python.parent), os.defpath))
+        self._conditions = None
+
+    def emulate(self, slowdown):
+        """Emulate slower CPUs, and links of 2 Mbit/s. The first call must precede ``start``."""
+        self._conditions = self.sample.parent / "conditions"
+        command = [self.python, "-P", "-c", _EMULATE, self._conditions, str(slowdown), *MEMBERS]
+        subprocess.run(command, env=self.environment, check=True)
+
+    def form_pair(self):
+        """Start a cluster of two members that run programs, and return their names."""
+        first, second = MEMBERS[:2]
+        self.start(first, second)
+        self.run(first, "init", "--name", "house")
+        self.run(second, "join", "--programs", self.run_json(first, "invite")["token"])
+        self.wait_for_members(first, second)
+        return first, second
 
     def start(self, *names):
         for name in names:
             listen = f"127.0.0.1:{self._ports[name]}"
-            command = [sys.executable, "-P", "-m", "greedw_daemon", "--name", name]
+            command = [self.python, "-P", "-m", "greedw_daemon", "--name", name]
             command += ["--state-dir", name, "--listen", listen]
+            lab = {"GREEDW_LAB": f"{name}:{self._conditions}"} if self._conditions else {}
             with (self.sample.parent / f"{name}.log").open("ab") as log:
                 self.daemons[name] = subprocess.Popen(
-                    command, cwd=self.sample, env=self.environment, stderr=log
+                    command, cwd=self.sample, env=self.environment | lab, stderr=log
                 )
         for name in names:
             wait_for(lambda name=name: self.run(name, "status", "--json", check=False))
 
     def run(self, name, *arguments, check=True):
         """Run a command and return its output, or None if it fails and ``check`` is false."""
-        command = [sys.executable, "-P", "-m", "greedw_cli", *map(str, arguments)]
+        command = [self.python, "-P", "-m", "greedw_cli", *map(str, arguments)]
         done = subprocess.run(
             [*command, "--state-dir", name],
             cwd=self.sample,
@@ -78,7 +117,7 @@ class Release:
 
     def start_script(self, name, *arguments):
         """Start ``greedw run`` in the sample's project, and return its process."""
-        command = [sys.executable, "-P", "-m", "greedw_cli", "run", "--state-dir", f"../{name}"]
+        command = [self.python, "-P", "-m", "greedw_cli", "run", "--state-dir", f"../{name}"]
         process = subprocess.Popen(
             [*command, *map(str, arguments)], cwd=self.sample / "project", env=self.environment
         )
@@ -130,12 +169,14 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("commit", help="the release's commit, or a directory with its source")
     parser.add_argument("name", help="name of the sample: the release's version")
-    parser.add_argument("--jobs", action="store_true", help="create the sample in jobs/")
-    parser.add_argument("--runs", action="store_true", help="create the sample in runs/")
+    scenarios = {"jobs": run_jobs, "runs": run_scripts, "auto": run_auto, "ranks": run_ranks}
+    kinds = parser.add_mutually_exclusive_group()
+    for kind in scenarios:
+        text = f"create the sample in {kind}/"
+        kinds.add_argument(f"--{kind}", dest="kind", action="store_const", const=kind, help=text)
     options = parser.parse_args()
-    scenario, target = (run_jobs, HERE / "jobs") if options.jobs else (run_cluster, HERE)
-    if options.runs:
-        scenario, target = run_scripts, HERE / "runs"
+    scenario, target = scenarios.get(options.kind, run_cluster), HERE / (options.kind or "")
+    target.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
         source, sample = Path(scratch) / "source", Path(scratch) / "sample"
         sample.mkdir()
@@ -174,12 +215,7 @@ def pack(target, files):
 
 def code_of(source):
     """Return the release's code, without its simulator, its test harness and its embedded data."""
-    directories = (
-        source / "greedw_p2p",
-        source / "daemon/greedw_daemon",
-        source / "cli/greedw_cli",
-        source / "cli/greedw",
-    )
+    directories = [source / package for package in PACKAGES]
     return {
         str(path.relative_to(directory.parent)): path
         for directory in directories
@@ -248,11 +284,7 @@ def run_cluster(release):
 def run_jobs(release):
     """Run a finished and a stopped job of each kind on two members, and record their exports."""
     write_digits(release.sample / "digits")
-    first, second = MEMBERS[:2]
-    release.start(first, second)
-    release.run(first, "init", "--name", "house")
-    release.run(second, "join", "--programs", release.run_json(first, "invite")["token"])
-    release.wait_for_members(first, second)
+    first, _ = release.form_pair()
     arrays, layers = (HERE / "programs" / name for name in ("arrays.py", "layers.py"))
     adamw = ("--optimizer", "adamw", "--lr", 0.01)
     # This weight decay zeroes the parameters that have no gradient, so they compress well.
@@ -279,13 +311,75 @@ def run_jobs(release):
     wait_for(lambda: len(release.checkpoints(first, interrupted)) > 1)
     jobs = {case: release.job(first, job) for case, job in ids.items()}
     release.kill()
-    exported = release.sample.parent / "exported.npz"
-    for job in jobs.values():
-        answer = release.run_json(first, "export", job["id"], "--optimizer-state", "-o", exported)
-        job["export"] = {"round": answer["round"], "arrays": digests_of(exported)}
-        exported.unlink()
+    record_exports(release, first, jobs)
     (release.sample / "jobs.json").write_text(json.dumps(jobs, indent=2) + "\n")
     prune(release, (first,))
+
+
+def run_auto(release):
+    """Run jobs with ``--local-steps auto`` on slow links, and cut the power during one."""
+    release.emulate(slowdown=1)
+    first, second = release.form_pair()
+    for program in ("arrays.py", "circle.py"):  # a job records its program's path
+        shutil.copy(HERE / "programs" / program, release.sample)
+
+    def start(program, epochs):
+        return release.run(first, "train", program, *AUTO_OPTIONS, "--epochs", epochs, "--detach")
+
+    ids = {"solo": start("arrays.py", 4)}
+    release.wait_for_end(ids["solo"])
+    # Local SGD is chosen if a step takes about as long as an all-reduce.
+    release.emulate(slowdown=15)
+    ids["finished"] = start("circle.py", 4)
+    assert release.job(first, ids["finished"])["local_steps"], "the release chose another mode"
+    release.wait_for_end(ids["finished"])
+    stopped = ids["stopped"] = start("circle.py", 9999)
+    wait_for(lambda: release.job(first, stopped).get("round", 0) > 15)
+    release.run(first, "stop", stopped)
+    release.wait_for_end(stopped)
+    interrupted = ids["interrupted"] = start("circle.py", 9999)
+    wait_for(lambda: all(len(release.checkpoints(n, interrupted)) > 1 for n in (first, second)))
+    queued = ids["queued"] = start("circle.py", 2)
+    wait_for(lambda: all(release.job(n, queued).get("state") == "queued" for n in (first, second)))
+    jobs = {case: release.job(first, job) for case, job in ids.items()}
+    release.kill()
+    is_local = [job["local_steps"] > 0 for job in jobs.values()]
+    assert is_local == [False, True, True, True, False], jobs
+    record_exports(release, first, {case: job for case, job in jobs.items() if case != "queued"})
+    (release.sample / "jobs.json").write_text(json.dumps(jobs, indent=2) + "\n")
+    prune(release, (first,))
+
+
+def run_ranks(release):
+    """Finish a run with ranks, and cut the power during another one, which a job waits for."""
+    (release.sample / "project").mkdir()
+    shutil.copy(HERE / "programs" / "ranks.py", release.sample / "project")
+    shutil.copy(HERE / "programs" / "arrays.py", release.sample)
+    first, second = release.form_pair()
+    assert release.start_script(first, "--ranks", "all", "ranks.py", 3).wait(WAIT_S) == 0
+    release.start_script(first, "--ranks", "all", "ranks.py", 99_999)
+    runs = release.sample / first / "runs"
+    wait_for(lambda: any("step 5 " in file.read_text() for file in runs.glob("*/stdout")))
+    job = release.run(first, "train", "arrays.py", "--batch", 30, "--epochs", 3, "--detach")
+    wait_for(lambda: all(release.job(n, job).get("state") == "queued" for n in (first, second)))
+    finished, running = release.run_json(first, "status")["runs"]
+    assert (finished["state"], running["state"]) == ("finished", "running")
+    recorded = {"finished": finished, "running": running, "queued": release.job(first, job)}
+    for daemon in release.daemons.values():  # they must not see the script end
+        daemon.send_signal(signal.SIGSTOP)
+    release.kill_scripts()
+    release.kill()
+    (release.sample / "runs.json").write_text(json.dumps(recorded, indent=2) + "\n")
+    prune(release, (first,))
+
+
+def record_exports(release, name, jobs):
+    """Add the round and the array digests of its export to each job's status."""
+    exported = release.sample.parent / "exported.npz"
+    for job in jobs.values():
+        answer = release.run_json(name, "export", job["id"], "--optimizer-state", "-o", exported)
+        job["export"] = {"round": answer["round"], "arrays": digests_of(exported)}
+        exported.unlink()
 
 
 def run_scripts(release):
@@ -295,11 +389,7 @@ def run_scripts(release):
     pauses.mkdir()
     for pause in ("finished.script", "running.script", "running.job"):
         (pauses / pause).touch()
-    first, second = MEMBERS[:2]
-    release.start(first, second)
-    release.run(first, "init", "--name", "house")
-    release.run(second, "join", "--programs", release.run_json(first, "invite")["token"])
-    release.wait_for_members(first, second)
+    first, _ = release.form_pair()
     ids = {}
 
     def new_job():
@@ -359,9 +449,10 @@ def prune(release, kept):
     for name in {GUEST, *MEMBERS} - set(kept):
         shutil.rmtree(release.sample / name, ignore_errors=True)
     for name in kept:
-        for left_out in OMITTED:
-            (release.sample / name / left_out).unlink(missing_ok=True)
-        for job in (release.sample / name / "checkpoints").iterdir():
+        for pattern in OMITTED:
+            for left_out in (release.sample / name).glob(pattern):
+                left_out.unlink()
+        for job in (release.sample / name / "checkpoints").glob("*"):
             for older in release.checkpoints(name, job.name)[:-1]:
                 shutil.rmtree(older)
 
@@ -403,11 +494,13 @@ def free_port():
 
 def wait_for(condition):
     end = time.monotonic() + WAIT_S
-    while not (result := condition()):
+    while True:
+        asked = time.monotonic()
+        if result := condition():
+            return result
         if time.monotonic() > end:
             raise TimeoutError("the condition was not met in time")
-        time.sleep(1)
-    return result
+        time.sleep(max(1, time.monotonic() - asked))  # commands must not starve a busy host
 
 
 if __name__ == "__main__":
