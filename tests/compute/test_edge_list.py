@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from greedw_p2p.data.graphs import edge_list
+from greedw_p2p.data.graphs import edge_lines, edge_list
+from greedw_p2p.data.graphs.edge_format import SAMPLE_ROWS
+from greedw_p2p.data.graphs.edge_lines import EdgeParser, InvalidLineError, LineLayout
 from greedw_p2p.data.graphs.edge_list import read_edge_list
 from greedw_p2p.data.graphs.graph import load_graph
 from greedw_p2p.data.graphs.node_names import name_of, read_names
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.kernels.edge_layout import LineLayout
-from greedw_p2p.kernels.edge_parser import LineError, read_edges
 
 HEADER = "# A graph\r\n# Nodes: 4 Edges: 3\n"
 
@@ -35,16 +35,111 @@ def test_numbers_are_parsed_as_python_parses_them(
     edges: list[tuple[int, int, float]], between: str, end: str, weighted: bool
 ) -> None:
     text = end.join(between.join(map(str, edge)) for edge in edges)
-    ends, weights = np.empty((99, 2), np.int64), np.empty(99 if weighted else 0)
-    numbered = np.empty((0, 2), np.int64)
-    characters = np.frombuffer(text.encode(), np.uint8)
-    count, lines, fault = read_edges(characters, LineLayout(), ends, numbered, weights)
-    assert (count, fault) == (len(edges), LineError.NONE)
-    assert lines == text.count("\n") + 1
-    assert ends[:count].tolist() == [[source, target] for source, target, _ in edges]
-    if weighted:
-        expected = [weight for _, _, weight in edges]
-        np.testing.assert_allclose(weights[:count], expected, rtol=1e-13)
+    ends, weights = EdgeParser(LineLayout(), has_names=False, weighted=weighted).parse(
+        text.encode()
+    )
+    assert ends.tolist() == [[source, target] for source, target, _ in edges]
+    expected = [weight for _, _, weight in edges] if weighted else []
+    np.testing.assert_allclose(weights, expected, rtol=1e-13)
+
+
+@pytest.mark.parametrize(
+    ("text", "digest"),
+    [
+        ("1 2 0.1\n1 3 0.7\n3 9223372036854775807 2\n", "43f8bb385633f9d8dc80a8d1e60c25de"),
+        (
+            "1.0e+00 2.0e+00 5.488135039273247529e-01\n1.0e+00 3.0e+01 7.1518936637241e-01\n",
+            "55d931438008708359bf0b9c30b1f978",
+        ),
+        (
+            "Source;Target;Weight\r\n1.000;2.000;0,5\r\n1.000;3;1.234,5\r\n;;\r\n",
+            "f03d96c52e49a36522affb03c5a2188e",
+        ),
+        (
+            'from,to,w\nb,"a, ""x""",1\nb,e\u0301,2\n\u00e9, New York ,3\nB,b,4',
+            "94a60adcb8b51c30df8e61a65be82cad",
+        ),
+        (
+            "b a {'weight': 0.3}\nb c {'colour': 1, 'weight': 1e-3}\n",
+            "b900739e0e3ecf8508c4b337b9233003",
+        ),
+    ],
+)
+def test_digest_is_that_of_release_0_4_0(written: Path, text: str, digest: str) -> None:
+    written.write_bytes(text.encode())
+    assert load_graph(str(written), weighted=True).digest.hex() == digest
+
+
+@pytest.mark.parametrize(
+    ("field", "weight"),
+    [
+        ("0.9258991394411771", 0.9258991394411772),
+        ("1e25", 9.999999999999999e24),
+        ("3e-30", 3.0000000000000003e-30),
+        ("1e-099", 9.999999999999994e-100),
+    ],
+)
+def test_weight_is_rounded_as_in_release_0_4_0(written: Path, field: str, weight: float) -> None:
+    written.write_text(f"1 2 {field}\n")
+    assert read_edge_list(written, weighted=True).weights.tolist() == [weight] != [float(field)]
+
+
+@pytest.mark.parametrize("wrong", ["1 x", "1 2.5"])
+def test_first_invalid_line_is_reported_in_any_piece_and_batch(
+    written: Path, monkeypatch: pytest.MonkeyPatch, wrong: str
+) -> None:
+    monkeypatch.setattr(edge_list, "PIECE_BYTES", 10_000)
+    monkeypatch.setattr(edge_lines, "BATCH_BYTES", 300)
+    written.write_text("1 2\n\n# no edge\n" * 9_000 + f"{wrong}\n1 y\n1 3.5\n")
+    with pytest.raises(DataSetError, match=f"line 27,001 is not a valid edge: '{wrong}'"):
+        read_edge_list(written, weighted=False)
+
+
+@pytest.mark.parametrize(
+    ("field", "node"),
+    [
+        ("1.234500000000000000e+04", 12345),
+        ("9007199254740993.0", 2**53 + 1),
+        ("9.00719925474099e18", 9007199254740990000),
+        ("9.223372036854775807E+18", 2**63 - 1),
+        ("1200e-2", 12),
+        ("0.0e-5", 0),
+        ("1.25e+01", None),
+        ("1.00000000000000000001", None),
+        ("9.3e18", None),
+        ("18446744073709551617", None),
+    ],
+)
+def test_id_in_decimal_notation_is_exact_or_invalid(field: str, node: int | None) -> None:
+    parser, line = EdgeParser(LineLayout(), has_names=False, weighted=False), f"1 {field}".encode()
+    if node is None:
+        with pytest.raises(InvalidLineError):
+            parser.parse(line)
+    else:
+        assert parser.parse(line)[0].tolist() == [[1, node]]
+
+
+def test_names_keep_their_numbers_across_batches(
+    written: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(edge_lines, "BATCH_BYTES", 30)
+    edges = [[f"n{number % 17}", f"n{number % 23}"] for number in range(200)]
+    written.write_text("".join(f"{source},{target}\n" for source, target in edges))
+    found = read_edge_list(written, weighted=False)
+    assert np.array(found.names)[found.endpoints].tolist() == edges
+
+
+def test_comma_between_ids_is_not_a_decimal_comma(written: Path) -> None:
+    written.write_text('1,2,"0,5"\n2,3,"1,5"\n5,0,3')
+    found = read_edge_list(written, weighted=True)
+    assert found.endpoints.tolist() == [[1, 2], [2, 3], [5, 0]]
+    assert found.weights.tolist() == [0.5, 1.5, 3]
+
+
+def test_last_dictionary_without_a_weight_is_reported(written: Path) -> None:
+    written.write_text("1 2 {'weight': 2}\n" * SAMPLE_ROWS + "2 3 {'time': 123456789012}\n")
+    with pytest.raises(DataSetError, match="line 1,001 is not a valid edge with a weight"):
+        read_edge_list(written, weighted=True)
 
 
 @pytest.mark.parametrize("piece", [1, 7, 4096])

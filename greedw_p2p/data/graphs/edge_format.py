@@ -2,8 +2,7 @@
 
 Public data sets, spreadsheets and libraries all use different conventions, and some content is
 easily misread as edges: a matrix size line, row numbers, or ``1,000``. Detection decisions are
-reported to the user as notes. ``kernels/edge_parser.py`` then parses the whole file in the detected
-format.
+reported to the user as notes. ``edge_lines.py`` then parses the whole file in the detected format.
 """
 
 import re
@@ -14,10 +13,10 @@ from typing import Final
 
 from greedw_p2p.data.graphs import edge_columns, unsupported_formats
 from greedw_p2p.data.graphs.edge_columns import EdgeColumns
+from greedw_p2p.data.graphs.edge_lines import LineLayout
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import pieces_of
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.kernels.edge_layout import NO_BYTE, LineLayout
 from greedw_p2p.limits import KIB
 
 HEAD_BYTES: Final = 64 * KIB
@@ -78,11 +77,6 @@ class EdgeFormat:
     declared_edges: int = 0
     replacements: tuple[tuple[bytes, bytes], ...] = ()
     notes: tuple[str, ...] = ()
-
-    @property
-    def quote(self) -> str:
-        """The quote character, or "" if there is none. It is escaped by doubling."""
-        return chr(self.layout.quote) if self.layout.quote >= 0 else ""
 
 
 def detect_file_format(file: Traversable) -> EdgeFormat:
@@ -232,18 +226,15 @@ def _without_arrows(edge_format: EdgeFormat, rows: list[str]) -> tuple[EdgeForma
 def _with_columns(
     edge_format: EdgeFormat, columns: EdgeColumns, head: _FileHead, *, weights: bool | None
 ) -> EdgeFormat:
-    def code(character: str) -> int:
-        return ord(character) if character else NO_BYTE
-
     table, number_format = columns.table, columns.number_format
     layout = LineLayout(
         columns.source,
         columns.target,
         columns.weight,
-        code(table.separator),
-        code(table.quote),
-        code(number_format.decimal_separator),
-        code(number_format.thousands_separator),
+        table.separator,
+        table.quote,
+        number_format.decimal_separator,
+        number_format.thousands_separator,
     )
     return replace(
         edge_format,

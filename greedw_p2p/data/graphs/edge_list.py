@@ -15,11 +15,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.data.graphs.edge_format import HEAD_BYTES, EdgeFormat, decoded, detect_format
+from greedw_p2p.data.graphs.edge_lines import EdgeParser, InvalidLineError
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes, pieces_of
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.kernels.edge_parser import LineError, read_edges
-from greedw_p2p.kernels.name_table import NameTable
 from greedw_p2p.limits import KIB, MIB
 
 PIECE_BYTES: Final = 4 * MIB
@@ -30,16 +29,14 @@ _SHOWN_CHARS: Final = 60
 
 _DEFAULT_FORMAT: Final = EdgeFormat()
 
-_HINTS: Final = {
-    LineError.NO_EDGE: (
-        "each line must hold one edge, FromNodeId and ToNodeId, in the same format; comments "
-        "begin with #"
-    ),
-    LineError.NO_WEIGHT: (
-        "each line must have a weight above 0 in the same column; without --weighted, weights are "
-        "ignored"
-    ),
-}
+_EDGE_HINT: Final = (
+    "each line must hold one edge, FromNodeId and ToNodeId, in the same format; comments begin "
+    "with #"
+)
+_WEIGHT_HINT: Final = (
+    "each line must have a weight above 0 in the same column; without --weighted, weights are "
+    "ignored"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +82,7 @@ class _EdgeListReader:
     lines: int = 0
     endpoints: list[NDArray[np.int64]] = field(default_factory=list[NDArray[np.int64]])
     weights: list[NDArray[np.float64]] = field(default_factory=list[NDArray[np.float64]])
-    names: NameTable = field(default_factory=NameTable)
+    parser: EdgeParser = field(init=False)
 
     def read_all(self, pieces: Iterable[bytes]) -> None:
         """Parse all pieces of the file, each of which consists of complete lines."""
@@ -113,9 +110,7 @@ class _EdgeListReader:
                 hint="fetch the file again, or correct the edge count in its header",
             )
         if not len(endpoints):
-            raise DataSetError(
-                f"{path_text(self.file)} holds no edges", hint=_HINTS[LineError.NO_EDGE]
-            )
+            raise DataSetError(f"{path_text(self.file)} holds no edges", hint=_EDGE_HINT)
         if (
             len(endpoints) > 3
             and endpoints[0, 1] == len(endpoints) - 1 > endpoints[1:].max() <= endpoints[0, 0]
@@ -140,6 +135,7 @@ class _EdgeListReader:
         self.edge_format = detect_format(path_text(self.file), text)
         if self.weighted is None:
             self.weighted = self.edge_format.has_weights
+        self.parser = self._new_parser(weighted=self.weighted)
         offset = 0
         for _ in range(self.edge_format.first_line):
             offset = text.find(b"\n", offset) + 1 or len(text)
@@ -149,40 +145,43 @@ class _EdgeListReader:
     def _parse(self, text: bytes) -> None:
         if not text:
             return
-        edge_format = self.edge_format
-        for old, new in edge_format.replacements:
+        for old, new in self.edge_format.replacements:
             text = text.replace(old, new)
-        characters = np.frombuffer(text, np.uint8)
-        rows = int(np.count_nonzero(characters == ord("\n"))) + 1
-        endpoints = np.empty((rows, 2), np.int64)
-        name_ends = np.empty((rows if edge_format.has_names else 0, 2), np.int64)
-        weights = np.empty(rows if self.weighted else 0, np.float64)
-        edges, lines, error = read_edges(
-            characters, edge_format.layout, endpoints, name_ends, weights, edge_format.weight_key
+        try:
+            endpoints, weights = self.parser.parse(text)
+        except InvalidLineError as error:
+            line = text.split(b"\n", error.index + 1)[error.index]
+            raise self._line_error(line, self.lines + error.index + 1) from None
+        self.lines += text.count(b"\n") + (not text.endswith(b"\n"))
+        self.endpoints.append(endpoints)
+        self.weights.append(weights)
+
+    def _new_parser(self, *, weighted: bool) -> EdgeParser:
+        found = self.edge_format
+        return EdgeParser(
+            found.layout, has_names=found.has_names, weighted=weighted, weight_key=found.weight_key
         )
-        self.lines += lines
-        if error is not LineError.NONE:
-            shown = text.split(b"\n", lines)[lines - 1].decode(errors="replace").strip()
-            expected = "edge" if error is LineError.NO_EDGE else "edge with a weight above 0"
-            location = f"{path_text(self.file)}, line {self.lines:,}"
-            raise DataSetError(
-                f"{location} is not a valid {expected}: {shown[:_SHOWN_CHARS]!r}",
-                hint=_HINTS[error],
-            )
-        if edge_format.has_names:
-            self.names.intern(characters, endpoints[:edges], name_ends[:edges])
-        self.endpoints.append(endpoints[:edges])
-        self.weights.append(weights[:edges])
+
+    def _line_error(self, line: bytes, number: int) -> DataSetError:
+        """Describe an invalid line. The weight is at fault if the line is valid without it."""
+        expected, hint = "edge with a weight above 0", _WEIGHT_HINT
+        try:
+            self._new_parser(weighted=False).parse(line)
+        except InvalidLineError:
+            expected, hint = "edge", _EDGE_HINT
+        shown = line.decode(errors="replace").strip()[:_SHOWN_CHARS]
+        location = f"{path_text(self.file)}, line {number:,}"
+        return DataSetError(f"{location} is not a valid {expected}: {shown!r}", hint=hint)
 
     def _sorted_names(self, notes: Notes) -> tuple[tuple[str, ...], NDArray[np.int64]]:
-        """Return the sorted names, and an array that maps name table ids to sorted indices."""
-        names = self.names.names()
+        """Return the sorted names, and an array that maps the parser's numbers to their indices."""
+        names = self.parser.names
         try:
             decoded_names = [name.decode() for name in names]
         except UnicodeDecodeError:
             decoded_names = [decoded(name) for name in names]
             notes.append("names that are not UTF-8 were read as Windows-1252")
-        if quote := self.edge_format.quote:
+        if quote := self.edge_format.layout.quote:
             decoded_names = [name.replace(2 * quote, quote) for name in decoded_names]
         # Merge the decomposed accents that macOS writes with their precomposed equivalents.
         decoded_names = [normalize("NFC", name) for name in decoded_names]

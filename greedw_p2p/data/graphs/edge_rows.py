@@ -1,7 +1,7 @@
 """Split sample rows of an edge list into fields, and parse numbers in several locales.
 
-This module serves format detection only. ``kernels/edge_parser.py`` parses whole files in the
-detected format.
+This module serves format detection only. ``edge_lines.py`` parses whole files in the detected
+format.
 """
 
 import csv
@@ -12,7 +12,8 @@ from decimal import Decimal
 from functools import cache
 from typing import Final, NamedTuple
 
-from greedw_p2p.kernels.edge_layout import ID_MAX
+ID_MAX: Final = 2**63 - 1
+"""The largest valid node id."""
 
 WHITESPACE: Final = ""
 """The separator value that means any run of spaces and tabs."""
