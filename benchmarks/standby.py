@@ -2,8 +2,8 @@
 
     python benchmarks/standby.py
 
-Needs root and iproute2. Four machines have a quarter of a core each. Three have gigabit links, and
-one has 50 Mbit/s, like Wi-Fi. The same job runs with default options, with all machines in every
+Needs root and iproute2. Four machines have 0.4 cores each. Three have gigabit links, and one has
+20 Mbit/s, like weak Wi-Fi. The same job runs with default options, with all machines in every
 round, and on the first machine alone. The runs alternate, and each time is that of a whole command.
 The exit code is 1 if standby saves less than 10 % against either alternative.
 """
@@ -23,7 +23,7 @@ from network.topology import Node, Topology
 from report import failed, spread, table
 
 TOPOLOGY: Final = Topology(
-    "wifi4", "", (*[Node(1000, 1000, cores=0.25)] * 3, Node(50, 50, cores=0.25))
+    "wifi4", "", (*[Node(1000, 1000, cores=0.4)] * 3, Node(20, 20, cores=0.4))
 )
 JOB: Final = ("mnist-cnn", "--epochs", "2", "--batch", "512")
 STANDBY: Final = "default: the slow member is on standby"

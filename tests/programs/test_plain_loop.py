@@ -65,6 +65,7 @@ def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "al
     return spec
 
 
+@pytest.mark.boundary
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("name", [*FEATURES, *LOSSES])
 def test_each_feature_gives_the_plain_result_and_whole_batches_only_if_needed(

@@ -230,6 +230,7 @@ READING = """
 """
 
 
+@pytest.mark.boundary(cases=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_hidden", [True, False], ids=["other machine", "same machine"])
 def test_other_ranks_read_what_rank_0_has_saved(run, user, is_hidden):

@@ -42,6 +42,7 @@ def run(trio, greedw, tmp_path, monkeypatch):
     return lambda *words: greedw("run", "--state-dir", trio.first.state_dir, *words, limit_s=WAIT_S)
 
 
+@pytest.mark.boundary
 def test_collectives_and_training_loops_equal_gloo(run):
     # With PyTorch 2.6, FSDP2 fails on CPUs also with gloo.
     cases = [one for one in CASES if one != "fsdp2" or not version("torch").startswith("2.6.")]

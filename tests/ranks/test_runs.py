@@ -101,6 +101,7 @@ def test_the_summary_and_the_status_name_the_slowest_rank(run, greedw, trio):
         assert "--without b would train about" in text
 
 
+@pytest.mark.boundary(cases=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "message"),

@@ -19,6 +19,7 @@ def fill(daemon):
     return path
 
 
+@pytest.mark.boundary
 def test_no_writer_passes_the_limit_and_no_result_is_lost(home):
     desk, laptop = home.desk, home.laptop
     Path("loud.py").write_text(

@@ -124,6 +124,7 @@ def test_members_use_the_compiled_model_and_the_scripts_device(machines, script)
     assert "gpu has a GPU, but the script chooses the CPU" in done.err
 
 
+@pytest.mark.boundary
 def test_script_that_catches_up_in_float16_scales_its_loss(machines, script):
     machines.python(script, "alone", "float16", "late-change")
     done = machines.run("gpu", *ONLY_GPUS, script, "out", "float16", "late-change")

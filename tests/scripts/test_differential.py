@@ -58,6 +58,7 @@ def compare(call, tmp_path):
     return run
 
 
+@pytest.mark.boundary
 @pytest.mark.parametrize(
     ("features", "steps"),
     [
@@ -71,6 +72,7 @@ def test_job_computes_all_steps_of_a_script_that_changes_nothing(
     assert compare(framework, *features) == ([], [set(range(1, n + 1)) for n in steps])
 
 
+@pytest.mark.boundary
 @pytest.mark.parametrize("feature", CHANGES)
 def test_further_job_takes_over_after_a_change(compare, feature):
     warnings, jobs = compare("loop", feature)

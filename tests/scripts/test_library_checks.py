@@ -177,6 +177,7 @@ def test_function_without_a_used_parameter_counts_as_missing():
 # -- the installed libraries ----------------------------------------------------------------------
 
 
+@pytest.mark.boundary
 @marked("accelerate", "lightning", "pytorch_lightning", "transformers", "trl")
 def test_every_row_exists_in_the_installed_libraries(tmp_path):
     command = sys.executable, Path(__file__).with_name("installed_names.py")

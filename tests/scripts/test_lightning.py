@@ -130,6 +130,7 @@ def test_further_job_takes_over_after_a_plateau_with_the_weight_average(greedw, 
     assert_further_job_takes_over(greedw, pair, "lightning", *features)
 
 
+@pytest.mark.boundary
 @pytest.mark.parametrize("seed", seeds("3:4"))
 @pytest.mark.usefixtures("fork_scripts")
 def test_composed_script_has_pythons_result(greedw, pair, seed):

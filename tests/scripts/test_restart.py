@@ -275,6 +275,7 @@ class Patience:
     waited = 0
 
 
+@pytest.mark.boundary(cases=1)
 @pytest.mark.parametrize("patience", [2, 9])
 def test_restarted_loop_keeps_its_variables_and_its_best_weights(tmp_path, capsys, patience):
     def script(session, patch, _out):

@@ -31,6 +31,7 @@ def run(greedw, pair):
     return lambda *words: greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
 
 
+@pytest.mark.boundary(cases=1)
 @pytest.mark.parametrize("loss", ["--weighted", "--summed"])
 def test_data_parallel_run_prints_and_saves_what_python_does(run, greedw, pair, loss):
     reference = Reference.start("own_loop.py", "alone", loss)

@@ -99,6 +99,7 @@ def test_further_job_takes_over_a_training_that_a_callback_has_changed(greedw, p
     assert_further_job_takes_over(greedw, pair, "trainer", *features)
 
 
+@pytest.mark.boundary
 @pytest.mark.parametrize("seed", seeds("4:5"))
 @pytest.mark.usefixtures("fork_scripts")
 def test_composed_script_has_pythons_result(greedw, pair, seed):

@@ -21,8 +21,6 @@ from .fault_scenario import PROGRESS_S, FaultScenario
 
 NAMES: Final = "abcde"
 FOUNDER: Final = "a"
-RESUME_S: Final = 3.0
-"""Time allowed from a SIGKILL to the survivors' next commit, in addition to two round times."""
 
 Run = Callable[..., Any]
 
@@ -32,7 +30,10 @@ def leader(scenario: FaultScenario, at: str = FOUNDER) -> str:
 
 
 def kill_and_check_recovery(scenario: FaultScenario, victims: Iterable[str]) -> None:
-    """Kill daemons simultaneously and check the latency of the survivors' next two commits."""
+    """Kill daemons simultaneously and wait for two commits, as the first may precede the kill.
+
+    ``benchmarks/recovery.py`` measures their latency, and the simulator bounds it.
+    """
     victims = list(victims)
     survivors = [daemon for name, daemon in scenario.daemons.items() if name not in victims]
     round_time_s = round_s(commits_of(survivors[0]))
@@ -43,7 +44,7 @@ def kill_and_check_recovery(scenario: FaultScenario, victims: Iterable[str]) -> 
     for daemon in survivors:
         first, second = scenario.cluster.wait_for(
             partial(two_commits, daemon, known[daemon.name], killed_s),
-            2 * round_time_s + RESUME_S + 10,
+            PROGRESS_S,
             f"{daemon.name} to commit after {', '.join(victims)} died",
             log_source=daemon,
         )
@@ -53,9 +54,6 @@ def kill_and_check_recovery(scenario: FaultScenario, victims: Iterable[str]) -> 
             f"and {second.at_s - killed_s:.3f} s"
         )
         sys.stdout.write(summary + "\n")
-        assert first.at_s - killed_s <= 2 * round_time_s + RESUME_S, summary
-        # The first commit may have been decided before the kill; the second was not.
-        assert second.at_s - killed_s <= 3 * round_time_s + RESUME_S, summary
 
 
 def two_commits(daemon: DaemonProcess, known: int, after_s: float) -> list[LoggedCommit] | None:
@@ -71,6 +69,7 @@ def scenario(networked: Callable[..., LocalCluster], greedw) -> Iterator[FaultSc
     scenario.stop_and_verify(greedw)
 
 
+@pytest.mark.boundary
 @pytest.mark.slow
 def test_training_survives_killing_the_leader_and_the_founder_in_turn(
     scenario: FaultScenario,

@@ -19,6 +19,7 @@ def three(networked: Callable[..., LocalCluster], greedw) -> Iterator[FaultScena
     scenario.stop_and_verify(greedw)
 
 
+@pytest.mark.boundary(cases=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["abc", "cba"])
 def test_job_survives_power_loss_on_all_machines_in_any_restart_order(

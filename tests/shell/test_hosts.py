@@ -50,6 +50,7 @@ def job(hosts: LocalCluster, greedw: Run) -> Training:
     return Training(hosts, started.out.strip())
 
 
+@pytest.mark.boundary
 def test_machines_that_joined_by_token_train_over_tls(
     hosts: LocalCluster, job: Training, greedw: Run
 ) -> None:

@@ -88,6 +88,7 @@ def checkpoints_of(daemon: DaemonProcess, job_id: str) -> list[Path]:
     return sorted((daemon.state_dir / "checkpoints" / job_id).glob("[0-9]*"))
 
 
+@pytest.mark.boundary
 @pytest.mark.slow
 def test_stopped_job_resumes_to_identical_bits_and_is_audited_in_two_parts(
     single: LocalCluster, data_dir: Path, greedw: Run

@@ -240,8 +240,9 @@ def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
     assert stop_and_audit(greedw, cluster, job)
 
 
+@pytest.mark.boundary(cases=1)
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.3.0"])
 def test_upgrade_keeps_a_running_script_and_its_job(
     prepare, greedw, pytestconfig, tmp_path, version
 ):

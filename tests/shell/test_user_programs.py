@@ -82,6 +82,7 @@ def compute_reference(program: Path, rounds: int) -> Rounds:
     return reference
 
 
+@pytest.mark.boundary
 @pytest.mark.slow
 def test_program_runs_where_it_is_allowed_and_matches_a_single_process_bit_for_bit(
     cluster: LocalCluster, program: Path, tmp_path: Path, greedw: Run

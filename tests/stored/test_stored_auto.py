@@ -86,6 +86,7 @@ def daemon(sample, jobs, fork_pytorch):
         yield daemon
 
 
+@pytest.mark.boundary
 @pytest.mark.slow
 @needs_torch
 def test_ended_jobs_are_listed_as_before_and_the_others_have_trained(daemon, jobs, greedw):

@@ -54,6 +54,7 @@ def daemon(sample, jobs):
         yield cluster.first
 
 
+@pytest.mark.boundary
 def test_all_jobs_are_listed_with_a_complete_audit(daemon, jobs, greedw):
     listed = greedw("jobs", "--json", "--state-dir", daemon.state_dir).json()["jobs"]
     assert {job["id"]: job["round"] for job in listed} == {

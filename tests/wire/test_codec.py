@@ -145,6 +145,7 @@ def test_heartbeat_has_the_documented_bytes() -> None:
 # -- round trips -------------------------------------------------------------------------------
 
 
+@pytest.mark.boundary
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ALL_TYPES, ids=lambda kind: kind.__name__)
 @settings(max_examples=10, suppress_health_check=[HealthCheck.too_slow])
