@@ -262,6 +262,8 @@ def test_upgrade_keeps_a_running_script_and_its_job(
     cluster.start()
     cluster.form()
     old_build, at_a = a.status()["build"], ("--state-dir", a.state_dir)
+    # The first command waits for the fork server. On a busy host, the job would end meanwhile.
+    assert greedw("upgrade", "--check", *at_a, limit_s=UPGRADE_S).code == 0
     script = ("--together", "train.py", "running", str(RUN_EPOCHS["running"]))
     with subprocess.Popen(
         [sys.executable, "-P", "-m", "greedw_cli", "run", *at_a, *script],
