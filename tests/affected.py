@@ -17,7 +17,7 @@ EVERYTHING = "*"
 
 # Each group is a list of patterns below tests/.
 CLUSTER = (
-    "description executor links log membership node plan reduction simulation wire"
+    "description executor explain links log membership node plan reduction simulation wire"
     " shell/test_fa*.py shell/test_training*.py"
 )
 MEMBERS = "daemon shell/test_members.py shell/test_hosts.py shell/test_behind_routers.py"
@@ -38,7 +38,7 @@ TESTS_OF = {
         "config.py description executor ids.py limits.py links log membership node plan record.py"
         " reduction view.py wire": [CLUSTER, MEMBERS, RANKS, "data_plane stored"],
         "testing": ["links node reduction simulation cli/experiments"],
-        "explain": [COMMANDS],
+        "explain": ["explain", COMMANDS],
         "ranks": [RANKS, "simulation"],
         "data jobs kernels models optim": [JOBS],
         "analysis loading program_errors.py programs pytorch": [PROGRAMS, SCRIPTS],

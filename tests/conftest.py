@@ -44,6 +44,9 @@ os.environ["XDG_RUNTIME_DIR"] = os.devnull
 os.environ["OMP_WAIT_POLICY"] = "PASSIVE"
 os.environ["OPENBLAS_THREAD_TIMEOUT"] = "4"
 
+# The default of 700 allocations makes simulated clusters spend much of their time in collections.
+gc.set_threshold(20_000)
+
 LOOPS.provide = planner_loops  # as in a daemon, large clusters use the compiled planner
 
 SLOW_DESELECTED = pytest.StashKey[int]()

@@ -420,22 +420,32 @@ def import_cycles(imports: Imports) -> list[str]:
 # -- the project follows the rules -------------------------------------------------------------
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_functions_fit_on_two_screens() -> None:
     assert check(python_files(*PACKAGES), long_functions) == []
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_long_files_have_one_subject() -> None:
     assert check(python_files(*PACKAGES), several_subjects) == []
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_no_file_is_a_fragment_of_another() -> None:
     assert fragments(imports_of(python_files(*PACKAGES))) == []
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_imports_have_no_cycle() -> None:
     assert import_cycles(imports_of(python_files(*PACKAGES))) == []
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_public_class_names_are_unique() -> None:
     homes: dict[str, list[str]] = {}
     for path in python_files(*PACKAGES):
@@ -445,35 +455,49 @@ def test_public_class_names_are_unique() -> None:
     assert {name: where for name, where in homes.items() if len(where) > 1} == {}
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_modules_have_descriptive_names() -> None:
     names = {path.relative_to(ROOT): path.stem for path in python_files(*PACKAGES)}
     assert [path for path, name in names.items() if name in VAGUE_NAMES] == []
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_no_code_executes_data_except_for_the_documented_uses() -> None:
     files = python_files(*PACKAGES, "cli/greedw")
     found = [(path.name, what) for path in files for _, what in executes_data(parsed(path))]
     assert set(found) == KNOWN_EXECUTION
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_only_the_system_package_makes_linux_only_calls() -> None:
     files = [path for path in python_files(*PACKAGES) if path.parent != SYSTEM_PACKAGE]
     found = check(files, linux_only)
     assert sorted(line.partition(":")[0] for line in found) == sorted(LINUX_IN_LIBRARY), found
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_core_uses_only_seeded_random_generators() -> None:
     assert check(core_files(), unseeded_randomness) == []
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_core_uses_no_value_that_differs_between_processes() -> None:
     assert check(core_files(), depends_on_the_process) == []
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_core_never_iterates_a_set() -> None:
     assert check(core_files(), iterates_a_set) == []
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_agreed_values_are_computed_in_integers() -> None:
     files = [
         path
@@ -484,6 +508,8 @@ def test_agreed_values_are_computed_in_integers() -> None:
     assert check(files, floats) == []
 
 
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_code_has_no_todo_markers() -> None:
     marks = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
     found = [

@@ -8,12 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from greedw_p2p.adapters import private_names
 from greedw_p2p.adapters.private_names import LIBRARIES, PRIVATE_NAMES, TESTED_RELEASES, RunKind
 
 ROOT = Path(__file__).parents[1]
 RANKS = ROOT / "daemon/greedw_daemon/ranks"
-SKIPPED = (Path(private_names.__file__).resolve(), ROOT / "greedw_p2p/testing")
+SKIPPED = (ROOT / "greedw_p2p/adapters/private_names.py", ROOT / "greedw_p2p/testing")
 """The table itself, and the simulator, which patches greedw's own classes."""
 
 UNRELATED = {

@@ -14,6 +14,7 @@ from greedw_p2p.analysis.job_checks import program_info, sample_readers
 from greedw_p2p.analysis.splitting import analyze_splitting
 from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import (
+    BATCH_NORM_OBSTACLE,
     BatchSlicing,
     LossKind,
     Precision,
@@ -116,6 +117,9 @@ def inspect_program(
             compressed_bytes=() if is_numpy else compressed_sizes(layout),
         )
     findings = program.complete_findings(findings)
+    if splitting.has_batch_norm and findings.script is None and not obstacle:
+        # Set last, because an obstacle of the optimizer also rules out low-rank compression.
+        findings = msgspec.structs.replace(findings, averaging_obstacle=BATCH_NORM_OBSTACLE)
     micro_batch = options.micro_batch or (batch if splitting.obstacle else MICRO_BATCH)
     notes += backend.notes
     notes += program.notes(

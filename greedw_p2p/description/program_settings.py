@@ -138,6 +138,9 @@ class BatchSlicing(Record, frozen=True):
     labels: LabelField | None = None
 
 
+BATCH_NORM_OBSTACLE: Final = "the model has batch normalization"
+
+
 class ProgramFindings(Record, frozen=True):
     """The result of inspecting a program on the machine that starts its job.
 
@@ -165,7 +168,7 @@ class ProgramFindings(Record, frozen=True):
 
     script: ScriptSettings | None = None
     averaging_obstacle: Annotated[str, msgspec.Meta(max_length=200)] = ""
-    """Why ``optimizer()`` may fail with local SGD, which greedw then does not choose by itself."""
+    """Why the model or ``optimizer()`` may fail with local SGD, which greedw then never chooses."""
 
     pass_samples_min: Counter = 0
     """The fewest samples in a part of a batch, if each machine applies batch normalization to its

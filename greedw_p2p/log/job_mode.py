@@ -9,6 +9,7 @@ from greedw_p2p.config import Config
 from greedw_p2p.description.kinds import is_benchmark, is_pagerank
 from greedw_p2p.description.mode import LOCAL_STEPS_MAX, LocalSgd, OpenChoice, Reduction
 from greedw_p2p.description.mode_change import with_chosen_mode
+from greedw_p2p.description.program_settings import BATCH_NORM_OBSTACLE
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_STATE, NodeId
@@ -75,9 +76,11 @@ def local_sgd_obstacle(spec: JobSpec, members: int) -> str:
     is_allowed = spec.script is not None or (spec.mode.choice or _FASTEST).requests_local_sgd
     obstacles = {
         "--fastest uses it only for scripts that train adapters, such as LoRA": not is_allowed,
-        "the model has batch normalization": spec.pass_samples_min > 0,
+        BATCH_NORM_OBSTACLE: spec.pass_samples_min > 0,
         f"it may raise the loss on over {SPLIT_MEMBERS_MAX} machines": members > SPLIT_MEMBERS_MAX,
-        "a batch cannot be split among all machines": spec.batch_parts_max < members,
+        "a batch cannot be split among all machines; try a larger --batch": (
+            spec.batch_parts_max < members
+        ),
     }
     return next((text for text, applies in obstacles.items() if applies), "")
 

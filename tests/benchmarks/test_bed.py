@@ -87,6 +87,7 @@ def assert_bandwidth(bed: Bed, source: int, target: int, low: float, high: float
         assert mbit < high
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_node_and_cut_bandwidths_are_enforced(bed: Bed) -> None:
     assert_bandwidth(bed, 0, 1, 20, 45)
@@ -115,6 +116,7 @@ def test_second_network_is_refused_while_one_is_up(bed: Bed) -> None:
     assert mbit_between(bed, 0, 1, 1000) is not None
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_network_in_another_slot_leaves_first_one_intact(bed: Bed) -> None:
     with Bed(bed.topology, slot=OTHER_SLOT) as other:

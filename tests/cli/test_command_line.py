@@ -69,6 +69,7 @@ def test_version_matches_the_distribution(greedw: Run) -> None:
     assert (answer.code, answer.out) == (0, f"greedw {version('greedw-p2p')}\n")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", NEED_DAEMON, ids=" ".join)
 def test_commands_that_need_the_daemon_exit_with_3_and_say_how_to_start_it(
     command: list[str], greedw: Run, tmp_path: Path
@@ -99,6 +100,7 @@ def test_state_dir_precedence_is_command_option_then_global_option_then_environm
     assert str(after) in greedw("--state-dir", before, "status", "--state-dir", after).err
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -35,6 +35,7 @@ importlib.import_module(module).main()
 WSL2 = "5.15.167.4-microsoft-standard-WSL2"
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("system", "ending"),
     [

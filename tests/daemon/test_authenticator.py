@@ -216,6 +216,7 @@ def use_no_certificate(_: Authority, __: Path) -> ssl.SSLContext:
     return context
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("make_context", "expected"),
     [

@@ -132,6 +132,7 @@ def test_job_is_queued_busy_or_ended():
     assert unfinished_jobs(status) == ["queued", "preparing", "running", "waiting"]
 
 
+@pytest.mark.slow
 def test_declarations_load_neither_the_node_nor_a_compiler():
     code = "from greedw_daemon.control import calls, diagnostic_calls, job_calls\n"
     code += "import sys; print(*sys.modules)"

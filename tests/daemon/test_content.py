@@ -276,6 +276,7 @@ class Link:
         self.in_flight_bytes += size
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("mbit", "rtt_us"),
     [(1000, 200), (1000, 40_000), (100, 1000), (100, 80_000), (10, 20_000), (10, 200_000)],

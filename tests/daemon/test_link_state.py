@@ -59,6 +59,7 @@ ADDRESS = f"address add {HOST}/24 dev eth0"
 SECOND = "address add 2001:db8::7/64 dev eth0 nodad"
 
 
+@pytest.mark.slow
 @needs_root
 def test_unplugged_cable_is_reported_with_the_interface_and_advice():
     for host in (HOST, "2001:db8::7"):
@@ -69,6 +70,7 @@ def test_unplugged_cable_is_reported_with_the_interface_and_advice():
         assert "check both ends of the cable" in advice
 
 
+@pytest.mark.slow
 @needs_root
 def test_disabled_interface_and_lost_address_are_reported():
     ((text, advice),) = warnings_after(HOST, PAIR, ADDRESS)
@@ -79,6 +81,7 @@ def test_disabled_interface_and_lost_address_are_reported():
     assert "ip -brief address" in advice
 
 
+@pytest.mark.slow
 @needs_root
 def test_connected_cable_causes_no_warning():
     assert warnings_after(HOST, PAIR, ADDRESS, "link set eth0 up", "link set far up") == []

@@ -74,6 +74,7 @@ def test_service_manager_is_notified_of_readiness_liveness_and_shutdown(
         assert any(manager.recv(4096) == b"STOPPING=1" for _ in range(100))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_unprepared_daemon_exits_cleanly(
     tmp_path: Path, start: Start, number: signal.Signals
@@ -147,6 +148,7 @@ def test_call_that_needs_a_cluster_explains_how_to_create_one(
     assert "greedw up" in caught.value.hint
 
 
+@pytest.mark.slow
 def test_ipv6_works_from_end_to_end(tmp_path: Path, start: Start) -> None:
     with socket.socket(socket.AF_INET6) as probe:
         try:
@@ -217,6 +219,7 @@ def test_leave_frees_the_directory_and_keeps_the_daemon_running(
     wait_for(lambda: b.members() == ["b"])
 
 
+@pytest.mark.slow
 def test_single_node_training_finishes_and_its_worker_exits(tmp_path: Path, start: Start) -> None:
     a = start(tmp_path / "a", "--name", "a").started()
     a.call("init", name="lab")
@@ -372,6 +375,7 @@ def test_daemon_continues_when_its_log_pipe_is_closed(tmp_path: Path, start: Sta
     assert daemon.process.wait(WAIT_S) == 0
 
 
+@pytest.mark.slow
 def test_port_in_use_is_reported_with_a_retryable_exit_code(tmp_path: Path, start: Start) -> None:
     first = start(tmp_path / "first").started()
     port = first.call("status")["listening"].rpartition(":")[2]

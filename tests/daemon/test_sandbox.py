@@ -86,6 +86,7 @@ def wait_for(condition: Callable[[], object], process: "subprocess.Popen[str]") 
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_sandbox_enforces_its_restrictions(tmp_path: Path) -> None:
     out, _ = start(tmp_path, "-c", PROBE, str(tmp_path / "state")).communicate(timeout=WAIT_S)
     assert out.split() == ["True"] * 8

@@ -126,6 +126,7 @@ def test_incarnation_increases_across_restarts(tmp_path: Path) -> None:
         assert directory.next_incarnation() == 3
 
 
+@pytest.mark.slow
 def test_second_process_is_refused_with_the_pid_of_the_first(tmp_path: Path) -> None:
     with StateDir.open(tmp_path):
         with pytest.raises(StateDirError, match=f"in use by process {os.getpid()}$"):
@@ -139,6 +140,7 @@ def test_second_process_is_refused_with_the_pid_of_the_first(tmp_path: Path) -> 
     StateDir.open(tmp_path).close()
 
 
+@pytest.mark.slow
 def test_lock_is_released_when_its_process_is_killed(tmp_path: Path) -> None:
     program = (
         "import os; from greedw_daemon.cluster.state_dir import *;"
@@ -416,6 +418,7 @@ def test_boot_contacts_include_the_members_of_committed_and_accepted_configs(
     assert [contact.name for contact in boot.contacts] == ["lab-1", "lab-3"]
 
 
+@pytest.mark.slow
 def test_lock_held_by_another_machine_is_reported_with_its_hostname_and_advice(
     tmp_path: Path,
 ) -> None:

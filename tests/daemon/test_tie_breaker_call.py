@@ -10,6 +10,7 @@ from greedw_p2p.errors import DaemonError, Exit
 from .processes import starting, wait_for
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fork")
 def test_choice_is_committed_and_survives_a_restart_of_the_daemon(tmp_path: Path) -> None:
     prepare_init(tmp_path, "lab", name="desk")

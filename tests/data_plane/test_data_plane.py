@@ -34,6 +34,7 @@ from .conftest import (
 from .plans import random_chunk_bytes
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("count", [1, 2, 4, 8])
 @pytest.mark.parametrize("tree", [star, chain, random_tree])
 def test_result_is_the_numpy_sum_of_the_tree_on_every_node(

@@ -93,6 +93,7 @@ def test_connection_lost_during_its_handshake_is_not_adopted(contexts: TlsContex
     run_raw(test)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("closes", [False, True])
 def test_frames_are_passed_to_tls_with_backpressure_and_arrive_in_order(contexts, closes):
     size = 256 * 1024

@@ -27,6 +27,7 @@ def interleaved_spec() -> AttemptSpec:
     return replace(spec, stripes=(stripe,), participants=others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, 33, 100_000])
 def test_partial_sums_and_results_are_interleaved_on_one_connection(step: int) -> None:
     async def test(raw: RawPeer) -> None:

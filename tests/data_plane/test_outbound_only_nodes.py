@@ -89,6 +89,7 @@ def test_outbound_only_nodes_take_any_position_and_are_never_dialed(count, outbo
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.usefixtures("_short_timeout")
 @pytest.mark.parametrize("rank", range(3))
 def test_attempt_succeeds_when_a_port_closes_after_the_nodes_have_connected(rank):

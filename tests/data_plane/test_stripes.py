@@ -115,6 +115,7 @@ def test_empty_layout_carries_only_metrics_on_the_first_stripe() -> None:
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "buckets", [(16,), (16, 16, 32), (48, 16, 1600), (16, 4096 + 16, 64)], ids=str
 )
@@ -135,6 +136,7 @@ def test_result_is_correct_for_tiny_buckets_and_sizes_that_do_not_divide_evenly(
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("late", [0, 1, 2, 3])
 @pytest.mark.parametrize("plan", [ring, unequal])
 def test_node_that_starts_late_receives_data_sent_earlier(

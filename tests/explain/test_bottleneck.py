@@ -24,6 +24,7 @@ def snapshot(slow_node: int | None) -> ClusterSnapshot:
     return ClusterSnapshot(view, view.root, names, {}, units=240)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("seen", "named"),
     [

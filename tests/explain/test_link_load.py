@@ -39,6 +39,7 @@ def test_cut_carries_the_load_of_all_traffic_that_crosses_it() -> None:
     assert first.parts == 3 * first.total
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(rates, st.sampled_from(sorted(BASELINES)))
 def test_hops_add_up_to_what_nodes_send_and_receive(speeds: list[float], style: str) -> None:

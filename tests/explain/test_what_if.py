@@ -56,6 +56,7 @@ def test_requested_style_does_not_hide_the_alternatives() -> None:
 # -- moving one node -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(
     st.lists(st.sampled_from([50.0, 100.0, 400.0]), min_size=2, max_size=8),

@@ -79,6 +79,7 @@ def call(
     return float(done.stdout) if done.returncode == 0 else None
 
 
+@pytest.mark.slow
 def test_partition_drops_traffic_only_between_its_groups_and_heals(
     network: FaultyNamespaces, at_b: tuple[str, str]
 ) -> None:

@@ -185,6 +185,7 @@ def test_a_result_is_fetched_checked_and_applied(spec: JobSpec, state: bytes) ->
     run(test())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("served", [None, b"other"])
 def test_missing_or_corrupt_result_is_reported_and_not_served(
     spec: JobSpec, state: bytes, served: bytes | None

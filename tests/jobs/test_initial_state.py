@@ -11,6 +11,7 @@ from tests.daemon.snapshots import filled_state
 from .conftest import HOLDER, digest_of, loaded_job, run
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_generated", [True, False])
 def test_initial_state_is_fetched_only_if_it_cannot_be_generated_from_the_spec(
     spec: JobSpec, is_generated: bool

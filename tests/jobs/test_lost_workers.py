@@ -141,6 +141,7 @@ def test_committed_result_is_applied_by_the_replacement_worker(spec: JobSpec, st
     run(test())
 
 
+@pytest.mark.slow
 def test_replacement_worker_resumes_from_a_state_committed_while_no_worker_ran(
     spec: JobSpec, state: bytes
 ) -> None:

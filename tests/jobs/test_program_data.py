@@ -179,6 +179,7 @@ def test_download_resumes_from_a_restarted_member_that_has_no_open_job(
     run(main())
 
 
+@pytest.mark.slow
 def test_source_with_wrong_bytes_is_reported_and_another_one_is_used(tmp_path: Path) -> None:
     async def main() -> None:
         wrong, right = Machine(tmp_path / "a"), Machine(tmp_path / "b")

@@ -87,6 +87,7 @@ async def submit_on(node: ProgramNode, packed: bytes, **settings: Any) -> JobSpe
     return spec
 
 
+@pytest.mark.slow
 def test_remote_program_is_not_fetched_or_run_without_permission(tmp_path: Path) -> None:
     async def main() -> None:
         submitter, other = ProgramNode(tmp_path / "a"), ProgramNode(tmp_path / "b")
@@ -131,6 +132,7 @@ def test_remote_program_is_not_fetched_or_run_without_permission(tmp_path: Path)
     run(main())
 
 
+@pytest.mark.slow
 def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reason(
     tmp_path: Path,
 ) -> None:
@@ -166,6 +168,7 @@ def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reas
     run(main())
 
 
+@pytest.mark.slow
 def test_member_with_a_different_package_version_runs_the_program_and_reports_it(
     tmp_path: Path,
 ) -> None:

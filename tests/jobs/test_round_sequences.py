@@ -61,6 +61,7 @@ async def commit(harness: JobHarness, entry_id: EntryId) -> None:
     harness.index += 1
 
 
+@pytest.mark.slow
 def test_consecutive_rounds_give_the_states_of_a_plain_loop(
     spec: JobSpec, job: Job, state: bytes
 ) -> None:
@@ -75,6 +76,7 @@ def test_consecutive_rounds_give_the_states_of_a_plain_loop(
     run(test())
 
 
+@pytest.mark.slow
 def test_skipped_round_does_not_affect_the_state(spec: JobSpec, job: Job, state: bytes) -> None:
     async def test() -> None:
         async with loaded_job(spec, state) as harness:

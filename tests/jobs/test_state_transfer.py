@@ -311,6 +311,7 @@ def test_parameters_are_pending_until_the_worker_publishes_them(spec: JobSpec) -
     run(test())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_published", [True, False])
 def test_member_takes_the_reference_parameters_if_it_can_fetch_them(
     spec: JobSpec, is_published: bool

@@ -1,3 +1,4 @@
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -37,6 +38,7 @@ def test_merge_gives_the_same_table_in_any_order(
     assert LinkTable(cells).cells() == LinkTable(shuffled).cells()
 
 
+@pytest.mark.slow
 @given(CELL_LISTS, CELL_LISTS, CELL_LISTS)
 def test_merge_of_tables_is_associative(
     one: list[LinkCell], two: list[LinkCell], three: list[LinkCell]

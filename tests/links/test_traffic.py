@@ -218,6 +218,7 @@ def test_slow_ring_link_is_not_attributed_to_its_endpoints() -> None:
             assert bed.down(node) == pytest.approx(200 * MBIT, rel=0.1)
 
 
+@pytest.mark.slow
 def test_halved_cut_is_attributed_to_the_crossing_pair_and_not_to_any_node() -> None:
     network = _network([200] * 8)
     bed = _probed(network)
@@ -233,6 +234,7 @@ def test_halved_cut_is_attributed_to_the_crossing_pair_and_not_to_any_node() -> 
             assert bed.down(node) == pytest.approx(200 * MBIT, rel=0.1)
 
 
+@pytest.mark.slow
 def test_wrong_attribution_is_corrected_by_a_probe_over_another_path() -> None:
     # Two flows cross the cut to the same node, which is indistinguishable from a slow node.
     network = _network([200] * 5)

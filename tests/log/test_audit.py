@@ -3,6 +3,7 @@ from collections import Counter
 from typing import NamedTuple
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -160,6 +161,7 @@ def expected_faults(
     return found
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(sequence=sequences, first_round=first_rounds)
 def test_trail_flags_each_round_not_counted_once_in_order_with_its_own_samples(
@@ -170,6 +172,7 @@ def test_trail_flags_each_round_not_counted_once_in_order_with_its_own_samples(
     assert [(f.entry, f.round, f.kind) for f in trail.faults] == expected_faults(spec, sequence)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(sequence=sequences, first_round=first_rounds, done=st.integers(0, SPEC.rounds))
 def test_audit_is_complete_only_if_each_sample_was_counted_once(

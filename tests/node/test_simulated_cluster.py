@@ -100,6 +100,7 @@ def test_random_run_trains_every_sample_once_with_equal_replicas(seed: int) -> N
     assert cluster.oracle.rounds > 0
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("hosts", [1, 2, 3, 5])
 def test_cluster_trains_to_the_end_for_any_number_of_nodes(hosts: int) -> None:
     cluster = training(hosts, seed=7)
@@ -182,6 +183,7 @@ def test_crash_is_detected_immediately_by_all_and_job_continues(
     assert cluster.oracle.rounds == cluster.jobs(living[0])[-1].rounds
 
 
+@pytest.mark.slow
 def test_silent_peer_is_excluded_within_five_seconds_and_rejoins_when_it_resumes() -> None:
     cluster = training(3, seed=19, epochs=2_000)
     for host in cluster.hosts:
@@ -390,6 +392,7 @@ def test_restarted_member_is_admitted_as_new_incarnation_when_no_job_runs() -> N
     assert cluster.are_members(0, 1, 2)
 
 
+@pytest.mark.slow
 def test_trace_is_determined_by_the_seed() -> None:
     one = random_run(4).trace_digest()
     assert random_run(4).trace_digest() == one

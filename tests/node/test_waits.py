@@ -99,6 +99,7 @@ def test_simulator_detects_job_that_stalls_although_a_quorum_could_continue() ->
         watch(2 * STALL_US_MAX)
 
 
+@pytest.mark.slow
 def test_member_recalled_from_standby_participates_promptly() -> None:
     cluster = SimCluster(3, seed=3)
     late = cluster.hosts[2]

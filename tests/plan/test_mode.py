@@ -106,6 +106,7 @@ def test_solo_trainer_is_kept_through_occasional_short_slowdowns() -> None:
         assert {*chosen, view.solo_trainer} == {first}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("later_us", [50, 200])
 def test_replaced_solo_trainer_is_retried_and_kept_only_if_it_is_fast(later_us: int) -> None:
     view = view_of(20)

@@ -65,6 +65,7 @@ BEDS = {
 }
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("bed", BEDS)
 @pytest.mark.parametrize("gradient_bytes", [0, 4, SMALL, MEDIUM, LARGE])
 def test_every_plan_is_complete_and_within_its_bounds(bed: str, gradient_bytes: int) -> None:

@@ -96,6 +96,7 @@ def test_no_tree_of_any_style_uses_an_unreachable_pair(
         assert not edges(stripes) & pairs
 
 
+@pytest.mark.slow
 @given(partly_connected_networks(), st.data())
 def test_no_attempt_uses_an_unreachable_pair_while_its_participants_are_connected(
     network: tuple[tuple[LinkCell, ...], int, Pairs], data: st.DataObject

@@ -18,6 +18,7 @@ from greedw_p2p.shipping.packages import (
 )
 
 
+@pytest.mark.slow
 def test_package_list_contains_installed_third_party_imports() -> None:
     source = b"import json, numpy.linalg, helps\ntry:\n    import rarelib\nexcept ImportError: pass"
     files = {"a.py": source, "helps.py": b"import msgspec", "unused.py": b"print 'Python 2'"}

@@ -123,6 +123,7 @@ def test_predict_handles_held_out_samples_files_and_standard_input(
     np.testing.assert_allclose(np.load(array), expected[5:6])
 
 
+@pytest.mark.slow
 def test_predict_function_can_be_added_after_training(
     make_program: MakeProgram,
 ) -> None:

@@ -74,6 +74,7 @@ def needed_mib(message: str) -> int:
     return int(found[1].replace(",", ""))
 
 
+@pytest.mark.slow
 def test_oversized_model_is_rejected_before_it_is_created(make_program: MakeProgram) -> None:
     spec = spec_of(make_program(MEMORY_INTENSIVE))
     check_vectors(spec, free(300))
@@ -91,6 +92,7 @@ def large_spec(make_program: MakeProgram, **changes: object) -> JobSpec:
     return changed_spec(spec, **fields)
 
 
+@pytest.mark.slow
 def test_large_model_needs_less_memory_if_solo_mode_is_allowed(make_program: MakeProgram) -> None:
     solo, parallel = large_spec(make_program), large_spec(make_program, solo_enabled=False)
     needed = footprint_bytes(solo) / MIB

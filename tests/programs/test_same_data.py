@@ -154,6 +154,7 @@ def data(): return Noisy(plain()[0]), []
 """
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "generator",
     [

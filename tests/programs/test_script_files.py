@@ -139,6 +139,7 @@ def names_of(files):
     return {*files.bundle.files, *files.data.sizes}
 
 
+@pytest.mark.slow
 def test_markers_and_modules_named_in_configuration_are_sent_from_a_subdirectory(home):
     source = """
 root = next(p for p in Path(__file__).parents if (p / ".project-root").exists())
@@ -217,6 +218,7 @@ def test_parent_on_the_import_path_and_downloaded_code_are_not_projects(home):
     assert names_of(select(home / "code/p")) == set(sent)
 
 
+@pytest.mark.slow
 def test_project_beyond_the_limit_sends_all_used_files_and_names_the_others(home, monkeypatch):
     monkeypatch.setattr(script_files, "PROJECT_FILES_MAX", 2)
     files = send(
@@ -245,6 +247,7 @@ sample = spelled[:3], computed[0], os.path.abspath("d/1"), __file__
     assert "d/7" not in names_of(files)
 
 
+@pytest.mark.slow
 def test_machine_with_the_original_keeps_its_access_to_unsent_files(home):
     unsent = "d/rare", "../shared/x", ".cache/x"
     source = f"""
@@ -266,6 +269,7 @@ def test_unsent_file_at_an_absolute_path_is_an_error_instead_of_absent(home, loo
         send(create(home / "p", {"train.py": source, "d/1": "", "d/2": "", "e/1": ""}))
 
 
+@pytest.mark.slow
 def test_optional_files_and_tested_directories_are_equal_on_members(home):
     source = f"""
 R = "{home}/p"
@@ -279,6 +283,7 @@ def late(): return read_samples(9), os.path.exists(R + "/masks/2")
     assert names_of(files) == {"train.py", "d/1", "labels/7"}
 
 
+@pytest.mark.slow
 def test_paths_in_source_stay_equal_to_those_in_data(home):
     source = f"result = [path == text('bad.txt') for path in glob.glob('{home}/p/d/*')]"
     send(create(home / "p", {"train.py": source, "bad.txt": f"{home}/p/d/1", "d/1": "", "d/2": ""}))
@@ -365,6 +370,7 @@ result = [
     send(create(home / "p", data | {"train.py": source, "path.txt": f"{home}/p/d"}))
 
 
+@pytest.mark.slow
 def test_paths_through_symbolic_links_lead_to_the_copy(home, monkeypatch):
     source = """
 sample = list(map(str, Path("d").resolve().iterdir()))
@@ -412,6 +418,7 @@ def test_restart_finds_the_changed_files_of_all_projects(home, monkeypatch):
     assert module.X == 1
 
 
+@pytest.mark.slow
 def test_pure_package_from_a_url_is_sent_without_its_url(home):
     packages = home / "venv/site-packages"
     for name, source in {"forked": "import plugin", "plugin": "", "unused": ""}.items():
@@ -422,6 +429,7 @@ def test_pure_package_from_a_url_is_sent_without_its_url(home):
     assert not any("direct_url" in name for name in names_of(files))
 
 
+@pytest.mark.slow
 def test_distant_script_is_sent_with_its_project_and_the_working_directorys_data(home):
     source = "result = text('a.txt'), text(Path(__file__).with_name('b.txt'))"
     tool = create(home.parents[1] / "opt/tool", {"train.py": source, "b.txt": "b"})

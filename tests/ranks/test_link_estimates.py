@@ -9,6 +9,7 @@ from tests.links.traffic_bed import MBIT, TrafficTestbed
 from tests.support.fluid_network import FluidNetwork
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("mbit", "nbytes", "estimated"),
     [(20, 1_000_000, 100), (20, 6_000_000, 20), (300, 12_000_000, 300)],

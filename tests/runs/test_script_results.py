@@ -178,6 +178,7 @@ def test_missed_results_come_from_the_member_that_has_them(tmp_path):
     asyncio.run(check())
 
 
+@pytest.mark.slow
 @given(st.integers(3, 8), st.lists(st.booleans(), max_size=100))
 def test_job_never_overfills_a_disk_for_three_states_and_ends_if_its_script_reads(capacity, reads):
     stored, done = 0, 0

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 SCRIPT = """
 from pdb import set_trace
 from greedw_p2p.adapters.debugging import disable_interaction
@@ -14,6 +16,7 @@ input("Overwrite?")
 """
 
 
+@pytest.mark.slow
 def test_member_ignores_breakpoints_and_refuses_input():
     command = sys.executable, "-c", SCRIPT
     done = subprocess.run(

@@ -159,6 +159,7 @@ def test_member_reads_back_what_libraries_and_commands_write(run, out):
         time.sleep(0.02)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("start", [MEMBER, RESTART], ids=["member", "restart"])
 def test_temporary_files_and_a_scripts_own_opener_work(run, out, start):
     code = """
@@ -198,6 +199,7 @@ def test_kernel_denies_a_members_other_writes(run, out):
     assert contents(out) == before
 
 
+@pytest.mark.slow
 def test_next_worker_starts_without_the_outputs_of_the_last(run):
     code = "import os; print(os.listdir()); os.mkdir('logs'); open('notes.txt', 'x').close()"
 
@@ -238,6 +240,7 @@ def test_pools_end_share_the_view_and_leave_no_process(run, out):
     assert (out / "log.txt").read_text() == "earlier\n"
 
 
+@pytest.mark.slow
 def test_restart_keeps_earlier_files_and_continues_its_log(run, out):
     code = """
         import os, shutil, sys

@@ -56,6 +56,7 @@ def test_crashing_program_is_restarted_three_times() -> None:
     assert makes_progress(cluster)
 
 
+@pytest.mark.slow
 def test_others_continue_while_program_hangs_on_one_machine_until_worker_is_replaced() -> None:
     cluster = training(unit_us=400_000)
     program = cluster.hosts[2].program

@@ -75,6 +75,7 @@ def test_job_does_not_stall(profile: str, seed: int) -> None:
     assert (outcome.fault, outcome.progress_required) == ("", True)
 
 
+@pytest.mark.slow
 def test_diverged_replica_is_replaced_once_although_the_nearest_peer_has_copied_it() -> None:
     """The reference member crashes before the repair, restarts, and fetches host 1's state."""
     seed = 760345
@@ -215,6 +216,7 @@ def kind_of(fault: PlannedFault | TargetedFault | FaultScenario) -> str:
     return fault.kind if isinstance(fault, PlannedFault) else TARGETED
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", KINDS)
 def test_disabling_a_fault_kind_removes_only_faults_of_that_kind(kind: str) -> None:
     for seed in range(27):

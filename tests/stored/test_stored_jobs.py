@@ -55,6 +55,7 @@ def greedw(sample, fork_pytorch):
     return run
 
 
+@pytest.mark.slow
 def test_checkpoints_verify_and_the_history_has_the_ended_jobs(sample, jobs, tmp_path):
     with StateDir.open(shutil.copytree(sample / NAME, tmp_path / "copy")) as directory:
         directory.check_keys()
@@ -70,6 +71,7 @@ def test_checkpoints_verify_and_the_history_has_the_ended_jobs(sample, jobs, tmp
                 assert (state.phase.value, state.loss) == (job["state"], job["loss"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_export_has_the_arrays_that_the_release_exported(sample, jobs, greedw, case, tmp_path):
     job, file = jobs[case], tmp_path / "model.npz"

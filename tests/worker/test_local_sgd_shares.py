@@ -74,6 +74,7 @@ def test_recomputed_share_starts_from_agreed_parameters(
     assert_near(opened.memory.own_sum, whole)
 
 
+@pytest.mark.slow
 def test_throttled_worker_sleeps_between_steps_of_long_share(
     opened: InProcessJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:

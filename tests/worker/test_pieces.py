@@ -166,6 +166,7 @@ class InterceptingJob:
         return self._job.compute(state, round_number, start, count, gradient=gradient, ready=ready)
 
 
+@pytest.mark.slow
 def test_exact_sums_are_bit_identical_despite_work_stealing(
     spec: JobSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -75,6 +75,7 @@ def test_gradient_is_bit_identical_with_any_thread_count(
     assert gradients[1:] == gradients[:1] * 2
 
 
+@pytest.mark.slow
 def test_multithreaded_worker_runs_at_lower_priority(
     start_worker: "StartWorker",
 ) -> None:

@@ -120,6 +120,7 @@ def test_heartbeats_continue_while_worker_compiles(
     uvloop.run(main())
 
 
+@pytest.mark.slow
 def test_worker_ignores_shutdown_signals_meant_for_daemon(
     start_worker: "StartWorker",
 ) -> None:

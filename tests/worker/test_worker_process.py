@@ -168,6 +168,7 @@ def test_silent_exit_is_reported_with_status_and_last_output(
     uvloop.run(main())
 
 
+@pytest.mark.slow
 def test_death_during_request_is_raised_only_to_its_caller(
     start_worker: "StartWorker", run_loop: "RunLoop", spec: JobSpec
 ) -> None:
@@ -333,6 +334,7 @@ def test_killed_unresponsive_worker_is_reported_with_given_reason(
 # -- the daemon stops the worker -------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fork_workers")
 def test_stop_leaves_no_process_no_descriptor_and_reports_no_failure(
     start_worker: "StartWorker", run_loop: "RunLoop", spec: JobSpec
@@ -384,6 +386,7 @@ def test_stop_terminates_suspended_worker(start_worker: "StartWorker") -> None:
     uvloop.run(main())
 
 
+@pytest.mark.slow
 def test_canceled_stop_kills_and_reaps_worker(
     start_worker: "StartWorker", run_loop: "RunLoop"
 ) -> None:

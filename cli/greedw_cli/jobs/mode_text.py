@@ -37,7 +37,10 @@ def choice_lines(choice: ModeChoice, *, is_auto: bool = False) -> list[str]:
     elif choice.speedup <= 1 and not is_auto:
         lines.append("No further compression keeps the loss and gains time on these links.")
     if is_auto or (choice.obstacle and choice.best is ModeName.SOLO):
-        reason = choice.obstacle or "it would not be clearly faster"
+        is_candidate = ModeName.LOCAL_SGD in choice.takes_ms
+        reason = choice.obstacle or (
+            "it would not be clearly faster" if is_candidate else "the job has too few steps"
+        )
         lines.append(f"Local SGD is not used: {reason}.")
     return lines
 

@@ -46,6 +46,7 @@ def test_configured_device_is_probed(
     assert finding.text.startswith(text)
 
 
+@pytest.mark.slow
 def test_interpreter_without_pytorch_gives_no_finding(
     use_interpreter: Callable[[str], None], tmp_path: Path
 ) -> None:

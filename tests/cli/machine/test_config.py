@@ -21,6 +21,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_show_prints_each_setting_and_optionally_its_origin(
     file: Path, greedw: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -110,6 +110,7 @@ def test_missing_user_bus_gives_a_hint_and_the_unit_is_still_removed(
     assert "systemctl --user stop greedwd.service" in removed.err
 
 
+@pytest.mark.slow_variants
 @analyze
 @pytest.mark.parametrize("program", ["greedwd", "odd place/100%/greedwd"])
 def test_units_are_valid_and_the_system_unit_is_hardened(program: str, tmp_path: Path) -> None:

@@ -274,11 +274,11 @@ def test_usage_errors_are_reported_before_calling_the_daemon(
 def test_local_daemons_are_not_started_without_enough_memory(
     greedw: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bench, "available_bytes", lambda: 2_500_000_000)
+    monkeypatch.setattr(bench, "available_bytes", lambda: 1_500_000_000)
     answer = greedw("bench", "allreduce", "--local", 4, "--bytes", "100MB")
     assert answer.code == Exit.FAILED
     assert "4 daemons with a payload of 100 MB need" in answer.err
-    assert "only 2.5 GB is available" in answer.err
+    assert "only 1.5 GB is available" in answer.err
 
 
 def test_equal_sizes_are_measured_once(

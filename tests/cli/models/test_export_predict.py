@@ -118,6 +118,7 @@ def test_documented_lines_of_numpy_classify_texts_as_predict_does(
         )
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", ["model.npz", "model.safetensors"])
 def test_exported_model_answers_as_its_checkpoint_does(
     texts: Path, digits: Path, greedw: Run, tmp_path: Path, name: str

@@ -33,6 +33,7 @@ def facts(file: Path, text: str, **how: bool) -> GraphSummary:
     return summarize_graph(str(file), **how)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "text",
     [

@@ -46,6 +46,7 @@ def entry_of(host: SimHost) -> int:
     return host.node.ledger.index
 
 
+@pytest.mark.slow
 def test_accept_goes_only_to_a_quorum_and_all_members_commit_soon() -> None:
     cluster, recipients = training_solo()
     assert {len(to) for to in recipients.by_entry.values()} == {HOSTS // 2}

@@ -29,11 +29,13 @@ def mismatches(cluster: SimCluster, number: int) -> list[str]:
     return [note.event for note in notes if note.event.startswith("replica ")]
 
 
+@pytest.mark.slow
 def test_like_members_publish_no_parameters() -> None:
     cluster, job = training(2, 2, 2)
     assert not any(host.workers[job].published for host in cluster.hosts)
 
 
+@pytest.mark.slow
 def test_unlike_members_are_repaired_and_never_fetch_the_state() -> None:
     cluster, job = training(1, 2, 0)
     assert any(host.workers[job].published for host in cluster.hosts)

@@ -23,6 +23,7 @@ def test_stored_progress_keeps_its_bytes() -> None:
     assert (unpack(stored, LocalSgdProgress), pack(FALLEN_BACK)) == (FALLEN_BACK, stored)
 
 
+@pytest.mark.slow
 def test_job_in_a_fallback_finishes_on_all_members(monkeypatch: pytest.MonkeyPatch) -> None:
     started = JobState.started
     monkeypatch.setattr(

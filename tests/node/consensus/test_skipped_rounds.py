@@ -74,6 +74,7 @@ def test_no_checkpoint_is_written_for_the_state_at_the_pause() -> None:
         assert all(job is not None and job.next_round <= 4 for job in jobs)
 
 
+@pytest.mark.slow
 def test_final_state_is_written_when_last_round_is_skipped() -> None:
     cluster = run_to_the_end({1: {19}})
     assert cluster.job_state(0) == "finished"
@@ -81,6 +82,7 @@ def test_final_state_is_written_when_last_round_is_skipped() -> None:
     assert (written[0] and written[0].next_round) == 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consecutive", range(1, CONSECUTIVE_SKIPS_MAX))
 def test_only_consecutive_non_finite_rounds_pause_the_job(consecutive: int) -> None:
     infinite = {n for n in range(15) if n % (consecutive + 1)}

@@ -59,6 +59,7 @@ def test_request_ends_the_current_segment_early(action: str) -> None:
     cluster.run_until(lambda: ledger.job.next_round > rounds, within_us=SECOND_US)
 
 
+@pytest.mark.slow
 def test_job_can_be_stopped_in_first_segment_after_trainer_crashes() -> None:
     cluster = training(50, 100, 100)
     wait_for_trainer(cluster, 0)
@@ -101,6 +102,7 @@ def test_second_fastest_host_takes_over_when_fastest_crashes(unit_us: tuple[int,
     wait_for_trainer(cluster, 1)
 
 
+@pytest.mark.slow
 def test_rounds_that_prove_slower_than_one_machine_end_and_do_not_return() -> None:
     cluster = training(60_000, 60_000, samples=16 * 60, epochs=1, fastest=True)
     for host in cluster.hosts:

@@ -272,6 +272,7 @@ def test_three_of_five_continue_when_leader_and_one_survivor_cannot_reach_each_o
     cluster.run_until(lambda: cluster.job_state(between) == "finished", within_us=60 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_third_attempt_at_a_round_uses_a_star_and_succeeds() -> None:
     cluster = training(5, seed=6)
     starts: list[Start] = []
@@ -315,6 +316,7 @@ def test_one_minute_round_does_not_trigger_takeover() -> None:
     assert "ballot started" not in notes
 
 
+@pytest.mark.slow
 def test_retry_without_lost_participant_keeps_shares_of_remaining_members() -> None:
     cluster = training(4, seed=33)
     for host in cluster.hosts:
@@ -340,6 +342,7 @@ def test_retry_without_lost_participant_keeps_shares_of_remaining_members() -> N
     assert set(again.participants) < set(first.participants)
 
 
+@pytest.mark.slow
 def test_job_waits_and_names_members_without_worker_when_the_rest_are_not_a_quorum() -> None:
     cluster = training(4, seed=35)
     job = cluster.jobs(0)[-1].id

@@ -107,6 +107,7 @@ def test_sole_member_admits_waiting_newcomers_before_leaving(asleep_s: int) -> N
     assert cluster.jobs(1)[-1].round > rounds
 
 
+@pytest.mark.slow
 def test_leave_of_sole_member_is_refused_when_newcomers_never_become_ready() -> None:
     cluster = _with_newcomers(seed=3, refusal="no data here")
     request = cluster.leave(0)

@@ -131,6 +131,7 @@ def test_evicted_machine_comes_back_as_a_newcomer_when_no_job_runs() -> None:
     cluster.run_until(lambda: cluster.are_members(0, 1, 2), within_us=20 * SECOND_US)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", [13, 16, 21, 30])
 def test_newcomer_that_left_during_admission_is_removed_automatically(seed: int) -> None:
     cluster = SimCluster(4, seed)
@@ -164,6 +165,7 @@ def test_silent_member_is_removed_automatically_after_two_minutes_and_not_sooner
     cluster.run_until(lambda: cluster.are_members(*living), within_us=10 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_minority_never_removes_members_automatically() -> None:
     cluster = SimCluster.formed(3, seed=19)
     oldest = next(n for n in range(3) if cluster.status(0).members[0].name == f"host-{n}")

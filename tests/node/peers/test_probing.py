@@ -236,6 +236,7 @@ def test_duplicate_node_id_is_reported_once() -> None:
     assert notes(subject.receive(gossiper, own), "identity met elsewhere") == []
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(jumps=st.lists(st.integers(-(10**9), 10**7), min_size=1, max_size=20))
 def test_node_time_is_monotonic_despite_clock_jumps(jumps: list[int]) -> None:

@@ -53,6 +53,7 @@ def test_secondaries_are_found_for_machines_with_the_same_long_name() -> None:
     assert config.secondaries_of(config.nodes[0]) == (own,)
 
 
+@pytest.mark.slow
 def test_job_survives_the_loss_of_a_machine_with_most_nodes_and_eviction_removes_all() -> None:
     cluster = cluster_of(machines=3, secondaries=3)
     cluster.submit(1, epochs=10_000)

@@ -80,6 +80,7 @@ def test_cluster_behind_routers_trains_and_no_plan_uses_an_unreachable_pair(
     assert not any({edge.node, edge.parent} <= behind_routers for edge in edges)
 
 
+@pytest.mark.slow
 def test_pair_is_removed_from_unreachable_pairs_when_it_can_connect_again() -> None:
     cluster = formed(4, range(1, 4), seed=6)
     assert unreachable_pairs(cluster) == {(1, 2), (1, 3), (2, 3)}

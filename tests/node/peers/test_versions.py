@@ -9,6 +9,7 @@ from greedw_p2p.wire.messages import PROTOCOL_VERSION
 SECOND_US = 1_000_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "summary", "advice"),
     [

@@ -57,6 +57,7 @@ def test_job_returns_to_a_checkpoint_within_seconds_if_all_workers_die(hosts: in
     assert EPOCH_ROUNDS < cluster.jobs(0)[-1].round < EPOCH_ROUNDS + 10
 
 
+@pytest.mark.slow
 def test_members_reincarnate_and_continue_when_state_is_lost_with_oldest_member() -> None:
     cluster, job = training(3, EPOCH_ROUNDS + 10)
     crash_workers(cluster, job, 1, 2)
@@ -82,6 +83,7 @@ def test_job_returns_to_a_checkpoint_that_only_one_member_has(holder: int) -> No
     train(cluster, 3)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("hosts", [1, 2, 3])
 def test_job_fails_with_a_reason_if_all_workers_die_before_the_first_checkpoint(hosts: int) -> None:
     cluster, job = training(hosts, 5)

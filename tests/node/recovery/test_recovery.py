@@ -137,6 +137,7 @@ def test_five_nodes_recover_from_power_loss_once_a_quorum_has_restarted(seed: in
     assert cluster.oracle.recovery.count == 1
 
 
+@pytest.mark.slow
 def test_two_of_five_that_restarted_wait_for_a_third() -> None:
     cluster = SimCluster.formed(5, seed=8)
     old = lineages(cluster)

@@ -64,6 +64,7 @@ def test_final_digests_stay_complete_while_later_entries_are_made() -> None:
     assert gone[0] == 3
 
 
+@pytest.mark.slow
 def test_earlier_jobs_keep_digests_and_newcomer_shows_current_job_as_running() -> None:
     cluster = formed(3, seed=71)
     cluster.submit(1)
@@ -222,6 +223,7 @@ def test_former_members_learn_which_member_they_must_wait_for() -> None:
     cluster.run_until(lambda: cluster.are_members(0, 1, 2, 3), within_us=120 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_member_load_warning_is_shown_only_where_job_was_submitted() -> None:
     for origin in range(3):
         cluster = SimCluster.formed(3, seed=13)

@@ -50,6 +50,7 @@ def sources_of(cluster: SimCluster, number: int) -> list[object]:
     return [note.fields["source"] for note in notes if note.event == "state installed"]
 
 
+@pytest.mark.slow
 def test_state_is_fetched_from_member_without_worker_if_it_has_the_only_replica() -> None:
     cluster = training(seed=3)
     before = cluster.jobs(0)[-1].round
@@ -64,6 +65,7 @@ def test_state_is_fetched_from_member_without_worker_if_it_has_the_only_replica(
     assert cluster.job_state(0) == "running"
 
 
+@pytest.mark.slow
 def test_member_with_only_replica_does_not_leave_until_others_have_the_state() -> None:
     cluster = training(seed=5)
     before = cluster.jobs(0)[-1].round
@@ -106,6 +108,7 @@ def restart_the_leader_while_a_round_is_accepted(cluster: SimCluster, failed: in
     return other
 
 
+@pytest.mark.slow
 def test_member_without_worker_votes_for_a_round_if_it_has_the_preceding_state() -> None:
     cluster = training(seed=7)
     before = cluster.jobs(0)[-1].round
@@ -164,6 +167,7 @@ def test_newcomer_that_refused_running_job_joins_once_loading_is_permitted() -> 
     cluster.run_until(lambda: "host-3" in cluster.jobs(0)[-1].digests, within_us=20 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_warning_about_member_that_refused_running_job_clears_once_it_computes() -> None:
     cluster = SimCluster.formed(3, seed=4)
     for host in cluster.hosts:

@@ -8,6 +8,7 @@ from greedw_p2p.testing.cluster import SimCluster
 from tests.node.scheduling.test_queue import SECOND_US, busy, reply_to, status_of, wait_for_state
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("full", range(3))
 def test_job_starts_without_one_full_member_but_not_without_two(full: int) -> None:
     cluster, origin = SimCluster.formed(3, seed=11), (full + 1) % 3
@@ -19,6 +20,7 @@ def test_job_starts_without_one_full_member_but_not_without_two(full: int) -> No
     assert NO_ROOM in reply_to(cluster, origin, cluster.submit(origin)).error
 
 
+@pytest.mark.slow
 def test_job_waits_while_most_members_have_no_room_for_its_final_checkpoint() -> None:
     cluster, job = busy(3)
 

@@ -116,6 +116,7 @@ def test_refusal_waits_for_members_that_load_slowly_and_groups_equal_reasons() -
     assert [note.event for note in cluster.hosts[1].notes].count("job refused here") == 1
 
 
+@pytest.mark.slow
 def test_refusal_names_member_that_has_not_answered_by_the_timeout() -> None:
     cluster = SimCluster.formed(3, seed=3)
     cluster.hosts[1].refusal_reason = "no data"

@@ -184,6 +184,7 @@ def test_job_is_refused_if_no_machine_suits_it(machines: int, secondaries: int, 
     assert has_vote(cluster, 0)
 
 
+@pytest.mark.slow
 def test_leaving_member_waits_for_the_member_that_will_need_the_vote() -> None:
     cluster = SimCluster.formed(3, seed=2)
     submit_without_first(cluster, MODES["together"], epochs=LONG)
@@ -199,6 +200,7 @@ def test_leaving_member_waits_for_the_member_that_will_need_the_vote() -> None:
     wait_for_progress(cluster, 0)
 
 
+@pytest.mark.slow
 def test_job_gets_the_vote_after_a_recovery_from_the_state_of_a_secondary_node() -> None:
     cluster = cluster_of(machines=3, secondaries=1)
     cluster.hosts[1].disk.full = True

@@ -253,6 +253,7 @@ def test_queued_job_starts_without_a_member_that_refuses_it() -> None:
     wait_for_state(cluster, job, "finished")
 
 
+@pytest.mark.slow
 def test_job_whose_submitter_dies_before_any_copy_does_not_block_the_queue() -> None:
     cluster, first = busy(3)
     orphan = cluster.submit(2, may_queue=True)

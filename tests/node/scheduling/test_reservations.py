@@ -43,6 +43,7 @@ def test_a_run_has_its_turn_between_jobs_and_leaves_no_record(monkeypatch):
     assert [job.id for job in cluster.jobs(0)] == [first, second]
 
 
+@pytest.mark.slow
 def test_the_place_of_a_dead_node_is_dropped(monkeypatch):
     cluster = SimCluster.formed(3, 5)
     reserve(cluster, 2, monkeypatch)

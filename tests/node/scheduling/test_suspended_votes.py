@@ -47,6 +47,7 @@ def test_desktop_trains_for_two_laptops_and_returns_their_votes(mode):
     wait_for_voters(cluster, 0, 1, 2)
 
 
+@pytest.mark.slow
 def test_queued_job_runs_on_a_minority():
     cluster, first = busy(3)
     job = cluster.submit(0, may_queue=True, without=[0], unsuitable=[1])
@@ -56,6 +57,7 @@ def test_queued_job_runs_on_a_minority():
     wait_for_voters(cluster, 0, 1, 2)
 
 
+@pytest.mark.slow
 def test_votes_return_only_when_the_laptops_are_back():
     cluster = training()
     cluster.crash(0)
@@ -116,6 +118,7 @@ def test_laptops_continue_when_the_only_voter_leaves():
     assert "greedw resume" in status_of(cluster, 0, JOB).reason
 
 
+@pytest.mark.slow
 def test_laptops_name_the_lost_voter_and_continue_after_a_forced_recovery():
     cluster = training()
     cluster.crash(2)
@@ -131,6 +134,7 @@ def test_laptops_name_the_lost_voter_and_continue_after_a_forced_recovery():
     wait_for_state(cluster, cluster.submit(0), "finished")
 
 
+@pytest.mark.slow
 def test_suspended_member_can_be_chosen_to_break_ties_after_the_job():
     cluster = training()
     cluster.choose_tie_breaker(0, "host-1")

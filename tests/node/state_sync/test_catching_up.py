@@ -135,6 +135,7 @@ def test_newcomer_is_admitted_and_computes_while_the_job_runs(seed: int) -> None
     assert cluster.job_state(0) == "running"
 
 
+@pytest.mark.slow
 def test_several_newcomers_at_once_are_all_admitted() -> None:
     cluster = training(3, 7, seed=5)
     for number in (3, 4, 5, 6):
@@ -239,6 +240,7 @@ def test_member_paused_for_hundreds_of_rounds_participates_again(sleeper: int) -
     assert all(vote.index > before for vote in messages if isinstance(vote, Ack))
 
 
+@pytest.mark.slow
 def test_member_that_missed_few_entries_needs_no_snapshot() -> None:
     cluster = training(4, 4, seed=29)
     set_sample_time(cluster, 50_000)  # rounds of 0.2 s
@@ -292,6 +294,7 @@ def test_member_gets_snapshot_when_missed_results_are_no_longer_retained() -> No
 # -- serving --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_snapshot_is_of_the_state_after_a_committed_entry() -> None:
     cluster = training(3, 4, seed=37)
     recorder = MessageRecorder(cluster)

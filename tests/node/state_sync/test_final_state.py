@@ -86,6 +86,7 @@ def test_member_that_was_stalled_at_job_end_gets_final_state(rounds: int) -> Non
     assert host.workers == {}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_permanent", [True, False])
 def test_worker_failure_on_final_state_does_not_block_next_job(
     is_permanent: bool,
@@ -161,6 +162,7 @@ def test_node_that_joins_after_job_end_does_not_get_final_state() -> None:
     assert notes(cluster.hosts[LAST], "last state missing") == []
 
 
+@pytest.mark.slow
 def test_member_with_permanently_failed_worker_does_not_fetch_final_state() -> None:
     cluster, job = training(rounds=60)
     cluster.hosts[LAST].kill_worker(job, "it raised")

@@ -85,6 +85,7 @@ def test_newcomer_is_admitted_after_one_transfer_that_outlasts_the_retained_resu
     wait_until_it_computes(cluster, 3, within_us=10 * SECOND_US)
 
 
+@pytest.mark.slow
 def test_rounds_continue_while_the_newcomer_loads_the_job() -> None:
     cluster = training(2, 3, seed=5, unit_us=5_000)
     cluster.hosts[2].load_us = 3 * SECOND_US
@@ -96,6 +97,7 @@ def test_rounds_continue_while_the_newcomer_loads_the_job() -> None:
     assert "job waits" not in events_of(cluster, 0)
 
 
+@pytest.mark.slow
 def test_member_that_lost_its_state_with_its_worker_needs_one_transfer() -> None:
     cluster = training(3, 3, seed=7, unit_us=5_000, samples=LONG_EPOCH)
     for host in cluster.hosts:
@@ -194,6 +196,7 @@ def test_hold_is_granted_again_after_the_cooldown() -> None:
     assert rounds_within(cluster, 5 * SECOND_US) == 0
 
 
+@pytest.mark.slow
 def test_job_that_is_about_to_end_is_not_held_for_a_longer_transfer() -> None:
     cluster = training(3, 4, seed=17, epochs=20, unit_us=5_000)
     for host in cluster.hosts[:3]:

@@ -1,5 +1,7 @@
 """Restarts, leaves and recoveries allow for the time that a large state needs."""
 
+import pytest
+
 from greedw_p2p.ids import EntryIndex
 from greedw_p2p.node import events
 from greedw_p2p.node.effects import WriteCheckpoint
@@ -61,6 +63,7 @@ def test_leave_is_not_stuck_while_a_remaining_member_waits_for_the_state() -> No
     assert cluster.agenda.now_us - started_us > 15 * SECOND_US
 
 
+@pytest.mark.slow
 def test_members_wait_for_the_slow_load_of_a_checkpoint_after_a_recovery() -> None:
     cluster = large_job(2, 2, state_bytes=GPT_2_BYTES)
     cluster.hosts[1].disk.full = True

@@ -59,6 +59,7 @@ def test_member_with_diverged_replica_fetches_correct_state_and_continues(
     )
 
 
+@pytest.mark.slow
 def test_second_divergence_ends_job_on_that_member_but_not_its_daemon() -> None:
     cluster = training(3, seed=3)
     bad = (leader_of(cluster) + 1) % 3

@@ -66,6 +66,7 @@ def test_links_of_departed_node_are_dropped_from_gossip() -> None:
     }
 
 
+@pytest.mark.slow
 def test_links_of_restarted_member_are_probed_again_from_both_ends() -> None:
     cluster = formed(3, seed=67)
     victim = next(n for n in range(3) if cluster.status(n).name != cluster.status(n).leader)
@@ -99,6 +100,7 @@ def test_no_node_probes_while_it_takes_part_in_an_attempt() -> None:
     assert len(cluster.probes) > before
 
 
+@pytest.mark.slow
 def test_measurements_are_spread_over_entries_when_they_exceed_the_entry_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -217,6 +217,7 @@ def test_all_members_can_leave_within_one_tick(hosts: int, seed: int) -> None:
         assert [(r.request, r.error) for r in cluster.hosts[number].replies] == [(request, "")]
 
 
+@pytest.mark.slow
 def test_leave_waits_for_a_long_round() -> None:
     cluster = SimCluster.formed(3, seed=3)
     for host in cluster.hosts:

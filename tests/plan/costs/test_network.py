@@ -1,5 +1,6 @@
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -52,6 +53,7 @@ def test_a_slow_node_does_not_make_its_pairs_slow() -> None:
     assert not network.slow_pair.any()
 
 
+@pytest.mark.slow
 @given(st.randoms(use_true_random=False))
 def test_a_network_does_not_depend_on_the_order_of_nodes_and_cells(rng: random.Random) -> None:
     cells = [

@@ -29,6 +29,7 @@ def report(
     return RoundReport(NODES[node], units, compute_us, fixed_us, 0, 0, 0, apply_us=apply_us)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(EXTREME_VALUES, EXTREME_VALUES, EXTREME_VALUES, EXTREME_VALUES),

@@ -229,6 +229,7 @@ def test_grown_and_repaired_trees_respect_caps_and_budget(network: Network) -> N
     assert better[root] == root
 
 
+@pytest.mark.slow
 def test_growth_and_exact_search_agree_for_all_but_a_few_networks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -63,6 +63,7 @@ def start_in(python: Path, recorder: "Recorder") -> str:
     return found[0]
 
 
+@pytest.mark.slow
 def test_worker_runs_in_another_environment_with_same_greedw(
     make_python: MakePython, recorder: "Recorder"
 ) -> None:
@@ -85,6 +86,7 @@ def test_environment_without_greedw_is_rejected_with_install_command(
     assert f": pip --python {python} install " in caught.value.hint
 
 
+@pytest.mark.slow
 def test_environment_with_different_greedw_is_rejected_with_both_versions(
     make_python: MakePython, recorder: "Recorder", tmp_path: Path
 ) -> None:
