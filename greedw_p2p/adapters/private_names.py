@@ -136,7 +136,15 @@ _REPLACES: Final = NameUse.REPLACES
 _package: Final = partial(NameOwner, OwnerKind.PACKAGE)
 _module: Final = partial(NameOwner, OwnerKind.MODULE)
 _class: Final = partial(NameOwner, OwnerKind.CLASS)
-_instance: Final = partial(NameOwner, OwnerKind.INSTANCE)
+
+
+def _instance(
+    package: str,
+    class_name: str,
+    create: Callable[[Any], object] | None = None,
+    has_names: Callable[[Any], bool] = lambda _: True,
+) -> NameOwner:
+    return NameOwner(OwnerKind.INSTANCE, package, class_name, create, has_names)
 
 
 def _rows(

@@ -154,7 +154,8 @@ class _OverlayPolicy(FilePolicy):
         is_move = function in {"os.rename", "os.replace"}
         if not (is_move or first.use is Use.REMOVE or function == "os.mkdir"):
             return super().call(proceed, *arguments)
-        if not all(entries := list(map(self._entry, arguments))):
+        entries = [self._entry(argument) for argument in arguments]
+        if not all(entries):
             return proceed(*arguments)
         if is_move:
             self.overlay.rename(entries[0], entries[1])

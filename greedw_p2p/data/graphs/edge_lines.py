@@ -6,7 +6,7 @@ Blank lines, lines without any content in their fields, and lines that begin wit
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import count, takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -115,7 +115,9 @@ class EdgeParser:
         self, rows: Sequence[tuple[bytes, ...]], first_line: int
     ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
         """Convert the pattern's groups, which have a row for each line."""
-        group = {name: itemgetter(index - 1) for name, index in self._pattern.groupindex.items()}
+        group: dict[str, Callable[[tuple[bytes, ...]], bytes]] = {
+            name: itemgetter(index - 1) for name, index in self._pattern.groupindex.items()
+        }
         edges = list(filter(group["source"], rows))
         nodes = [*map(group["source"], edges), *map(group["target"], edges)]
         if self._has_names:
@@ -275,7 +277,8 @@ def _decimals(
         wholes, _, fractions = np.strings.partition(mantissas, b".")
         powers = _integers(np.strings.lstrip(written, b"+-0"), 2).astype(np.int64)
         powers[np.strings.startswith(written, b"-")] *= -1
-        digits = np.strings.lstrip(np.strings.add(wholes, fractions), b"0")
+        joined: NDArray[np.bytes_] = np.strings.add(wholes, fractions)
+        digits = np.strings.lstrip(joined, b"0")
         yield part, digits[:-1], (powers - np.strings.str_len(fractions))[:-1]
 
 

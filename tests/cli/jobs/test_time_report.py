@@ -76,8 +76,10 @@ def test_queued_job_is_timed_without_its_wait_and_against_the_faster_machine():
     def has_ended() -> bool:
         if ledger.index not in seen:
             seen.add(ledger.index)
-            state = bool(ledger.entry.queue), ledger.job.spec.id == second
-            changes_us.setdefault(state, cluster.agenda.now_us)
+            if ledger.job.spec.id == second:
+                changes_us.setdefault("started", cluster.agenda.now_us)
+            elif any(one.spec.id == second for one in ledger.entry.queue):
+                changes_us.setdefault("queued", cluster.agenda.now_us)
             timer.on_commit(ledger.entry, ledger.view, cluster.agenda.now_us)
         return ledger.job.spec.id == second and ledger.running_job is None
 
@@ -86,6 +88,6 @@ def test_queued_job_is_timed_without_its_wait_and_against_the_faster_machine():
     assert (timing.best, len(timing.machines)) == (cluster.hosts[1].node_id, 2)
     assert timing.alone_seconds == pytest.approx(0.06 * (160 + 8 / 3), rel=0.02)
     assert timing.seconds == pytest.approx(6.3, abs=0.5)
-    queued_s = (changes_us[False, True] - changes_us[True, False]) / SECOND_US
+    queued_s = (changes_us["started"] - changes_us["queued"]) / SECOND_US
     assert timing.queued_seconds == pytest.approx(queued_s, abs=0.1)
     assert queued_s > 4, "the job has waited for most of the first one"
