@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count, takewhile
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -277,7 +277,7 @@ def _decimals(
         wholes, _, fractions = np.strings.partition(mantissas, b".")
         powers = _integers(np.strings.lstrip(written, b"+-0"), 2).astype(np.int64)
         powers[np.strings.startswith(written, b"-")] *= -1
-        joined: NDArray[np.bytes_] = np.strings.add(wholes, fractions)
+        joined = cast("NDArray[np.bytes_]", np.strings.add(wholes, fractions))
         digits = np.strings.lstrip(joined, b"0")
         yield part, digits[:-1], (powers - np.strings.str_len(fractions))[:-1]
 
