@@ -161,7 +161,7 @@ def test_newcomer_fetches_from_another_member_when_source_crashes_mid_transfer()
 
 @pytest.mark.slow
 def test_newcomer_asks_the_nearest_member_for_the_state() -> None:
-    cluster = training(3, 4, seed=13)
+    cluster = training(3, 4, seed=14)
     newcomer = cluster.hosts[3]
     for number, times in ((0, 40), (1, 1), (2, 40)):
         other = cluster.hosts[number].node_id

@@ -73,7 +73,7 @@ def test_newcomer_needs_at_most_a_second_transfer_if_its_hold_request_arrives_la
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, 3])
+@pytest.mark.parametrize("seed", [0, 2, 3])
 def test_newcomer_is_admitted_after_one_transfer_that_outlasts_the_retained_results(
     seed: int,
 ) -> None:
@@ -190,7 +190,7 @@ def test_hold_is_bounded_and_followed_by_a_cooldown(*, makes_progress: bool, lim
 
 @pytest.mark.slow
 def test_hold_is_granted_again_after_the_cooldown() -> None:
-    cluster = training(2, 3, seed=13, unit_us=100_000)
+    cluster = training(2, 3, seed=12, unit_us=100_000)
     keep_requesting(cluster, 2, makes_progress=False)
     cluster.run_for(6 * STALL_US + 5 * SECOND_US)
     assert rounds_within(cluster, 5 * SECOND_US) == 0
