@@ -34,8 +34,8 @@ affected:
 	$(PYTHON) -m tests.affected '$(SINCE)'
 
 # All tests. Each part takes less than 30 minutes on two cores, and `make -k` continues after a
-# failure. A missing browser or system program fails a test instead of skipping it.
-PARTS = part-quick part-scripts part-shell part-other
+# failure. A missing browser, SSH server or Slurm fails a test instead of skipping it.
+PARTS = part-quick part-scripts part-shell part-core part-other
 everything: $(PARTS)
 $(PARTS): export TESTS_NEED_BROWSER = 1
 $(PARTS): export TESTS_NEED_SYSTEM = 1
@@ -50,8 +50,12 @@ part-scripts:
 part-shell:
 	$(PYTHON) -m pytest -m slow tests/shell
 
+CORE_TESTS = $(addprefix tests/,links log node plan reduction simulation wire)
+part-core:
+	$(PYTHON) -m pytest -m slow $(CORE_TESTS)
+
 part-other:
-	$(PYTHON) -m pytest -m slow --ignore tests/scripts --ignore tests/shell
+	$(PYTHON) -m pytest -m slow $(addprefix --ignore ,tests/scripts tests/shell $(CORE_TESTS))
 
 # Tests of the code that must give equal results on every node. Run it with several values of
 # PYTHONHASHSEED.
