@@ -184,6 +184,11 @@ class Node:
         return is_running and self._submission.requested_job_state() is not None
 
     @property
+    def is_held(self) -> bool:
+        """Whether the leader starts no round, because a node is catching up."""
+        return self._admissions.holds.announced() is not None
+
+    @property
     def state_bytes(self) -> int:
         """The size of the newest job's state; 0 without a job."""
         return self._context.state_bytes
