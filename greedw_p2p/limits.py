@@ -136,8 +136,14 @@ QUEUE_LENGTH_MAX: Final = 16
 Every log entry repeats their specs, and every member stores their initial states.
 """
 
-ENTRIES_KEPT: Final = 8
-"""Number of recent committed entries that are kept for lagging peers."""
+ENTRIES_KEPT: Final = 256
+"""Largest number of recent committed entries, and of their results, that lagging peers can get."""
+
+RETAINED_RESULT_BYTES: Final = 256 * MIB
+"""Memory for the results of a job's recent rounds, unless three results are larger."""
+
+ENTRIES_PER_MESSAGE: Final = 8
+"""Number of entries in one reply to a lagging peer, so that the reply fits into a header."""
 
 HELD_MESSAGES_MAX: Final = 8
 """Maximum number of messages per peer that are buffered for later entries during catch-up."""
@@ -148,7 +154,7 @@ assert MEMBERS_MAX * MEMBERS_MAX <= MESSAGE_ITEMS_MAX
 assert (MEMBERS_MAX**2 + ENTRY_LINKS_MAX) * (
     LINK_CELL_BYTES_MAX + COUNTER_BYTES_MAX
 ) < CONTROL_HEADER_BYTES_MAX
-assert ENTRIES_KEPT * ENTRY_LINKS_MAX * LINK_CELL_BYTES_MAX < CONTROL_HEADER_BYTES_MAX // 2
+assert ENTRIES_PER_MESSAGE * ENTRY_LINKS_MAX * LINK_CELL_BYTES_MAX < CONTROL_HEADER_BYTES_MAX // 2
 
 SNAPSHOT_IN_MEMORY_BYTES_MAX: Final = 64 * MIB
 """Largest snapshot that is kept in memory. Larger ones are files in the state directory, so that a

@@ -235,6 +235,7 @@ class NodeRuntime:
         self._last_tick_us = monotonic_us()
         self._ticks = self._progress = 0
         self._active_peers: tuple[NodeId, ...] = ()
+        self._fetched, self._has_traffic = 0, False
         self._take_over(previous)
 
     def _take_over(self, previous: "NodeRuntime | None") -> None:
@@ -299,7 +300,8 @@ class NodeRuntime:
         self._active_peers = ()
         run_isolated("counting received traffic", self._update_progress)
         host = self.throttle.percent, self._live_progress(), self.ranks.runs, self.ranks.has_ranks
-        self.post(events.Ticked(lag_us, self._progress, self._active_peers, *host))
+        tick = events.Ticked(lag_us, self._progress, self._active_peers, *host, self._has_traffic)
+        self.post(tick)
 
     def _reserve_disk_space(self) -> None:
         job = None if self._node.ledger is None else self._node.ledger.job
@@ -321,9 +323,11 @@ class NodeRuntime:
 
     def _update_progress(self) -> None:
         """Update the progress counter and the peers that sent data since the last tick."""
-        bulk = (peer for plane in self._planes() for peer in plane.take_active_peers())
+        bulk = [peer for plane in self._planes() for peer in plane.take_active_peers()]
+        fetched_before, self._fetched = self._fetched, self.exchange.client.progress
+        self._has_traffic = bool(bulk) or self._fetched != fetched_before
         self._active_peers = tuple(sorted({*self.mesh.take_active_peers(), *bulk}))
-        counters = self.data_plane.progress, self._jobs.progress, self.exchange.client.progress
+        counters = self.data_plane.progress, self._jobs.progress, self._fetched
         self._progress = sum(counters)
 
     def _post_round_trips(self) -> None:

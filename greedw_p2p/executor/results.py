@@ -5,7 +5,7 @@ Rules:
 1. An accepted result is never overwritten until it is committed or another result is accepted,
    because this node has acknowledged that it holds these bytes. Neither is a result that the worker
    is applying.
-2. The newest committed results are kept for lagging peers, as far as space allows. A large job has
+2. The newest committed results are kept for lagging peers (``retained_results``). A large job has
    only ``RESULTS_MIN`` regions. A region costs memory only once it is written, so such a job reuses
    the region of an older committed result before an unused one. Rounds without failures then use
    two regions.
@@ -17,13 +17,9 @@ Rules:
 """
 
 from dataclasses import dataclass
-from typing import Final
 
 from greedw_p2p.ids import ContentDigest
-
-RESULTS_MIN: Final = 3
-"""Minimum number of result regions: for the incoming, the accepted and the newest committed result.
-"""
+from greedw_p2p.plan.costs.retention import RESULTS_MIN
 
 
 @dataclass(slots=True)

@@ -29,7 +29,7 @@ class Source(IntEnum):
     PROBE = 1
     """Dedicated probes."""
     TRAFFIC = 2
-    """Transfers whose bottleneck was this link, or this node's capacity."""
+    """A link check after slow traffic: the bottleneck was this link, or this node's capacity."""
     AT_LEAST = 3
     """Transfers with another bottleneck: a lower bound of the bandwidth."""
 

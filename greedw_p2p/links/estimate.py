@@ -8,9 +8,9 @@ burst that a traffic shaper passed at full speed, so its sample is provisional a
 samples from larger probes. Of the first ``PROBES_OF_LAST_SIZE`` samples of one size the fastest is
 used, because a stall can make any single one too slow.
 
-The bandwidth of round traffic is only a lower bound, because the sender may have waited for its own
-children. If the link is identified as the bottleneck (``links.attribution``), that bandwidth
-becomes the estimate until the next probe.
+Round traffic only raises an estimate, because a flow may wait for the computation or share its
+link. So do the scheduled probes during training, once a link's first probes have finished. Only a
+link check (``node.peers.link_checks``) then lowers an estimate.
 
 A node publishes its total upload and download capacity in a cell about itself.
 """
@@ -20,15 +20,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from greedw_p2p.ids import Incarnation, NodeId
-from greedw_p2p.links.capacity import (
-    CONFIRMATION_WINDOWS,
-    FASTEST_LIMIT_CODES,
-    Capacity,
-    code_to_publish,
-)
+from greedw_p2p.links.capacity import Capacity, code_to_publish
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
 from greedw_p2p.links.fractional_codes import (
-    NEAR_CODES,
     NOISE_CODES,
     codes_between,
     latency_codes,
@@ -36,7 +30,6 @@ from greedw_p2p.links.fractional_codes import (
 )
 from greedw_p2p.links.probe import PROBE_BYTES_MAX, PROBES_OF_LAST_SIZE, TRUSTED_US
 from greedw_p2p.links.table import LinkTable
-from greedw_p2p.links.traffic_summary import BandwidthLevel
 
 RTT_WINDOW_US: Final = 30_000_000
 """Window of the minimum round-trip time filter.
@@ -116,12 +109,17 @@ class _BandwidthEstimate:
     trusted: bool
     samples: int = 1
     outlier_side: int = 0
-    limited_windows: int = 0
     source: Source = Source.PROBE
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the link's first probes have finished."""
+        is_long = self.trusted or self.nbytes >= PROBE_BYTES_MAX // 2
+        return self.source is Source.TRAFFIC or (is_long and self.samples >= PROBES_OF_LAST_SIZE)
 
     def add(self, codes: float, nbytes: int, *, trusted: bool) -> None:
         if self.source is Source.TRAFFIC and not trusted and nbytes < PROBE_BYTES_MAX // 2:
-            return  # a burst does not override a whole attempt's measurement
+            return  # a burst does not override a link check
         self.source = Source.PROBE
         if nbytes > self.nbytes and not self.trusted:
             self.codes, self.nbytes, self.trusted, self.samples = codes, nbytes, trusted, 1
@@ -138,30 +136,6 @@ class _BandwidthEstimate:
         """Record a lower bound of the link's bandwidth."""
         if codes < self.codes - NOISE_CODES:
             self.codes, self.outlier_side, self.source = codes, 0, Source.AT_LEAST
-        if codes < self.codes + NEAR_CODES:
-            self.limited_windows = 0
-
-    def record_limit(self, level: BandwidthLevel) -> None:
-        """Record a bandwidth at which the link was the bottleneck.
-
-        A much lower value is accepted only once enough windows support it.
-        """
-        if level.codes < FASTEST_LIMIT_CODES:
-            self.record_lower_bound(level.codes)
-            return
-        self.limited_windows += level.windows
-        if abs(level.codes - self.codes) <= NEAR_CODES:
-            self.codes += SMOOTHING * (level.codes - self.codes)
-            self.limited_windows = 0
-        elif level.codes < self.codes:
-            self.record_lower_bound(level.codes)
-        elif self.limited_windows >= CONFIRMATION_WINDOWS:
-            # Zero the sample size, so that any probe replaces this estimate.
-            self.codes, self.nbytes, self.trusted, self.samples = level.codes, 0, False, 1
-            self.limited_windows = 0
-        else:
-            return
-        self.source = Source.TRAFFIC
 
     def _smooth(self, codes: float, weight: float) -> None:
         deviation = codes - self.codes
@@ -245,12 +219,16 @@ class LinkEstimator:
         else:
             link.bandwidth.record_lower_bound(codes)
 
-    def record_limit(self, peer: NodeId, level: BandwidthLevel) -> None:
-        """Record the bandwidth of a flow from ``peer`` whose bottleneck was the link."""
-        self.record_lower_bound(peer, level.codes)
-        rate = self._links[peer].bandwidth
-        assert rate is not None
-        rate.record_limit(level)
+    def record_limit(self, peer: NodeId, codes: float) -> None:
+        """Record the bandwidth at which probes have found the link to be the bottleneck."""
+        # Zero the sample size, so that a probe on an idle network replaces this estimate.
+        limit = _BandwidthEstimate(codes, 0, trusted=False, source=Source.TRAFFIC)
+        self._links.setdefault(peer, _LinkState()).bandwidth = limit
+
+    def is_settled(self, peer: NodeId) -> bool:
+        """Return whether the first probes of the link from ``peer`` have finished."""
+        link = self._links.get(peer)
+        return link is not None and link.bandwidth is not None and link.bandwidth.is_settled
 
     def pair_codes(self, peer: NodeId) -> float | None:
         """Return the estimated cost code of the link from ``peer``, or None if unknown."""

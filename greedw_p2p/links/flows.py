@@ -4,8 +4,8 @@ Each connection's kernel counters are read about every 20 ms while an attempt ru
 would be distorted by the bursts that traffic shapers and switches allow (measured: 2 to 8 %).
 
 A flow is *network-limited* in a window if it had data in flight nearly all the time, was not
-blocked by the TCP receive window, and had more data queued. Any other flow may have waited for the
-sender's own children, so its bandwidth is only a lower bound for everything on its path.
+blocked by the TCP receive window, and had more data queued. Only such a flow can justify a link
+check (``links.slow_flows``); any other may have waited for the sender's own children.
 """
 
 from collections.abc import Iterable

@@ -120,9 +120,9 @@ class Probe:
 class CapacityChecks:
     """The capacity checks that a node requests from the probe schedule.
 
-    ``sender`` requests a check of this node's upload capacity. ``avoid`` lists the peers whose
-    traffic established the limit, so probing them would add no information. ``is_throttled`` is
-    whether rounds are running, in which case other probes are throttled.
+    ``sender`` requests a check of this node's upload capacity. ``avoid`` lists the receivers of
+    its round traffic, whose links that traffic tests already. ``is_throttled`` is whether rounds
+    are running, in which case other probes are throttled.
     """
 
     sender: bool = False
@@ -279,11 +279,12 @@ class ProbeSchedule:
             self._download_checks[peer] = node_cell.version, now_us
         return self._send(peer, table, now_us, is_check_of_sender=peer in check_targets)
 
-    def probe_now(self, peer: NodeId, table: LinkTable, now_us: int) -> Probe | None:
-        """Return an unscheduled probe of ``peer``, or None within ``PAIR_INTERVAL_US``."""
-        if not self._is_interval_over(peer, now_us):
-            return None
-        return self._send(peer, table, now_us, is_check_of_sender=False)
+    def probe_now(self, peer: NodeId) -> Probe:
+        """Return a probe of the usual size for a link check. It does not affect the schedule."""
+        history = self._histories.get(peer)
+        nbytes = PROBE_BYTES_FIRST if history is None else history.nbytes
+        self._probe_count += 1
+        return Probe(peer, self._probe_count, nbytes // PIECE_BYTES, PIECE_BYTES)
 
     def is_provisional(self, peer: NodeId, table: LinkTable, now_us: int) -> bool:
         """Return whether a peer's initial probes, or their last result, are still pending.
@@ -301,8 +302,8 @@ class ProbeSchedule:
     def record_too_short(self, peer: NodeId) -> None:
         """Record that the last probe was too short to be trusted, so that the next is larger.
 
-        The receiver may publish nothing about that probe if round traffic has already established
-        the limit of either end.
+        The receiver may publish nothing about that probe if a link check has established the limit
+        of either end.
         """
         history = self._histories.get(peer)
         if history is not None:

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Iterator
+from itertools import islice
 
 from greedw_p2p.config import Config
 from greedw_p2p.description.kinds import RESERVATION
@@ -16,12 +17,13 @@ from greedw_p2p.ids import (
     LineageId,
     StateDigest,
 )
-from greedw_p2p.limits import ENTRIES_KEPT
+from greedw_p2p.limits import ENTRIES_KEPT, ENTRIES_PER_MESSAGE
 from greedw_p2p.log.audit import AuditTrail, trail_after
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, unwitnessed_after
 from greedw_p2p.log.job_queue import QueuedJob, without_job
 from greedw_p2p.log.workload import remaining_work, workload_after
+from greedw_p2p.plan.costs.retention import reachable_lag
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.view import View, ViewDelta, Workload
@@ -168,11 +170,20 @@ class Ledger:
         self._recent.clear()
         self._recent.append(entry)
 
+    @property
+    def reachable_lag(self) -> int:
+        """The largest lag, in entries, for which the members retain the newest job's results."""
+        if self.job is None:
+            return reachable_lag(0, 0)
+        return reachable_lag(self.job.spec.gradient_bytes, self.job.spec.state_bytes)
+
     def after(self, index: EntryIndex) -> tuple[Entry, ...]:
-        """Return the committed entries after ``index``; empty unless all of them are retained."""
-        kept = tuple(entry for entry in self._recent if entry.index > index)
-        complete = bool(kept) and kept[0].index == index + 1
-        return kept if complete else ()
+        """Return the next few entries after ``index``; empty if a peer could not follow them."""
+        lag = self.index - index
+        if not 0 < lag <= min(len(self._recent), self.reachable_lag):
+            return ()
+        first = len(self._recent) - lag
+        return tuple(islice(self._recent, first, first + ENTRIES_PER_MESSAGE))
 
     def _record_job_change(self, entry: Entry) -> None:
         """Track job changes, and add the jobs that ``entry`` replaces or drops to the history."""

@@ -111,6 +111,12 @@ class Heartbeat(Record, frozen=True):
     disk_shortage: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     """The members for whose disk space the sender, as the leader, is waiting."""
 
+    checks_links: bool = False
+    """Whether the sender requests a pause for a link check (``node.peers.link_checks``)."""
+
+    is_quiet: bool = False
+    """Whether the sender knows of such a request, and its links are idle."""
+
 
 def spacing_ticks(peers: int) -> int:
     """Return the number of ticks between two heartbeats to the same peer."""

@@ -109,6 +109,15 @@ class Context:
     held_for: NodeId | None = None
     """A node that this node, as the leader, is waiting for with no attempt running."""
 
+    checks_links: bool = False
+    """Whether this node requests a pause for a link check."""
+
+    is_paused_for_check: bool = False
+    """Whether this node or a reachable peer requests such a pause."""
+
+    is_quiet: bool = False
+    """Whether this node's links are idle during such a pause."""
+
     storage: StorageReport | None = None
     """This node's disk space for a script's kept states, as last reported by the runtime."""
 
@@ -313,6 +322,15 @@ class Context:
             return self.disk_shortage
         peer = self.peers.get(leader) if self.peers.is_reachable(leader) else None
         return () if peer is None or peer.heartbeat is None else peer.heartbeat.disk_shortage
+
+    @property
+    def is_leader_paused_for_check(self) -> bool:
+        """Whether the leader starts no attempt because of a link check, according to the leader."""
+        leader = self.leader
+        if leader is None or leader == self.id:
+            return self.is_paused_for_check
+        peer = self.peers.get(leader) if self.peers.is_reachable(leader) else None
+        return peer is not None and peer.heartbeat is not None and peer.heartbeat.is_quiet
 
     @property
     def takeover_candidates(self) -> tuple[MemberId, ...]:

@@ -28,11 +28,12 @@ from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Boot, Context
 from greedw_p2p.node.effects import Effect, Severity, WriteCheckpoint
 from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataWaitEnded
+from greedw_p2p.node.open_entry import Attempt
 from greedw_p2p.node.outbox import Outbox
 from greedw_p2p.node.peers.connections import PeerConnections
 from greedw_p2p.node.peers.departure import Departure, phase_of
 from greedw_p2p.node.peers.evictions import Evictions
-from greedw_p2p.node.peers.link_monitor import LinkMonitor
+from greedw_p2p.node.peers.link_monitor import LinkLoad, LinkMonitor
 from greedw_p2p.node.peers.probing import PeerProber
 from greedw_p2p.node.peers.reachability import dials_only, peers_reaching
 from greedw_p2p.node.peers.tie_breaker import TieBreaker
@@ -109,7 +110,8 @@ class Node:
             follows_upgrade=boot.follows_upgrade,
             now_us=now_us,
         )
-        self._link_monitor, self._has_ranks = LinkMonitor(self._context), False
+        self._link_monitor = LinkMonitor(self._context)
+        self._has_ranks = self._has_traffic = False
         self._submission = JobSubmission(
             self._context, self._is_saving, self._link_monitor.has_provisional_links
         )
@@ -240,6 +242,7 @@ class Node:
         return msgspec.structs.replace(
             facts,
             has_new_links=self._link_monitor.has_provisional_links(),
+            checks_links=self._context.is_paused_for_check,
             progress=self._submission.describe_progress(facts.turn) if facts.turn else "",
         )
 
@@ -284,6 +287,7 @@ class Node:
             while (message := self._context.out.pop_loopback()) is not None:
                 self._on_message(self._context.id, message)
             self._catch_up.advance()
+            self._advance_link_checks()
             if (waiting := self._takeover.pop_deferred()) is not None:
                 self._prepare(*waiting)
             self._recovery.advance()
@@ -293,6 +297,14 @@ class Node:
             if not self._context.out.has_loopback:
                 return
 
+    def _advance_link_checks(self) -> None:
+        attempt = self._round
+        is_in_round = attempt is not None and not attempt.finished and not attempt.failure
+        checks = self._link_monitor.checks
+        if checks.advance(is_in_round=is_in_round, has_traffic=self._has_traffic):
+            self._connections.publish_measurements()
+            self._connections.send_heartbeats()
+
     def _dispatch(self, event: events.Event) -> None:
         match event:
             case events.MessageReceived(sender, lineage, message):
@@ -300,7 +312,7 @@ class Node:
             case events.Ticked(lag_us, progress, active_peers, allowed_percent, live):
                 self._context.live = live
                 self._context.progress, self._context.allowed_percent = progress, allowed_percent
-                self._has_ranks = event.has_ranks
+                self._has_ranks, self._has_traffic = event.has_ranks, event.has_traffic
                 self._prober.tick(lag_us, active_peers)
                 keep_reservations(self._context, event.rank_runs)
                 self._tick()
@@ -444,10 +456,21 @@ class Node:
         self._health.tick()
 
     @property
-    def _is_network_idle(self) -> bool:
-        """Whether the network is idle, because neither a round nor ranks use it."""
+    def _round(self) -> Attempt | None:
         attempt = None if self._voting.open is None else self._voting.open.attempt
-        return not self._has_ranks and (attempt is None or attempt.kind is not EntryKind.ROUND)
+        return attempt if attempt is not None and attempt.kind is EntryKind.ROUND else None
+
+    @property
+    def _is_network_idle(self) -> bool:
+        """Whether neither a round nor ranks use this node's links."""
+        return not self._has_ranks and self._round is None
+
+    @property
+    def _link_load(self) -> LinkLoad:
+        if not self._is_network_idle:
+            return LinkLoad.BUSY
+        has_job = self.ledger is not None and self.ledger.running_job is not None
+        return LinkLoad.UNKNOWN if has_job or self._has_traffic else LinkLoad.IDLE
 
     def _connected(self, member: Member) -> None:
         context = self._context
@@ -518,14 +541,8 @@ class Node:
                 self._prober.on_gossip_updates(message.updates)
             case m.ProbeChunk():
                 self._link_monitor.on_probe(sender, message)
-            case (
-                m.ProbeTiming()
-                | m.ProbeResult()
-                | m.ProbeRequest()
-                | m.FlowLimited()
-                | m.FlowAttributed()
-            ):
-                self._link_monitor.on_message(sender, message, quiet=self._is_network_idle)
+            case m.ProbeTiming() | m.ProbeResult() | m.ProbeRequest() | m.PathSlow():
+                self._link_monitor.on_message(sender, message, self._link_load)
                 self._connections.publish_measurements()
             case m.CatchUp():
                 self._message_filter.on_catch_up(sender, message)

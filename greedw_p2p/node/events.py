@@ -49,6 +49,9 @@ class Ticked(msgspec.Struct, frozen=True):
     has_ranks: bool = False
     """This node's own runs with ranks, and whether the ranks of any run use its links."""
 
+    has_traffic: bool = False
+    """Whether bulk data or content has arrived since the previous tick."""
+
 
 class PeerConnected(msgspec.Struct, frozen=True):
     """A control connection to ``member`` has completed its handshake."""
@@ -129,12 +132,10 @@ class AttemptAborted(msgspec.Struct, frozen=True):
 class TrafficSeen(msgspec.Struct, frozen=True):
     """Traffic on this node's bulk connections during an attempt, or part of a long one.
 
-    If ``is_lower_bound`` is set, the windows cannot show a bottleneck. They span several short
-    attempts and the pauses between them, or one short sum of ranks.
+    The windows may also span several short attempts, and the pauses between them.
     """
 
     windows: tuple[Window, ...]
-    is_lower_bound: bool = False
 
 
 class RoundTripsSeen(msgspec.Struct, frozen=True):

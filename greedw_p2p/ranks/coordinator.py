@@ -9,6 +9,7 @@ Rules:
 3. A silent node is awaited. The run continues without a dead one if ``ranks_min`` allows it, or
    else restarts if ``restarts_max`` allows it, or else fails.
 4. A node whose ranks have finished is needed until all others have the last result.
+5. A link check needs an idle network. It starts a generation, which stays paused until it ends.
 """
 
 from collections.abc import Collection, Sequence
@@ -104,6 +105,10 @@ class Coordinator:
             return
         if not self._orders.placement:
             self._start_if_ready()
+        elif self._orders.is_paused:
+            self._resume_if_ready()
+        elif facts.checks_links:
+            self._new_generation()
         elif not self._retry() and self._ticks % _REVIEW_TICKS == 0:
             self._review()
         if self._ticks % TICKS_PER_S == 0:
@@ -166,7 +171,12 @@ class Coordinator:
             self.end(failure)
         elif sum(s.has_finished for s in states) == len(orders.placement) - len(orders.lost):
             self.end(_NO_SUMS if len(orders.placement) > 1 and not states[0].requests else None)
-        elif orders.is_paused and all(r.generation == orders.generation for r in reports.values()):
+        elif orders.is_paused:
+            self._resume_if_ready()
+
+    def _resume_if_ready(self) -> None:
+        generations = {report.generation for report in self._reports.values()}
+        if generations == {self._orders.generation} and not self._facts.checks_links:
             self._change(is_paused=False, repair=self._repair())
 
     def _repair(self) -> Repair | None:

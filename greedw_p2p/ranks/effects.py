@@ -18,6 +18,7 @@ class ClusterFacts(msgspec.Struct, frozen=True):
         turn: the running job, or else the head of the queue; None without a quorum.
         has_new_links: whether the first measurements of a link are in progress.
         progress: the data transfers and installations for ``turn``, if any.
+        checks_links: whether a node needs a pause of the sums for a link check.
     """
 
     members: Mapping[NodeId, str]
@@ -25,6 +26,7 @@ class ClusterFacts(msgspec.Struct, frozen=True):
     links: RankLinks = RankLinks()
     has_new_links: bool = False
     progress: str = ""
+    checks_links: bool = False
 
 
 class SendToNode(msgspec.Struct, frozen=True):

@@ -78,8 +78,6 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.AttemptFailureReport: 34,
     messages.GetSnapshot: 35,
     messages.SnapshotOffer: 36,
-    messages.FlowLimited: 37,
-    messages.FlowAttributed: 38,
     messages.ProbeResult: 39,
     messages.Propose: 40,
     messages.PrepareJob: 42,
@@ -121,6 +119,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.HistoryUpdate: 101,
     messages.StopScript: 102,
     messages.RankMessage: 103,
+    messages.PathSlow: 104,
 }
 """The wire number of each message type.
 

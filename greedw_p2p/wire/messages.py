@@ -41,8 +41,7 @@ from greedw_p2p.limits import (
     NAME_CHARS_MAX,
     STRIPES_MAX,
 )
-from greedw_p2p.links.attribution import FlowBottleneck
-from greedw_p2p.links.cell import LinkCell
+from greedw_p2p.links.cell import COST_CODE_MAX, LinkCell
 from greedw_p2p.links.probe import ELAPSED_US_MAX, ProbeConfidence
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import Ancestors, DurableState, Succession
@@ -326,31 +325,16 @@ class ProbeResult(Record, frozen=True):
 
 
 class ProbeRequest(Record, frozen=True):
-    """Request for a probe toward the sender, which suspects that its download capacity dropped."""
+    """Request for a probe toward the sender, which checks whether its downlink has slowed down."""
 
 
-class FlowLimited(Record, frozen=True):
-    """Report that the flow from the sender to the receiver was network-limited in an attempt.
+class PathSlow(Record, frozen=True):
+    """Notice that a link check has measured ``cost`` on the path to the receiver.
 
-    A typical window carried ``nbytes`` in ``elapsed_us``, and ``windows`` windows were
-    network-limited. ``is_sender_limited`` is whether the sender considers its own upload capacity
-    the bottleneck. ``has_single_neighbor`` is whether the receiver was its only neighbor in the
-    attempt. ``number`` is the sender's sequence number, which the response echoes.
+    The sender's uplink is not the cause, so the receiver checks its downlink.
     """
 
-    number: Counter
-    nbytes: Counter
-    elapsed_us: ElapsedUs
-    windows: Annotated[int, msgspec.Meta(ge=1, lt=65_536)]
-    is_sender_limited: bool
-    has_single_neighbor: bool
-
-
-class FlowAttributed(Record, frozen=True):
-    """Response to ``FlowLimited``: the bottleneck, as far as the receiver can determine it."""
-
-    number: Counter
-    bottleneck: FlowBottleneck
+    cost: Annotated[int, msgspec.Meta(ge=0, le=COST_CODE_MAX)]
 
 
 class DialBackRequest(Record, frozen=True):
@@ -954,8 +938,7 @@ ControlMessage = (
     | ProbeTiming
     | ProbeResult
     | ProbeRequest
-    | FlowLimited
-    | FlowAttributed
+    | PathSlow
     | Ping
     | Pong
     | IndirectPing

@@ -18,7 +18,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.limits import (
     CONTROL_HEADER_BYTES_MAX,
-    ENTRIES_KEPT,
+    ENTRIES_PER_MESSAGE,
     ENTRY_LINKS_MAX,
     MEMBERS_MAX,
     NAME_CHARS_MAX,
@@ -139,7 +139,7 @@ def largest() -> list[ControlMessage]:
     durable = DurableState(LINEAGE, EntryIndex(COUNT), CONFIG, accepted, BALLOT, queue=QUEUE)
     return [
         Entries((entry,), view),
-        Entries((entry,) * ENTRIES_KEPT, None),
+        Entries((entry,) * ENTRIES_PER_MESSAGE, None),
         SnapshotOffer(checkpoint),
         RecoveryPromise(BALLOT, durable, checkpoint),
         RecoveryAccept(BALLOT, Succession(LINEAGE, checkpoint, forced=False)),

@@ -92,6 +92,8 @@ _FORMATS: Final = {
     "replica diverged": "the replica on this machine diverged: {reason}",
     "replica rounded differently": "this machine's optimizer rounds differently: {reason}",
     "replicas differ": "the replica on {peer} differs at entry {entry}",
+    "links checked": "checked the link with {peer}: {reason}",
+    "mode changed": "the job continues {mode}",
     "result not fetched": "could not fetch the result of entry {entry} from {peer}: {reason}",
     "round passed over": "{reason}",
     "speed not plausible": (
@@ -147,7 +149,9 @@ DETAIL_EVENTS: Final = frozenset(
         "entry taken over",
         "invitation redeemed",
         "leader changed",
+        "links checked",
         "members left out",
+        "mode changed",
         "node started",
         "peer connected",
         "result not fetched",

@@ -132,7 +132,7 @@ class TrafficSampler:
     def _read_series(self) -> None:
         windows = self._series.read(map(_reading, self._flows()), monotonic_us())
         if windows:
-            self._on_traffic(TrafficSeen(windows, is_lower_bound=True))
+            self._on_traffic(TrafficSeen(windows))
 
     def _read(self, flow: Flow) -> ConnectionReading:
         """Read a flow. Skip the system call for an idle flow; with many stripes, most are."""

@@ -37,18 +37,11 @@ from greedw_daemon.system import proc_files, system_calls
 from greedw_daemon.system.cgroup_limits import free_bytes
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, JobLayout
-from greedw_p2p.limits import ENTRIES_KEPT, MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
+from greedw_p2p.limits import MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
+from greedw_p2p.plan.costs.retention import retained_results
 
 REGION_ALIGNMENT: Final = mmap.PAGESIZE
 """Bytes; regions never share a page or a cache line, and kernels may rely on 64-byte alignment."""
-
-RESULTS_MIN: Final = 3
-"""Minimum number of result regions: the incoming result, the accepted result, and the newest
-committed result."""
-
-RESULTS_MAX: Final = ENTRIES_KEPT
-RESULTS_BYTES: Final = 256 * MIB
-"""Memory budget for keeping more than ``RESULTS_MIN`` results, for peers that catch up."""
 
 PREFAULTED_VECTOR_BYTES_MAX: Final = 16 * MIB
 """Size of a gradient up to which the memory is prefaulted, whatever the size of the state."""
@@ -74,7 +67,7 @@ class Regions:
 
 def result_count(layout: JobLayout) -> int:
     """Return the number of result regions."""
-    return min(RESULTS_MAX, max(RESULTS_MIN, RESULTS_BYTES // max(layout.gradient.nbytes, 1)))
+    return retained_results(layout.gradient.nbytes, layout.state_bytes)
 
 
 def is_large(layout: JobLayout) -> bool:

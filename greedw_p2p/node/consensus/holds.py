@@ -1,7 +1,8 @@
-"""Holds: the leader starts no attempt while a node fetches the running job's state.
+"""Holds: the leader starts no attempt while a node catches up with the running job.
 
 A node cannot catch up with rounds whose results expire during its state transfer. It therefore
-requests a hold in its heartbeats (``StateCatchUp``). Rules:
+requests a hold in its heartbeats (``StateCatchUp``), and so does a member that fetches missed
+results too slowly. Rules:
 
 1. The attempt in progress finishes, and config entries continue. The hold lasts until the node is a
    capable member with the newest entry, withdraws its request, leaves, or becomes unreachable.
@@ -10,8 +11,9 @@ requests a hold in its heartbeats (``StateCatchUp``). Rules:
    ``hold_limit_us``, after ``STALL_US`` without progress, or after more than ``SEGMENTS_ENDED_MAX``
    shortened segments. The node's requests are then ignored during a cooldown, so it cannot stall
    the job.
-3. There is no hold for a transfer that would outlast the job, and no hold lasts longer than the
-   job's remaining rounds would. The node then gets the final state instead.
+3. A hold must shorten the job: neither its predicted nor its actual duration may exceed the time
+   that the node's share would save in the remaining rounds. Otherwise the node gets the final state
+   instead. A solo trainer continues during a hold, which only must not outlast the job.
 4. The leader announces a hold in its heartbeats. The other members may not reach the node, and
    would otherwise replace a leader that seems stalled.
 """
@@ -30,7 +32,7 @@ from greedw_p2p.membership.heartbeat import Heartbeat
 from greedw_p2p.node.context import Context
 from greedw_p2p.plan.costs.snapshots import slow_disk_us, slow_link_us
 from greedw_p2p.plan.mode import solo_times
-from greedw_p2p.plan.shares.allocation import compute_ns
+from greedw_p2p.plan.shares.allocation import compute_ns, timings_of
 
 LIMIT_US_MIN: Final = 60_000_000
 
@@ -57,8 +59,9 @@ def hold_limit_us(spec: JobSpec) -> int:
 class _Budget:
     """The accumulated cost of one node's holds."""
 
-    transfer_us: int
-    """The predicted duration of the node's state transfer; 0 if its links are not measured."""
+    transfer_us: int = 0
+    """The predicted duration of the node's transfers; 0 if its links are not measured."""
+
 
     requested_us: int = 0
     progress: tuple[int, int, bool] = (0, 0, False)
@@ -93,8 +96,12 @@ class Holds:
             self._job, self._budgets = job.spec.id, {}
         budget = self._budgets.get(sender.node)
         if budget is None:
-            budget = self._budgets[sender.node] = _Budget(self._transfer_us(sender.node, job.spec))
+            budget = self._budgets[sender.node] = _Budget()
             self._remaining_us = self._predict_remaining_us(ledger, job)
+        has_state = heartbeat.capable or bool(heartbeat.state)
+        missed_bytes = max(ledger.index - heartbeat.committed, 0) * job.spec.gradient_bytes
+        nbytes = missed_bytes if has_state else job.spec.state_bytes
+        budget.transfer_us = self._transfer_us(sender.node, nbytes)
         budget.requested_us = context.now_us
         progress = heartbeat.progress, heartbeat.committed, heartbeat.capable
         if progress != budget.progress:
@@ -157,6 +164,9 @@ class Holds:
             return ""
         if node == context.me.node:
             return ""  # the announcement may be stale, and the catch-up has its own status
+        peer = context.peers.find(node)
+        if peer is not None and peer.heartbeat is not None and peer.heartbeat.capable:
+            return f"rounds wait until {context.name_of(node)} has caught up"
         return f"rounds wait until {context.name_of(node)} has fetched the job's state"
 
     def _waits_for(self, node: NodeId, budget: _Budget) -> bool:
@@ -169,11 +179,24 @@ class Holds:
             return False
         if heartbeat.leaving:  # it will not be admitted, or is about to be removed
             return False
-        remaining_us = self._remaining_us
-        if remaining_us is not None and max(budget.transfer_us, budget.waited_us) > remaining_us:
+        gain_us = self._gain_us(node, ledger)
+        if gain_us is not None and max(budget.transfer_us, budget.waited_us) > gain_us:
             return False
         is_up_to_date = heartbeat.capable and heartbeat.committed >= ledger.index
         return not is_up_to_date or peer.member.id not in ledger.config
+
+    def _gain_us(self, node: NodeId, ledger: Ledger) -> int | None:
+        """Return the time that a node would save in the rest of the job; None if it is unknown.
+
+        The node saves its part of the total throughput. An unmeasured node counts as a typical one.
+        """
+        view, remaining_us = ledger.view, self._remaining_us
+        if remaining_us is None or view.solo_trainer is not None:
+            return remaining_us
+        absent = {node, *view.standby, *view.workload.excluded_nodes}
+        nodes = [node, *(member for member in view.members if member not in absent)]
+        rates = [1 / unit_ns if unit_ns else 0.0 for _, unit_ns in timings_of(nodes, view.speeds)]
+        return int(remaining_us * rates[0] / sum(rates))
 
     def _update_cooldown(self, budget: _Budget, spec: JobSpec) -> bool:
         """Start the cooldown of a budget that is used up; return whether the budget has expired."""
@@ -189,11 +212,11 @@ class Holds:
             budget.cooldown_until_us = now_us + cooldown_us
         return now_us >= budget.requested_us + cooldown_us
 
-    def _transfer_us(self, node: NodeId, spec: JobSpec) -> int:
-        """Return the duration of a state transfer over a node's fastest measured link, or 0."""
+    def _transfer_us(self, node: NodeId, nbytes: int) -> int:
+        """Return the duration of a transfer over a node's fastest measured link, or 0."""
         cells = self._context.links.written_by(node)
         costs = (cost_ns_per_mib(cell.cost) for cell in cells if cell.cost != CODE_UNKNOWN)
-        return min(costs, default=0) * spec.state_bytes // MIB // 1_000
+        return min(costs, default=0) * nbytes // MIB // 1_000
 
     def _predict_remaining_us(self, ledger: Ledger, job: JobState) -> int | None:
         view, spec = ledger.view, job.spec

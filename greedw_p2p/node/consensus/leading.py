@@ -19,9 +19,9 @@ Rules:
    itself before it starts a segment.
 6. Suspected peers are not sent every entry: a resumed machine would find thousands of stale
    messages in its sockets. They learn the commit index from heartbeats.
-7. No attempt starts during a hold for a node that is catching up (``Holds``), or while the members
-   lack disk space for a script's next kept state (``Backpressure``). A coordinated restart then
-   reaches its entry through empty entries.
+7. No attempt starts during a hold for a node that is catching up (``Holds``), during a link
+   check (``LinkChecks``), or while the members lack disk space for a script's next kept state
+   (``Backpressure``). A coordinated restart then reaches its entry through empty entries.
 8. If a script may have read an uncommitted state, its solo trainer commits one more segment before
    it stops the job, unless that segment would have to wait.
 """
@@ -151,7 +151,8 @@ class Leading:
             if self._context.now_us >= leader_state.retry_us:
                 self._replace(entry, after_failure=True)
         elif proposer.can_lead() and entry.acceptor.promised is None:
-            if self._has_work(is_held=bool(self._holds.awaited())):
+            is_held = self._context.is_paused_for_check or bool(self._holds.awaited())
+            if self._has_work(is_held=is_held):
                 proposer.start_leading()
                 self._run_plan(entry)
         elif self._takeover.should_start_ballot(entry):
@@ -161,7 +162,7 @@ class Leading:
         """Advance the takeover timers, and retransmit to members that have not replied."""
         self._reachability.tick()
         entry = self._voting.open
-        is_held = self._holds.announced() is not None
+        is_held = self._holds.announced() is not None or self._context.is_leader_paused_for_check
         lacks_space = bool(self._context.announced_disk_shortage)
         is_paused = lacks_space and self._context.restart_after is None
         has_no_work = self._takeover.is_idle and (

@@ -14,12 +14,11 @@ Rules for a message about entry i at a node that has committed entry c; the firs
    node stops.
 """
 
-from collections import deque
 from collections.abc import Callable
 
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.ids import EntryId, EntryIndex, MemberId
-from greedw_p2p.limits import ENTRIES_KEPT, HELD_MESSAGES_MAX, MEMBERS_MAX
+from greedw_p2p.limits import ENTRIES_PER_MESSAGE, HELD_MESSAGES_MAX, MEMBERS_MAX
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Context
@@ -50,9 +49,12 @@ class MessageFilter:
         self._context = context
         self._voting = voting
         self._deliver = deliver
-        self._buffered: dict[MemberId, deque[InstanceMessage]] = {}
+        self._buffered: dict[MemberId, list[InstanceMessage]] = {}
         self._declined_skips = (-1, 0)
         """The newest local entry's index, and the number of refusals to skip ahead from it."""
+
+        self._last_received: tuple[MemberId, EntryIndex] | None = None
+        """The sender and the last index of the newest full ``Entries``, which more may follow."""
 
     def on_message(
         self, sender: MemberId, message: InstanceMessage, *, request_missing: bool = True
@@ -85,6 +87,10 @@ class MessageFilter:
         for sender in sorted(buffered):
             for message in buffered[sender]:
                 self.on_message(sender, message, request_missing=False)
+        ledger, received = self._context.ledger, self._last_received
+        if ledger is not None and received is not None and ledger.index >= received[1]:
+            self._last_received = None
+            self._context.out.send(received[0], m.CatchUp(ledger.index, newest_only=False))
 
     def discard_buffered(self, sender: MemberId | None = None) -> None:
         """Discard a disconnected peer's buffered messages, or all of them on a lineage change."""
@@ -112,6 +118,8 @@ class MessageFilter:
             return
         if message.entries and self._awaits_obsolete_state(message.entries[-1]):
             self._voting.drop_state()
+        if len(message.entries) == ENTRIES_PER_MESSAGE:
+            self._last_received = sender, message.entries[-1].index
         for entry in message.entries:
             ledger = self._context.ledger
             if ledger is None or entry.index <= ledger.index:
@@ -122,10 +130,16 @@ class MessageFilter:
                 self._buffer(sender, m.Commit(entry))
 
     def _buffer(self, sender: MemberId, message: InstanceMessage) -> None:
-        """Buffer a message about a later entry until this node has caught up."""
-        buffered = self._buffered.setdefault(sender, deque(maxlen=HELD_MESSAGES_MAX))
-        if message not in buffered:
-            buffered.append(message)
+        """Buffer a message about a later entry until this node has caught up.
+
+        A full buffer drops the message about the latest entry, which is needed last.
+        """
+        buffered = self._buffered.setdefault(sender, [])
+        if message in buffered:
+            return
+        buffered.append(message)
+        if len(buffered) > HELD_MESSAGES_MAX:
+            buffered.remove(max(buffered, key=lambda one: _instance_of(one)[0]))
 
     def _skip_ahead(self, entry: Entry, view: View) -> None:
         """Skip ahead to a later entry, because the entries in between are unavailable.
@@ -147,7 +161,7 @@ class MessageFilter:
             has_state = ledger.running_job is not None and not context.is_log_only
             if (
                 has_state
-                and entry.index <= ledger.index + ENTRIES_KEPT
+                and entry.index <= ledger.index + ledger.reachable_lag
                 and self._may_decline_skip()
             ):
                 return

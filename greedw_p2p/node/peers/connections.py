@@ -127,6 +127,7 @@ class PeerConnections:
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
         """Measure the round-trip time from the echo, and store the timestamp to echo back."""
         now_us = self._context.now_us
+        self._link_monitor.checks.on_heartbeat(sender.node, heartbeat)
         if heartbeat.echo_us:
             rtt_us = now_us - heartbeat.echo_us - heartbeat.echo_delay_us
             if rtt_us >= 0:
@@ -327,6 +328,8 @@ class PeerConnections:
             stored_jobs=context.stored_jobs,
             storage=context.storage,
             disk_shortage=context.disk_shortage,
+            checks_links=context.checks_links,
+            is_quiet=context.is_quiet,
         )
 
     def _gossip(self) -> None:

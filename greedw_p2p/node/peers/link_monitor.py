@@ -1,32 +1,27 @@
-"""Link measurement: probes, bottleneck attribution, and this node's link table cells.
+"""Link measurement: probes, traffic, and this node's link table cells.
 
 Rules:
 
 1. A node sends at most one scheduled probe per tick. While rounds run, it probes only right after a
    round: to verify a capacity limit, or occasionally for a link that is poorly measured or appears
-   slow. A probe that arrives during an attempt never lowers a link's estimate.
+   slow. While a job or ranks run, scheduled probes never lower a measured link's estimate.
 2. A probe that ran at the known capacity of either node gives only a lower bound for the link.
-3. If the network limited a flow during an attempt, its two ends identify the bottleneck together
-   (``attribution.py``).
-4. If it stays unclear whether a node is the bottleneck (``cross_check.py``), another path is probed
-   immediately, even during an attempt.
-5. Pairs that cannot connect are published as unreachable (``UnreachablePairs``).
-6. A scheduled probe waits until the node's earlier probes have arrived. On a link that is slower
+3. Traffic only raises estimates. A slow flow causes a link check (``link_checks.py``).
+4. Pairs that cannot connect are published as unreachable (``UnreachablePairs``).
+5. A scheduled probe waits until the node's earlier probes have arrived. On a link that is slower
    than the schedule, probes would otherwise accumulate and delay all control messages.
 """
 
-from collections.abc import Iterable
+from enum import Enum, auto
 from typing import Final
 
 from greedw_p2p.config import Member
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.limits import TICK_US
-from greedw_p2p.links.attribution import BottleneckAttributor, BottleneckVerdict, LimitedFlowReport
-from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
+from greedw_p2p.links.cell import LinkCell, Source
 from greedw_p2p.links.estimate import LinkEstimator
 from greedw_p2p.links.fractional_codes import NEAR_CODES, rate_codes
 from greedw_p2p.links.probe import (
-    CONTRADICTION_CODES,
     CapacityChecks,
     Probe,
     ProbeConfidence,
@@ -39,17 +34,17 @@ from greedw_p2p.links.probe import (
 from greedw_p2p.links.traffic_summary import BandwidthLevel, summarize_windows
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.events import DeliveryRateSeen, RoundTripsSeen, TrafficSeen
+from greedw_p2p.node.peers.link_checks import LinkChecks
 from greedw_p2p.node.peers.reachability import peers_reaching
 from greedw_p2p.wire.messages import (
-    FlowAttributed,
-    FlowLimited,
+    PathSlow,
     ProbeChunk,
     ProbeRequest,
     ProbeResult,
     ProbeTiming,
 )
 
-MeasurementMessage = ProbeTiming | ProbeResult | ProbeRequest | FlowLimited | FlowAttributed
+MeasurementMessage = ProbeTiming | ProbeResult | ProbeRequest | PathSlow
 
 PROBE_CHECK_INTERVAL_US = 50_000
 """Minimum interval between checks of the probe schedule while rounds run."""
@@ -58,13 +53,25 @@ PROBE_TIMEOUT_US: Final = 15_000_000
 """An unanswered probe counts as lost after this time. The first size takes 10 s at 0.1 Mbit/s."""
 
 
+class LinkLoad(Enum):
+    """A node's knowledge of the other traffic on its paths."""
+
+    IDLE = auto()
+    """No job or ranks run, and no content arrives."""
+
+    UNKNOWN = auto()
+    """A job runs, but this node is in no all-reduce. Its peers may be."""
+
+    BUSY = auto()
+
+
 class LinkMonitor:
     """Measures this node's links, and requests probes from peers."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._estimator = LinkEstimator(context.me.node, context.me.incarnation)
-        self._attributor = BottleneckAttributor(self._estimator.up, self._estimator.down)
+        self.checks: Final = LinkChecks(context, self._estimator, self._probe_now)
         self._receiver = ProbeReceiver()
         self._next_check_us = 0
         self._schedule = ProbeSchedule(context.me.node)
@@ -81,7 +88,6 @@ class LinkMonitor:
         context = self._context
         for capacity in (self._estimator.up, self._estimator.down):
             capacity.expire(context.now_us)
-        self._attribute_bottlenecks()
         unreachable, dials_only = self._unreachable_pairs.update(), self.dials_only
         return self._estimator.cells(context.links, unreachable, dials_only=dials_only)
 
@@ -91,6 +97,8 @@ class LinkMonitor:
         ``quiet`` means that no rounds are running. Otherwise only urgent probes are sent.
         """
         context = self._context
+        if context.is_paused_for_check:
+            return
         if not quiet:
             if context.now_us < self._next_check_us:
                 return
@@ -106,7 +114,7 @@ class LinkMonitor:
             return
         if probe.is_check_of_sender:
             up.record_check(now_us)
-        self._send(probe, peers)
+        self._send(probe)
 
     def has_provisional_links(self) -> bool:
         """Return whether the estimate of an outgoing link is still provisional."""
@@ -135,47 +143,34 @@ class LinkMonitor:
             self._estimator.record_kernel_rtt(peer, rtt_us)
 
     def record_traffic(self, event: TrafficSeen) -> None:
-        """Record an attempt's traffic, and report network-limited flows to their receivers."""
-        context = self._context
+        """Raise the estimates to an attempt's traffic, and record its slow flows."""
+        context, estimator = self._context, self._estimator
+        me, now_us = context.me.node, context.now_us
         traffic = summarize_windows(event.windows)
-        for peer, peak in traffic.received_peaks:
-            if peak.windows >= 2:  # a single window may be a burst
-                self._estimator.record_lower_bound(peer, peak.codes)
-                context.link_ages.record_sample(context.me.node, peer, context.now_us)
-        context.link_ages.record_sample(context.me.node, context.me.node, context.now_us)
-        if event.is_lower_bound:
-            self._attributor.record_peaks(traffic, context.now_us)
-            return
-        self._neighbors = traffic.neighbors
-        self._attribute_bottlenecks()
-        for peer, report in self._attributor.observe(traffic, self._outgoing_cost, context.now_us):
-            member = context.peers.find(peer)
-            if member is not None and member.connected:
-                message = FlowLimited(
-                    report.number,
-                    report.nbytes,
-                    report.elapsed_us,
-                    report.windows,
-                    report.is_sender_limited,
-                    report.has_single_neighbor,
-                )
-                context.out.send(member.member.id, message)
+        for peer, peak in traffic.received_peaks.items():
+            if peak.windows >= 2:  # a single window may be mistimed
+                estimator.record_lower_bound(peer, peak.codes)
+                context.link_ages.record_sample(me, peer, now_us)
+        context.link_ages.record_sample(me, me, now_us)
+        if traffic.sent_peak is not None:
+            estimator.up.record_lower_bound(traffic.sent_peak, now_us)
+        if traffic.received_peak is not None:
+            estimator.down.record_lower_bound(traffic.received_peak, now_us)
+        self._neighbors = tuple(traffic.outgoing)
+        self.checks.slow_flows.record(traffic.outgoing, estimator.up.codes, now_us)
 
-    def on_message(self, sender: MemberId, message: MeasurementMessage, *, quiet: bool) -> None:
-        """Handle a message about a probe or a flow. ``quiet`` means that no attempt is running."""
+    def on_message(self, sender: MemberId, message: MeasurementMessage, load: LinkLoad) -> None:
+        """Handle a message about a probe or a link check."""
         match message:
             case ProbeTiming():
                 self._on_probe_timing(sender, message)
             case ProbeResult():
-                self._on_probe_result(sender, message, quiet=quiet)
+                self._on_probe_result(sender, message, load)
             case ProbeRequest():
-                self._probe_now(sender.node)
-            case FlowLimited():
-                self._on_limited_flow(sender, message)
-            case FlowAttributed():
-                verdict = BottleneckVerdict(message.number, message.bottleneck)
-                self._attributor.record_verdict(sender.node, verdict, self._context.now_us)
-                self._cross_check()
+                if not self._is_probe_in_flight(sender.node):
+                    self._probe_now(sender.node)
+            case PathSlow():
+                self.checks.on_path_slow(sender.node, message)
 
     def on_probe(self, sender: MemberId, chunk: ProbeChunk) -> None:
         """Time the second half of an incoming probe, and report the result to its sender."""
@@ -205,16 +200,12 @@ class LinkMonitor:
             self._estimator.up.record_lower_bound(level, self._context.now_us)
         elif confidence is ProbeConfidence.CHECKED:
             self._schedule.record_too_short(receiver.node)
-        if (
-            confidence is not ProbeConfidence.PRELIMINARY
-            and receiver.node != self._attributor.up_cross_check.peer
-        ):
-            codes = rate_codes(sample.nbytes, sample.elapsed_us)
-            self._attributor.up_cross_check.record_probe(codes, self._context.now_us)
+        codes = rate_codes(sample.nbytes, sample.elapsed_us)
+        self.checks.on_sample(receiver.node, codes, is_outgoing=True)
         message = ProbeResult(timing.probe, sample.nbytes, sample.elapsed_us, confidence)
         self._context.out.send(receiver, message)
 
-    def _on_probe_result(self, sender: MemberId, message: ProbeResult, *, quiet: bool) -> None:
+    def _on_probe_result(self, sender: MemberId, message: ProbeResult, load: LinkLoad) -> None:
         """Record the sender's final rate for a probe that this node timed."""
         context = self._context
         if self._timed_probes.pop(sender.node, None) != message.probe:
@@ -222,31 +213,21 @@ class LinkMonitor:
         sample = Sample(message.nbytes, message.elapsed_us)
         codes = rate_codes(sample.nbytes, sample.elapsed_us)
         context.link_ages.record_sample(context.me.node, sender.node, context.now_us)
+        self.checks.on_sample(sender.node, codes, is_outgoing=False)
         if message.confidence is ProbeConfidence.PRELIMINARY:
             self._estimator.record_preliminary(sender.node, codes)
             return
-        if sender.node != self._attributor.down_cross_check.peer:
-            self._attributor.down_cross_check.record_probe(codes, context.now_us)
         is_reliable = message.confidence is ProbeConfidence.CHECKED and is_trusted(sample)
-        if not quiet or self._is_node_limited(sender.node, codes):
+        may_lower = load is LinkLoad.IDLE or (
+            load is LinkLoad.UNKNOWN and not self._estimator.is_settled(sender.node)
+        )
+        if not may_lower or self._is_node_limited(sender.node, codes):
             if is_reliable:
                 self._estimator.record_lower_bound(sender.node, codes)
         else:
             self._estimator.add_transfer(sender.node, sample.nbytes, sample.elapsed_us)
         if is_reliable:
             self._estimator.down.record_lower_bound(BandwidthLevel(codes, 2), context.now_us)
-
-    def _on_limited_flow(self, sender: MemberId, message: FlowLimited) -> None:
-        """Store a sender's report of a limited flow until its bottleneck can be attributed."""
-        report = LimitedFlowReport(
-            message.number,
-            message.nbytes,
-            message.elapsed_us,
-            message.windows,
-            message.is_sender_limited,
-            message.has_single_neighbor,
-        )
-        self._attributor.record_report(sender.node, report, self._context.now_us)
 
     def discard(self, peer: NodeId) -> None:
         """Discard the estimates for a removed node."""
@@ -259,63 +240,11 @@ class LinkMonitor:
         self._unanswered_since_us.pop(peer, None)
         self._kernel_rates.pop(peer, None)
         self._schedule.discard(peer)
-        self._attributor.discard(peer)
-
-    def _attribute_bottlenecks(self) -> None:
-        context = self._context
-        estimator = self._estimator
-        verdicts = self._attributor.attribute(
-            estimator.pair_codes, estimator.record_limit, context.now_us
-        )
-        for peer, verdict in verdicts:
-            member = context.peers.find(peer)
-            if member is not None and member.connected:
-                context.out.send(
-                    member.member.id, FlowAttributed(verdict.number, verdict.bottleneck)
-                )
-        self._cross_check()
-
-    def _cross_check(self) -> None:
-        """Probe another path immediately if this node may be the bottleneck of a slow path."""
-        up, down = self._attributor.up_cross_check, self._attributor.down_cross_check
-        if (level := up.take_probe_request()) is not None:
-            peer = self._alternative_peer(level, up.peer, is_outgoing=True)
-            if peer is not None:
-                self._probe_now(peer.node)
-        if (level := down.take_probe_request()) is not None:
-            peer = self._alternative_peer(level, down.peer, is_outgoing=False)
-            if peer is not None:
-                self._context.out.send(peer, ProbeRequest())
-
-    def _alternative_peer(
-        self, slow: BandwidthLevel, avoided: NodeId | None, *, is_outgoing: bool
-    ) -> MemberId | None:
-        """Return the peer of the best path clearly faster than ``slow``; prefer idle paths."""
-        me, links = self._context.me.node, self._context.links
-        candidates: list[tuple[bool, int, MemberId]] = []
-        for peer in self._context.peers.all():
-            node = peer.member.node
-            ends = (node, me) if is_outgoing else (me, node)
-            cell = links.get(writer=ends[0], peer=ends[1])
-            if node == avoided or not peer.connected or peer.is_suspected or cell is None:
-                continue
-            if cell.cost != CODE_UNKNOWN and cell.cost + CONTRADICTION_CODES <= slow.codes:
-                candidates.append((node in self._neighbors, cell.cost, peer.member.id))
-        return min(candidates)[2] if candidates else None
+        self.checks.discard(peer)
 
     def _probe_now(self, node: NodeId) -> None:
-        """Probe a peer outside the schedule, subject to a rate limit."""
-        context = self._context
-        peer = context.peers.find(node)
-        if peer is None or self._is_probe_in_flight(node):
-            return
-        probe = self._schedule.probe_now(node, context.links, context.now_us)
-        if probe is not None:
-            self._send(probe, [peer.member])
-
-    def _outgoing_cost(self, peer: NodeId) -> float | None:
-        cell = self._context.links.get(writer=peer, peer=self._context.me.node)
-        return None if cell is None or cell.cost == CODE_UNKNOWN else float(cell.cost)
+        """Probe a peer for a link check."""
+        self._send(self._schedule.probe_now(node))
 
     def _is_node_limited(self, sender: NodeId, codes: float) -> bool:
         """Return whether a probe ran at the known capacity of its sender or of this node."""
@@ -328,12 +257,13 @@ class LinkMonitor:
             limits.append(down.codes)
         return any(codes <= limit + NEAR_CODES for limit in limits)
 
-    def _send(self, probe: Probe, peers: Iterable[Member]) -> None:
-        to = next(member.id for member in peers if member.node == probe.peer)
+    def _send(self, probe: Probe) -> None:
+        if (peer := self._context.peers.find(probe.peer)) is None:
+            return
         self._unanswered_since_us[probe.peer] = self._context.now_us
         for number in range(probe.pieces):
             chunk = ProbeChunk(probe.number, number, probe.pieces, probe.size)
-            self._context.out.send(to, chunk)
+            self._context.out.send(peer.member.id, chunk)
 
 
 # Two machines behind NAT or firewalls cannot dial each other. Only a third node can distinguish

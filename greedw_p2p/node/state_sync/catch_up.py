@@ -25,6 +25,8 @@ starts from a checkpoint. Rules:
    writes it as a checkpoint. It fetches immediately if the log stalls.
 8. Only committed state is served, by any node that has it. This includes a node with a failed
    worker, which may be the last holder. Such a node is asked after those that compute.
+9. A member that has the state and has only missed rounds fetches their results, with a hold only if
+   that shortens the job (``lag.py``).
 """
 
 from collections.abc import Callable
@@ -43,6 +45,7 @@ from greedw_p2p.node.effects import InstallState, KeepState, LoadJob, Severity
 from greedw_p2p.node.events import JobLoaded, StateInstalled, StateNotInstalled
 from greedw_p2p.node.peers.reachability import nearest_first
 from greedw_p2p.node.state_sync.final_state import FinalStateTransfer
+from greedw_p2p.node.state_sync.lag import Lag
 from greedw_p2p.plan.costs.snapshots import is_large, snapshot_interval_us
 from greedw_p2p.wire.messages import CatchUp, Entries, GetSnapshot, SnapshotOffer
 
@@ -147,6 +150,9 @@ class StateCatchUp:
         self._last_reported: tuple[EntryIndex, bool] | None = None
         self._times_too_slow = 0
         self._requesters: list[MemberId] = []
+        self._lag = Lag()
+        self._progress = 0, 0
+        """The node's progress counter, and the time of its last change or of a transfer's start."""
 
     # -- serving --------------------------------------------------------------------------------
 
@@ -183,6 +189,8 @@ class StateCatchUp:
         self._final_state.tick()
         context = self._context
         request, transfer = self._request, self._transfer
+        if transfer is None or context.progress != self._progress[0]:
+            self._progress = context.progress, context.now_us
         if request is not None and self._has_timed_out(request):
             self._fail(request.holder, "it did not respond")
         # If no other peer has the state, keep the transfer: its bytes may be the last copy.
@@ -190,7 +198,7 @@ class StateCatchUp:
         if transfer is not None and others and not context.peers.is_reachable(transfer.holder):
             self._fail(transfer.holder, "it is no longer reachable")
         elif transfer is not None and self._is_replaceable(transfer.holder, others):
-            self._fail(transfer.holder, "its worker has failed")
+            self._fail(transfer.holder, "it has no worker to write the snapshot")
         if self._is_following and context.ledger is not None:
             # Ask on every tick: the entries since the last tick may be the only missing ones.
             self._request_entries(context.leader, context.ledger)
@@ -208,6 +216,7 @@ class StateCatchUp:
             self._load = None  # if the job is retried, it is loaded immediately
             self._last_commit, self._commit_interval_us_max = None, 0
             self._end()
+            self._lag.reset()
             self._request_hold(is_needed=False)
             return
         self._record_commit(ledger)
@@ -219,6 +228,7 @@ class StateCatchUp:
             self._follow(ledger, job)
         if not context.lacks_state:
             self._segment_wait = None
+        self._measure_lag(ledger)
         self._request_hold(is_needed=self._needs_hold(ledger, job))
 
     def loaded(self, event: JobLoaded) -> None:
@@ -383,8 +393,11 @@ class StateCatchUp:
     def _is_replaceable(self, holder: MemberId, others: list[MemberId]) -> bool:
         """Return whether a holder has lost its worker, while an untried peer has one.
 
-        A worker that hangs never writes the requested snapshot.
+        A worker that hangs never writes the requested snapshot. A snapshot that is arriving stays
+        valid, even if its holder has since gone on standby or fallen behind.
         """
+        if self._context.now_us - self._progress[1] < SNAPSHOT_TIMEOUT_TICKS * TICK_US:
+            return False
 
         def is_capable(member: MemberId) -> bool:
             peer = self._context.peers.get(member)
@@ -561,10 +574,20 @@ class StateCatchUp:
         context.out.log(Severity.INFO, "fell behind", entry=ledger.index, pace_ms=0)
         self._notify_leader()
 
+    def _measure_lag(self, ledger: Ledger) -> None:
+        context = self._context
+        # This runs after every event, and the peers' heartbeats are scanned only during a lag.
+        if context.known_commit_index <= ledger.index or not context.is_capable:
+            self._lag.reset()
+            return
+        members, newest = len(ledger.config.members), self._newest_known_index(ledger)
+        self._lag.update(ledger.index, newest, retained=ledger.reachable_lag, members=members)
+
     def _needs_hold(self, ledger: Ledger, job: JobState) -> bool:
         """Return whether this node is catching up, with a worker, and a hold would help it."""
         context = self._context
-        if not (self._segment_wait or self._request or self._transfer or self._is_following):
+        is_fetching = self._segment_wait or self._request or self._transfer or self._is_following
+        if not is_fetching and not self._lag.needs_hold:
             return False
         is_follower = ledger.view.solo_trainer is not None and context.is_member
         return not (is_follower or context.is_on_standby or context.worker_down == job.spec.id)

@@ -30,8 +30,8 @@ class Pairs(NamedTuple):
     """Measured costs of directed node pairs, as parallel arrays; nodes are given by rank.
 
     ``ns_per_mib`` is the cost from ``source`` to ``target``, and ``updated_at`` is the index of the
-    entry that set the cost. ``is_bottleneck`` marks costs measured on real transfers whose
-    bottleneck was this link.
+    entry that set the cost. ``is_bottleneck`` marks costs that a link check has measured on an
+    idle network.
     """
 
     source: Row
@@ -129,7 +129,7 @@ def components(adjacency: Mask) -> list[int]:
 
 
 def _cut_costs(pairs: Pairs, sites: Row) -> Matrix:
-    """Return each cut's lowest cost measured since the cut was last a transfer's bottleneck.
+    """Return each cut's lowest cost measured since a link check last found it slower.
 
     Concurrent probes across a cut each get only part of its bandwidth, so a slower probe does not
     show that the cut is slower. A cut measured in one direction only is assumed to be symmetric.

@@ -38,19 +38,6 @@ _ELEMENT_KINDS: Final = {
     SumKind.INT8: ElementKind.INT8_BLOCKS,
 }
 
-_STEADY_US: Final = 1_000_000
-"""The shortest sum whose flows show a bottleneck."""
-
-
-def link_evidence(traffic: TrafficSeen) -> TrafficSeen:
-    """Return a sum's traffic, as a mere lower bound if the sum was short.
-
-    In consecutive sums of half a second, healthy links appear up to seven times slower than they
-    are. The next trees would avoid them, and be slower.
-    """
-    is_short = sum(window.elapsed_us for window in traffic.windows) < _STEADY_US
-    return TrafficSeen(traffic.windows, traffic.is_lower_bound or is_short)
-
 
 def load_kernels(*, with_int8: bool) -> None:
     """Load the kernels of the sums, which blocks while they compile."""
@@ -181,7 +168,7 @@ class Summation:
         return await self._context().mesh.dial_bulk(node, STRIPES_MAX + stripe)
 
     def _post_traffic(self, event: TrafficSeen) -> None:
-        self._context().post(link_evidence(event))
+        self._context().post(event)
 
     def _name_of(self, node: NodeId) -> str:
         return self._names.get(node, short(node))
