@@ -45,12 +45,14 @@ class Speed(Record, frozen=True, order=True):
         run_queue_us_per_s: the run-queue wait in microseconds per second of CPU time.
         best_cpu_unit_ns: the best ``cpu_unit_ns`` that the node can sustain as the solo trainer; 0
             before its first segment.
-        solo_ns: the time of a round in single-node mode, from the job's loading or from the node's
-            newest segment; 0 if the job was not timed in that mode. Unlike the other times, it has
-            none of the costs of data-parallel rounds.
+        solo_ns: the time of a round in single-node mode, from the node's newest segment or else
+            from the job's loading; 0 if there is neither. Unlike the other times, it has none of
+            the costs of data-parallel rounds.
         is_origin: whether the job was submitted on this node.
         last_ns: the time per sample of the newest report.
         jitter_per_mille: the mean relative difference between consecutive reports.
+        recent: the fixed time and the time per sample of the newest few rounds, unsmoothed and with
+            their run-queue wait.
     """
 
     node: NodeIdField
@@ -69,11 +71,17 @@ class Speed(Record, frozen=True, order=True):
     is_origin: bool = False
     last_ns: Counter = 0
     jitter_per_mille: Counter = 0
+    recent: Annotated[tuple[tuple[Counter, Counter], ...], msgspec.Meta(max_length=16)] = ()
+
+    @property
+    def has_trained_solo(self) -> bool:
+        """Whether the node has trained a solo segment of this job."""
+        return self.best_cpu_unit_ns > 0
 
     @property
     def is_from_segment(self) -> bool:
         """Whether the times are those of a solo segment."""
-        return self.is_new and self.best_cpu_unit_ns > 0
+        return self.is_new and self.has_trained_solo and not self.recent
 
     def idle_solo_ns(self, units: int) -> int:
         """Return the time of a round of this size in single-node mode, without run-queue wait."""
@@ -286,6 +294,24 @@ class ActiveMembers(Record, frozen=True):
         return self.stripes[0].up.root_of(self.nodes)
 
 
+class MeasuredSteps(Record, frozen=True):
+    """The measurements from which a job's execution mode follows (``plan.measured_steps``).
+
+    Attributes:
+        entries: the number of measured rounds or segments since the last change of the mode.
+        rounds_ns: the durations of the newest data-parallel rounds.
+        transfer_ns: the part of the last such round that the links predicted.
+        solo_ns: the time of the solo segments since that round.
+        retries: the number of returns to rounds that had been measured before.
+    """
+
+    entries: Counter = 0
+    rounds_ns: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=64)] = ()
+    transfer_ns: Counter = 0
+    solo_ns: Counter = 0
+    retries: Counter = 0
+
+
 class View(Record, frozen=True, dict=True):
     """The input of the plan of ``entry``: members, link costs, speeds and current decisions.
 
@@ -303,16 +329,15 @@ class View(Record, frozen=True, dict=True):
         stripes: the stripes among all members, selected for ``workload``. The first stripe is
             rooted at the preferred leader for a round of all members.
         solo_trainer: the solo trainer, which is also the next leader; None in data-parallel mode.
-        prediction_error_ns: the EWMA of the measured minus the predicted time of data-parallel
-            rounds; None until measured.
+        prediction_error_ns: the measured minus the predicted time of data-parallel rounds; None
+            until they are measured, and in single-node mode.
         active_set: the active set; None if it consists of all members.
         sustained_percent: the round time of the job's first solo segment in percent of its
             prediction; 0 before that segment.
-        switch_progress_percent: the time that consecutive entries have lost by not using the best
-            other execution mode, in percent of the cost of a switch. A switch is permitted at 100
-            (``plan.mode``).
-        lost_ns: the time that data-parallel rounds have lost against a timed solo trainer, net of
-            their gains; negative if those are larger.
+        switch_progress_percent: reserved. A stored value is ignored.
+        lost_ns: the time that the current mode has lost against the best other one, net of the
+            gains of data-parallel rounds; negative if those are larger.
+        steps: the measured steps; None unless greedw chooses the job's mode.
     """
 
     entry: EntryIndexField
@@ -330,6 +355,7 @@ class View(Record, frozen=True, dict=True):
     sustained_percent: Counter = 0
     switch_progress_percent: Counter = 0
     lost_ns: Nanoseconds = 0
+    steps: MeasuredSteps | None = None
 
     def __post_init__(self) -> None:
         if list(self.members) != sorted(set(self.members)):

@@ -4,7 +4,7 @@ A probe measures one link, so the node's fastest link is a lower bound of its ca
 two further kinds of observation:
 
 - A *lower bound*: any bandwidth that was reached, whatever the bottleneck was.
-- A *limit*: the bandwidth to which probes on two paths have dropped (``node.peers.link_checks``).
+- A *limit*: the bandwidth to which probes on several paths have dropped, in a link check.
 
 A limit is withdrawn as soon as much more bandwidth is observed, which restores the earlier
 estimate.
@@ -73,7 +73,7 @@ class Capacity:
     def record_limit(self, codes: float, now_us: int) -> None:
         """Record the bandwidth at which probes have found this node to be the bottleneck."""
         self._codes, self._is_limit, self._confirmed_us = codes, True, now_us
-        self._checked_us, self._single_window_codes = now_us, None
+        self._checked_us = self._single_window_codes = None
 
     def needs_check(self, now_us: int) -> bool:
         """Return whether a probe should verify a limit that is far below the fastest link."""
@@ -100,6 +100,7 @@ class Capacity:
             self._codes = codes
             return
         self._codes, self._is_limit, self._confirmed_us = codes, False, now_us
+
 
 def code_to_publish(published: int, estimate: float | None, dead_band: float) -> int:
     """Return the published code, or the new estimate if it has left the dead band (hysteresis)."""

@@ -43,11 +43,13 @@ class SlowFlows:
     ) -> None:
         """Record an attempt's flows. ``upload_codes`` is this node's estimated capacity."""
         self._usual = {peer: usual for peer, usual in self._usual.items() if usual[1] > now_us}
+        have_competed = sum(flow is not None for flow in flows.values()) > 1
         for peer, flow in flows.items():
             before = self._slow.pop(peer, None)
             if flow is None or not self._is_slow(peer, flow.level.codes):
                 continue
-            if upload_codes is not None and flow.sent_codes < upload_codes + SLOW_CODES:
+            is_full = upload_codes is not None and flow.sent_codes < upload_codes + SLOW_CODES
+            if have_competed and is_full:
                 continue  # the flow shares this node's uplink, which is as fast as estimated
             windows = flow.level.windows + (0 if before is None else before.windows)
             self._slow[peer] = BandwidthLevel(flow.level.codes, windows)

@@ -22,11 +22,10 @@ from greedw_p2p.log.audit import AuditTrail, trail_after
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, unwitnessed_after
 from greedw_p2p.log.job_queue import QueuedJob, without_job
-from greedw_p2p.log.workload import remaining_work, workload_after
+from greedw_p2p.log.workload import is_disturbed, remaining_work, workload_after
 from greedw_p2p.plan.costs.retention import reachable_lag
 from greedw_p2p.plan.fold import genesis_view, next_view
-from greedw_p2p.plan.mode import RemainingWork
-from greedw_p2p.view import View, ViewDelta, Workload
+from greedw_p2p.view import View, ViewDelta
 
 
 def genesis(lineage: LineageId, config: Config) -> Entry:
@@ -67,9 +66,7 @@ class Ledger:
         self.queue_changed_at = entry.index
         """The newest entry that changed the job queue, or that follows skipped entries."""
 
-        self._next_view_cache: (
-            tuple[Config, ViewDelta, Workload, RemainingWork | None, View] | None
-        ) = None
+        self._next_view_cache: tuple[tuple[object, ...], View] | None = None
         self._job_history: deque[JobRecord] = deque(maxlen=JOB_HISTORY_MAX)
         self._unwitnessed = unwitnessed_after((), None, entry.job)
 
@@ -130,16 +127,12 @@ class Ledger:
 
     def view_after(self, config: Config, delta: ViewDelta, job: JobState | None) -> View:
         """Return the view that an entry with this config, delta and job would lead to."""
-        workload, remaining = workload_after(job), remaining_work(job)
-        if self._next_view_cache is None or self._next_view_cache[:4] != (
-            config,
-            delta,
-            workload,
-            remaining,
-        ):
-            view = next_view(self.view, config, delta, workload, remaining)
-            self._next_view_cache = (config, delta, workload, remaining, view)
-        return self._next_view_cache[4]
+        inputs = config, delta, workload_after(job), remaining_work(job)
+        disturbed, cached = is_disturbed(job), self._next_view_cache
+        if cached is None or cached[0] != (*inputs, disturbed):
+            view = next_view(self.view, *inputs, is_disturbed=disturbed)
+            cached = self._next_view_cache = (*inputs, disturbed), view
+        return cached[1]
 
     def commit(self, entry: Entry) -> None:
         """Commit a chosen entry: append it and apply it to the view and the audit trail."""

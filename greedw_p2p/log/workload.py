@@ -1,6 +1,7 @@
 """Derive the planner's inputs from a job: its workload per round and its remaining work."""
 
 from functools import lru_cache
+from typing import Final
 
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.repair_schedule import mean_repair_interval
@@ -9,6 +10,10 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.view import Workload
+
+DISTURBED_ROUNDS: Final = 6
+"""Number of rounds after a kept step whose times do not count. A longer evaluation is a real
+slowdown of its machine, and the shares follow it."""
 
 
 def workload_after(job: JobState | None) -> Workload:
@@ -32,6 +37,20 @@ def _workload_of(spec: JobSpec, excluded: tuple[NodeId, ...]) -> Workload:
         overlap_units=overlap_units(spec),
         excluded_nodes=excluded,
     )
+
+
+def is_disturbed(job: JobState | None) -> bool:
+    """Return whether a script may have evaluated or saved during the round that led to ``job``.
+
+    At most half of the rounds count as disturbed, so that a real slowdown is always noticed.
+    """
+    if job is None or job.spec.script is None:
+        return False
+    keeps, last = job.spec.keeps_state_after, job.next_round - 1
+    for age in range(DISTURBED_ROUNDS):
+        if keeps(last - age):
+            return not any(keeps(last - age - earlier) for earlier in range(1, 2 * age + 2))
+    return False
 
 
 def remaining_work(job: JobState | None) -> RemainingWork | None:

@@ -1,7 +1,7 @@
 """Active sets: the members that take part in data-parallel rounds, and their round time.
 
 The other members are on standby. They take part in no round, and fetch the state periodically and
-at the end of the job. ``plan.mode`` chooses among the candidates.
+at the end of the job. ``plan.standby`` chooses among the candidates.
 
 The candidates are each site, each group with one rounding signature, and all members except the
 poorly connected ones. An active set is a quorum of at least two members.
@@ -48,12 +48,14 @@ class Links:
     """The measured links among all members, and the entry at which each cost last changed.
 
     ``cache`` holds values derived from these costs. ``are_new`` is true if the costs just changed.
+    New stripes must then save ``min_gain_ns`` per round.
     """
 
     cells: tuple[LinkCell, ...]
     updated_at: tuple[EntryIndex, ...]
     cache: dict[str, object]
     are_new: bool = False
+    min_gain_ns: int = 0
 
     def cached(self, name: str, key: object, derive: Callable[[], _T]) -> _T:
         """Return ``derive()``, recomputed only when ``key`` changes.
@@ -111,13 +113,18 @@ class ActiveSet:
         """Return the active set that a view records, with its stripes revised if links changed."""
         network, stripes = links.among(record.nodes), record.stripes
         if links.are_new:
-            stripes = select_for_network(network, workload, stripes, record.root)
+            stripes = select_for_network(network, workload, stripes, record.root, links.min_gain_ns)
         return cls.with_stripes(stripes, network, workload)
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
         """The members, sorted."""
         return self.network.nodes
+
+    @property
+    def transfer_ns(self) -> int:
+        """The time per round that depends on the links."""
+        return self.exchange_ns + self.broadcast_ns
 
     def planned_ns(self, speeds: Sequence[Speed], workload: Workload) -> int:
         """Return the predicted round time."""

@@ -1,6 +1,6 @@
 """The fold: apply a committed entry to the current view to derive the next view."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -14,23 +14,17 @@ from greedw_p2p.plan.active_set import ActiveSet, Links
 from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
 from greedw_p2p.plan.costs.network import Network, cache_network, network_of
 from greedw_p2p.plan.mode import ModeState, RemainingWork, next_mode
-from greedw_p2p.plan.shares.allocation import (
-    count_micro_batches,
-    makespan_ns,
-    per_micro_batch,
-    split,
-    timings_of,
-)
+from greedw_p2p.plan.shares.rebalancing import next_share_speeds
 from greedw_p2p.plan.shares.speeds import fold_speeds
 from greedw_p2p.plan.stripe_selection import select_for_network, select_stripes
 from greedw_p2p.view import RoundReport, Speed, View, ViewDelta, Workload
 
-REBALANCE_GAIN_PERCENT: Final = 3
-"""Minimum reduction of a round's compute time for which shares are rebalanced."""
+PLAN_GAIN_PERCENT: Final = 3
+"""Part of a round's compute time that a new plan or leader must save, besides its own cost."""
 
-UNEVEN_PERCENT: Final = 5
-"""Share difference above which nodes of indistinguishable speed get equal shares again, regardless
-of the gain. Such differences come from the noise of the first rounds."""
+PLAN_CHANGE_NS: Final = 100_000_000
+PLAN_CHANGE_ROUND_TRIPS: Final = 8
+"""The cost of a new plan: its connections need a TLS handshake and TCP's slow start."""
 
 
 def genesis_view(config: Config) -> View:
@@ -47,11 +41,14 @@ def next_view(
     delta: ViewDelta,
     workload: Workload,
     remaining: RemainingWork | None = None,
+    *,
+    is_disturbed: bool = False,
 ) -> View:
     """Return the view after an entry with this config and delta.
 
     The function is pure and uses only integers, so every node gets the same view. ``workload``
-    describes the rounds after the entry, and ``remaining`` is the job's remaining work.
+    describes the rounds after the entry, and ``remaining`` is the job's remaining work. The times
+    of a round that ``is_disturbed`` by a script's evaluation do not count.
     """
     members = tuple(sorted(config.nodes))
     same_members = members == view.members
@@ -65,30 +62,39 @@ def next_view(
     workload = _with_rounding_signatures(
         workload, view.workload if same_job else None, delta, members
     )
-    speeds = fold_speeds(view.speeds if same_job else (), delta.reports, members)
-    stripes = view.stripes
+    reports = delta.reports
+    if is_disturbed:
+        reports = tuple(
+            r if r.solo_rounds else msgspec.structs.replace(r, units=0) for r in reports
+        )
+    speeds = fold_speeds(view.speeds if same_job else (), reports, members)
+    stripes, min_gain_ns = view.stripes, 0
     if not same_links or not same_job:
         previous_stripes = stripes if same_members and same_job else ()
-        stripes = select_for_network(network, workload, previous_stripes, view.root)
+        min_gain_ns = _min_gain_ns(network, delta.reports, remaining) if previous_stripes else 0
+        stripes = select_for_network(network, workload, previous_stripes, view.root, min_gain_ns)
     # Cached values are valid for these link costs; each one checks its other inputs itself.
     cache = dict(view.derived) if same_links else {}
     before = view if same_job else None
     mode = ModeState()
     if workload.units:
-        member_links = Links(links, link_updated_at, cache, are_new=not same_links)
+        member_links = Links(links, link_updated_at, cache, not same_links, min_gain_ns)
         all_members = member_links.cached(
             "all members",
             (stripes, workload),
             lambda: ActiveSet.with_stripes(stripes, network, workload),
         )
         mode = next_mode(
-            before, config, all_members, member_links, speeds, delta.reports, workload, remaining
+            before, config, all_members, member_links, speeds, reports, workload, remaining
         )
+    if mode.solo is not None and mode.solo != (before and before.solo_trainer):
+        # The trainer then stays the leader if the job returns to rounds.
+        stripes = select_for_network(network, workload, stripes, mode.solo)
     active_nodes = members if mode.active_set is None else mode.active_set.nodes
     share_speeds: tuple[Speed, ...] = ()  # without any speeds, shares are equal
     if workload.shares is Shares.ADAPTIVE:
         previous = view.share_speeds if same_job else ()
-        share_speeds = _next_share_speeds(previous, speeds, delta.reports, active_nodes, workload)
+        share_speeds = next_share_speeds(previous, speeds, reports, active_nodes, workload)
     index = EntryIndex(view.entry + 1)
     after = View(
         index,
@@ -104,8 +110,8 @@ def next_view(
         mode.prediction_error_ns,
         mode.active_set,
         mode.sustained_percent,
-        mode.switch_progress_percent,
-        mode.lost_ns,
+        lost_ns=mode.lost_ns,
+        steps=mode.steps,
     )
     after.derived.update(cache)
     cache_network(after, network)
@@ -120,6 +126,16 @@ def preferred_root(view: View) -> NodeId:
     if view.solo_trainer is not None:
         return view.solo_trainer
     return view.root if view.active_set is None else view.active_set.root
+
+
+def _min_gain_ns(
+    network: Network, reports: Sequence[RoundReport], remaining: RemainingWork | None
+) -> int:
+    """Return the time per round that a new plan or leader must save."""
+    compute_ns = 1_000 * max((report.busy_us for report in reports), default=0)
+    change_ns = PLAN_CHANGE_NS + PLAN_CHANGE_ROUND_TRIPS * 1_000 * int(network.hop_us.max())
+    amortized_ns = 0 if remaining is None else change_ns // max(remaining.rounds, 1)
+    return compute_ns * PLAN_GAIN_PERCENT // 100 + amortized_ns
 
 
 def _with_rounding_signatures(
@@ -150,52 +166,3 @@ def _fold_links(
         same = (cost, sent_cost) == (cell.cost, cell.sent_cost)
         link_updated_at.append(entry if same else view.entry)
     return links, tuple(link_updated_at)
-
-
-# -- shares ----------------------------------------------------------------------------------------
-
-
-def _next_share_speeds(
-    before: tuple[Speed, ...],
-    speeds: tuple[Speed, ...],
-    reports: Iterable[RoundReport],
-    members: tuple[NodeId, ...],
-    workload: Workload,
-) -> tuple[Speed, ...]:
-    """Return the speeds that determine the shares of the next round.
-
-    Shares are whole micro-batches. A changed CPU limit applies immediately, regardless of the gain.
-    """
-    present = frozenset(members)
-    current = tuple(speed for speed in before if speed.node in present)
-    units = sum(report.units for report in reports if report.node in present)
-    if not units:
-        return current
-    allowed = {speed.node: speed.allowed_percent for speed in current}
-    if any(speed.allowed_percent != allowed.get(speed.node, 100) for speed in speeds):
-        return speeds
-    micro_batch_size, max_share_percent = workload.micro_batch_size, workload.max_share_percent
-    micro_batches = count_micro_batches(units, micro_batch_size)
-    timings = timings_of(members, per_micro_batch(speeds, micro_batch_size))
-    shares = split(
-        timings_of(members, per_micro_batch(current, micro_batch_size)),
-        micro_batches,
-        max_share_percent,
-    )
-    current_ns = makespan_ns(timings, shares)
-    rebalanced_ns = makespan_ns(timings, split(timings, micro_batches, max_share_percent))
-    gain = (current_ns - rebalanced_ns) * 100
-    if gain < REBALANCE_GAIN_PERCENT * current_ns and not _are_uneven(timings, shares):
-        return current
-    return speeds
-
-
-def _are_uneven(timings: Sequence[tuple[int, int]], shares: Sequence[int]) -> bool:
-    """Return whether nodes with equal timings differ in share by over ``UNEVEN_PERCENT``."""
-    shares_by_timing: dict[tuple[int, int], list[int]] = {}
-    for timing, share in zip(timings, shares, strict=True):
-        shares_by_timing.setdefault(timing, []).append(share)
-    return any(
-        100 * (max(similar) - min(similar) - 1) > UNEVEN_PERCENT * max(similar)
-        for similar in shares_by_timing.values()
-    )

@@ -27,6 +27,9 @@ FIRST_SEGMENT_US: Final = 30_000_000
 """Maximum duration of a trainer's first segment of a large state, so that a quorum soon has a
 trained state and the view has the trainer's sustained speed."""
 
+TRIAL_ROUNDS: Final = 8
+"""Rounds in a trainer's first segment after data-parallel rounds, which may prove faster."""
+
 TRAINING_US_PER_MIB: Final = 50_000
 """Minimum segment duration per MiB of state, however fast the links are. The worker pauses for
 about 2 % of this time, to write the snapshot."""
@@ -81,9 +84,17 @@ def segment_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
         amortized_us,
         snapshot_interval_us(state_bytes),
     )
-    has_trained = any(speed.node == me and speed.best_cpu_unit_ns for speed in view.speeds)
-    is_shortened = is_large(state_bytes) and not has_trained
-    return min(usual_us, FIRST_SEGMENT_US) if is_shortened else usual_us
+    speed = next((speed for speed in view.speeds if speed.node == me), None)
+    if speed is not None and speed.has_trained_solo:
+        return usual_us
+    if speed is not None and view.steps is not None and view.steps.rounds_ns:
+        return min(usual_us, trial_segment_us(speed.idle_solo_ns(view.workload.solo_units)))
+    return min(usual_us, FIRST_SEGMENT_US) if is_large(state_bytes) else usual_us
+
+
+def trial_segment_us(solo_ns: int) -> int:
+    """Return the duration of a segment that measures a trainer with this predicted round time."""
+    return max(TRIAL_ROUNDS * solo_ns // 1_000, SEGMENT_US_MIN)
 
 
 def state_transfer_costs(network: Network, config: Config) -> dict[NodeId, int]:

@@ -1,104 +1,90 @@
-"""Choose the execution mode: data-parallel, data-parallel with standby members, or single-node.
+"""Choose between data-parallel and single-node mode, and the solo trainer.
 
 In single-node mode one member trains solo segments of many rounds, and the others replicate the
 resulting state. Every node derives the same choice from the log, so all costs are integers and all
 ties break by node id.
 
-**Cost.** The cost of a mode is its time per round, including the parameter broadcast between
-devices that round differently. The cost of any mode but the current one also includes the state
-transfers that a switch causes, spread over the job's remaining rounds: one from the current solo
-trainer and one from the new one.
+The cost of a mode is its time per round: measured if the job has used the mode
+(``plan.measured_steps``, ``plan.solo_times``), and otherwise predicted. The cost of another mode
+than the current one includes the state transfers of a switch, spread over the remaining rounds.
 
-**Hysteresis.** The cheapest mode replaces the current one when both conditions hold:
+Rules:
 
-1. It is cheaper by a margin, which grows with the uncertainty of the estimates (``select``).
-2. The time that consecutive entries have lost by not using a cheaper mode adds up to the cost of a
-   switch. ``View.switch_progress_percent`` holds the running total. Reaching it takes two to eight
-   entries, so one late round changes nothing.
-
-The second condition filters timing noise. It is waived when the cause is not noise: a job starts,
-the solo trainer is paused or has left, a member reports outside a segment (a newcomer's speed, a
-CPU throttle), or even the predicted time of a single data-parallel round exceeds the alternative by
-the cost of a switch. It is also waived between active sets, where a switch only changes the plan.
-
-**Timed solo rounds.** A member's speed in data-parallel rounds includes copying and compressing its
-gradient, and the CPU time that its daemon takes. PyTorch jobs are therefore also timed in
-single-node mode (``Speed.solo_ns``). That time does not share the rounds' delays, such as those
-during a script's evaluation, so the second condition needs more evidence: the cumulative sum of the
-measured rounds' losses (``View.lost_ns``) must reach ``LOST_PERCENT`` of the remaining time. The
-gains of faster rounds, earlier ones included, count against it.
-
-**Solo trainer.** Among members of similar speed, the one with the fastest uplink trains, because
-the others download its state. On another machine than the script's, a round costs at least the
-transfer of the kept states. The prediction error of data-parallel rounds decays in this mode, so
-the cluster occasionally retries them.
+1. A job starts in the cheapest mode. It also switches to that mode at once if the conditions are
+   new, or if newly measured links alone make rounds slower than a solo trainer.
+2. A mode's first measurement is compared at once with the other measured modes.
+3. Otherwise a switch needs evidence: the time lost against the cheapest other mode must add up to
+   ``LOST_PERCENT`` of the remaining time. Earlier gains of data-parallel rounds count against it.
+4. A prediction may be wrong. After its first measurement, a job therefore tries the other mode,
+   unless that is hopeless or the trial too expensive.
+5. A job that has left the rounds tries them again if the prediction promises a gain, at growing
+   intervals.
+6. Among solo trainers of similar speed, the one with the fastest uplink trains, because the others
+   download its state. On another machine than the script's, a round costs at least the transfer of
+   the kept states.
 """
 
-from collections.abc import Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from statistics import median_low
+import dataclasses
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from greedw_p2p.config import Config
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
-from greedw_p2p.plan.active_set import ActiveSet, Links, is_quorum, links_of
+from greedw_p2p.plan.active_set import ActiveSet, Links, links_of
 from greedw_p2p.plan.costs.network import network_of
-from greedw_p2p.plan.followers import state_transfer_costs
-from greedw_p2p.plan.shares.allocation import (
-    PAUSED,
-    count_micro_batches,
-    per_micro_batch,
-    timings_of,
+from greedw_p2p.plan.followers import state_transfer_costs, trial_segment_us
+from greedw_p2p.plan.measured_steps import (
+    WARM_UP_ROUNDS,
+    WINDOW_ROUNDS,
+    measured_round_ns,
+    reported_round_ns,
+    with_round,
+    with_segment,
 )
-from greedw_p2p.plan.shares.speeds import SUSTAINED_PERCENT_MAX
-from greedw_p2p.plan.stripe_selection import select_for_network
-from greedw_p2p.view import ActiveMembers, RoundReport, Speed, View, Workload
+from greedw_p2p.plan.solo_times import first_segment_percent, solo_times, with_own_waits
+from greedw_p2p.plan.standby import current_active_set, included_nodes, next_active_set
+from greedw_p2p.view import ActiveMembers, MeasuredSteps, RoundReport, Speed, View, Workload
 
 MARGIN_PERCENT: Final = 10
 """Speedup that a mode needs to replace the current one; it covers prediction error."""
 
 MEASURED_MARGIN_PERCENT: Final = 3
-"""Margin for a solo trainer against measured data-parallel rounds. It is small because a cluster
-must not be slower than one of its machines."""
+"""The margin once data-parallel rounds are measured. It is small because a cluster must not be
+slower than one of its machines."""
 
 SOLO_MARGIN_PERCENT: Final = 25
 """Margin between two solo trainers. Only the current one reports an up-to-date speed."""
 
-SOLO_SWITCH_PERCENT: Final = 150
-"""Cost of replacing a solo trainer, in percent of a segment. The state transfer takes up to half a
-segment, and so does switching back."""
-
-PARALLEL_SWITCH_NS: Final = 160_000_000
-"""Cost of leaving data-parallel mode: 8 % of the shortest segment, which is the minimum time before
-the cluster can switch back."""
-
-LOSING_ENTRIES_MAX: Final = 8
-"""Number of consecutive entries slower than another mode that cause a switch, however small the
-difference is."""
+HOPELESS_PERCENT: Final = 30
+"""A mode is not tried if it is predicted to be this much slower than the measured one."""
 
 LOST_PERCENT: Final = 2
-"""Part of its remaining time that a job may lose against a timed solo trainer before a switch."""
+"""Part of its remaining time that a job may lose before a switch, or in a trial."""
+
+SWITCH_NS: Final = 160_000_000
+"""The least cost of a switch: a snapshot, a new leader and the warm-up."""
 
 LOST_NS_MAX: Final = 30_000_000_000
-"""Upper limit of that loss, for long jobs, and of the earlier gains that offset a loss."""
+"""Upper limit of the loss before a switch, for long jobs, and of the gains that offset it."""
 
-ERROR_DECAY_SEGMENTS: Final = 32
-"""Time constant, in solo segments, with which the prediction error of data-parallel rounds decays
-in single-node mode. The decay makes the cluster retry data-parallel mode occasionally."""
+SEGMENTS_MIN: Final = 3
+"""The fewest consecutive slow segments that end a trainer's turn."""
+
+RETRY_FACTOR: Final = 4
+"""A retry of the rounds must promise this multiple of its cost. The wait before it starts at that
+cost, and grows by this factor."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mode:
-    """An execution mode; the default is data-parallel with all members."""
+    """An execution mode; the default is data-parallel."""
 
     solo: NodeId | None = None
     """The solo trainer in single-node mode."""
-
-    standby: tuple[NodeId, ...] = ()
-    """The members outside the active set, sorted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,8 +105,8 @@ class ModeState:
     prediction_error_ns: int | None = None
     active_set: ActiveMembers | None = None
     sustained_percent: int = 0
-    switch_progress_percent: int = 0
     lost_ns: int = 0
+    steps: MeasuredSteps | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +141,7 @@ def select(
 ) -> Mode:
     """Return the cheapest mode if it beats the current one by the margin, else the current one.
 
-    Ties go to data-parallel mode, then to the larger active set, then to the lower node id.
+    Ties go to data-parallel mode, then to the lower node id.
 
     Args:
         current: the current mode. If it has no cost, it cannot continue and no margin applies.
@@ -172,11 +158,11 @@ def select(
         margin = MARGIN_PERCENT
         if mode.solo is not None and current.solo is not None:
             margin = SOLO_MARGIN_PERCENT
-        elif mode.solo is not None and is_measured:
+        elif is_measured:
             margin = MEASURED_MARGIN_PERCENT
         return is_faster(costs[mode], costs[current], margin)
 
-    ranked = sorted(costs, key=lambda m: (costs[m], m.solo or "", len(m.standby), m.standby))
+    ranked = sorted(costs, key=lambda m: (costs[m], m.solo or ""))
     best = ranked[0]
     if current is not None and not beats_current(best):
         return current
@@ -192,6 +178,46 @@ def is_faster(new_ns: int, old_ns: int, margin_percent: int = MARGIN_PERCENT) ->
 
 
 # -- the decision after an entry ------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class _Comparison:
+    """The modes after an entry.
+
+    Attributes:
+        round_ns: each mode's time per round.
+        costs: the same with the state transfers of a switch.
+        best: the cheapest mode if it beats the current one by the margin, else the current one.
+        measured: the modes whose time was measured.
+        planned_ns: the predicted time of a data-parallel round.
+        transfer_ns: each solo trainer's time to replicate a state.
+        rounds: the remaining rounds; 0 if they are unknown.
+    """
+
+    current: Mode
+    round_ns: dict[Mode, int]
+    costs: dict[Mode, int]
+    best: Mode
+    measured: frozenset[Mode]
+    planned_ns: int
+    transfer_ns: Mapping[NodeId, int]
+    rounds: int
+
+    @property
+    def alternative(self) -> Mode:
+        """The cheapest other mode."""
+        others = (mode for mode in self.costs if mode != self.current)
+        return min(others, key=lambda mode: (self.costs[mode], mode.solo or ""))
+
+    @property
+    def affordable_ns(self) -> int:
+        """``LOST_PERCENT`` of the remaining time."""
+        return self.rounds * min(self.costs.values()) * LOST_PERCENT // 100
+
+    @property
+    def lost_ns_max(self) -> int:
+        """The lost time that justifies a switch."""
+        return min(max(self.affordable_ns, SWITCH_NS), LOST_NS_MAX)
 
 
 def next_mode(
@@ -216,204 +242,195 @@ def next_mode(
         workload: the size of a round, and which modes the job permits.
         remaining: the job's remaining work; if None, state transfer costs are ignored.
     """
-    solo = prediction_error_ns = active_set = None
-    sustained_percent = 0
-    if view is not None:
-        solo, prediction_error_ns, active_set = (
-            view.solo_trainer,
-            view.prediction_error_ns,
-            view.active_set,
-        )
-        sustained_percent = view.sustained_percent
-        if {speed.node for speed in speeds} - {speed.node for speed in view.speeds}:
-            prediction_error_ns = None  # the predictions included a member that did not take part
-        if workload.rounding_signatures != view.workload.rounding_signatures:
-            prediction_error_ns = None  # the predictions had a different parameter broadcast
-        if solo is not None:
-            sustained_percent = sustained_percent or _sustained_percent(
-                view.speeds, speeds, workload.solo_units
-            )
+    solo, percent = (None, 0) if view is None else (view.solo_trainer, view.sustained_percent)
+    if view is not None and solo is not None:
+        percent = percent or first_segment_percent(view.speeds, speeds, workload.solo_units)
     if view is None or solo is not None:  # otherwise all members have just been measured
-        speeds = _sustained_speeds(speeds, sustained_percent)
-
-    active = _current_active_set(active_set, all_members, config, links, workload)
-    planned_ns = active.planned_ns(speeds, workload)
-    prediction_error_ns = next_prediction_error(
-        prediction_error_ns, reports, planned_ns, is_solo=solo is not None
-    )
-    if view is not None and prediction_error_ns is not None and _is_first_segment(view, reports):
-        # The segment's speed lacks the costs of rounds, which a return to them would bring back.
-        prediction_error_ns += max(active.planned_ns(view.speeds, workload) - planned_ns, 0)
+        speeds = with_own_waits(speeds)
+    recorded = None if view is None else view.active_set
+    active = current_active_set(recorded, all_members, config, links, workload)
+    steps, is_new = _next_steps(view, active, speeds, reports)
+    measured_ns, error_ns = measured_round_ns(steps), None
+    if measured_ns and solo is None:
+        error_ns = measured_ns - active.planned_ns(speeds, workload)
     if workload.standby_units:
-        active = _next_active_set(
-            active, all_members, config, links, speeds, workload, prediction_error_ns
+        has_rounds = view is not None and solo is None
+        active = next_active_set(
+            active,
+            all_members,
+            config,
+            links,
+            _as_for_shares(speeds, view) if view is not None and has_rounds else speeds,
+            workload,
+            prediction_error_ns=error_ns,
+            state_bytes_per_round=_state_bytes_per_round(remaining) if has_rounds else 0,
         )
     active_set = None if active is all_members else ActiveMembers(active.nodes, active.stripes)
-    state = ModeState(solo, prediction_error_ns, active_set, sustained_percent)
-    if len(included := _included(all_members, workload)) == 1:
-        return replace(state, solo=included[0] if workload.solo_units else None)
+    if (active_set and active_set.nodes) != (recorded and recorded.nodes):
+        steps, error_ns = replace(steps, rounds_ns=()), None  # the rounds had other members
+    if len(included := included_nodes(all_members, workload)) == 1:
+        only = included[0] if workload.solo_units else None
+        return ModeState(only, error_ns, active_set, percent, 0, steps)
 
-    # Compare the solo trainers with data-parallel mode on the best active set.
-    current, network = Mode(solo=solo), all_members.network
-    round_ns = {Mode(solo=n): ns for n, ns in solo_times(network.nodes, speeds, workload).items()}
-    round_ns[Mode()] = active.round_ns(speeds, workload, prediction_error_ns)
-    origins = {speed.node for speed in speeds if speed.is_origin}
-    transfer_ns = _transfer_ns(all_members, config, links, remaining, origins - {solo})
-    if remaining is not None and remaining.kept_states:
-        # A trainer is no faster than the transfers of the states to a script on another node.
-        round_ns |= {
-            mode: max(ns, remaining.kept_states * transfer_ns.get(mode.solo, 0))
-            for mode, ns in round_ns.items()
-            if mode.solo not in origins
-        }
-    costs = mode_costs(current, round_ns, transfer_ns)
-    send_costs: dict[NodeId | None, tuple[int, int]] = {
-        node: (transfer_ns.get(node, 0), upload)
-        for node, upload in zip(network.nodes, network.upload, strict=True)
-    }
-    is_measured = prediction_error_ns is not None
-    best = select(current, costs, send_costs, is_measured=is_measured)
-    if view is None or current not in costs or len(costs) == 1:
-        return replace(state, solo=best.solo)
-    if solo is None and any(speed.solo_ns for speed in speeds):
-        alternative_ns = min(ns for mode, ns in costs.items() if mode != current)
-        lost_ns, is_proven = _lost_time(view.lost_ns, reports, alternative_ns, remaining)
-        if is_proven and best != current:
-            return replace(state, solo=best.solo)
-        return replace(state, lost_ns=lost_ns)
-    state = replace(state, switch_progress_percent=view.switch_progress_percent)
-    return _with_hysteresis(state, best, costs, reports, active.planned_ns(speeds, workload))
+    state = ModeState(solo, error_ns, active_set, percent, 0, steps)
+    modes = _compare(state, active, all_members, config, links, speeds, workload, remaining)
+    chosen, lost_ns = modes.best, 0
+    if view is not None and not is_new and modes.current in modes.costs and len(modes.costs) > 1:
+        if solo is None:
+            bound_ns = active.transfer_ns if links.are_new else 0
+            chosen, lost_ns = _after_round(modes, steps, view.lost_ns, reports, bound_ns)
+        else:
+            chosen, lost_ns = _after_segment(modes, steps, view.lost_ns, reports)
+    if chosen == modes.current:
+        return dataclasses.replace(state, lost_ns=lost_ns)
+    steps = replace(steps, entries=0)
+    if chosen.solo is None:
+        steps = MeasuredSteps(retries=steps.retries + bool(steps.rounds_ns))
+    return ModeState(chosen.solo, None, active_set, percent, 0, steps)
 
 
-def _included(all_members: ActiveSet, workload: Workload) -> tuple[NodeId, ...]:
-    """Return the members that the job does not leave out."""
-    return tuple(node for node in all_members.nodes if node not in workload.excluded_nodes)
+def _next_steps(
+    view: View | None, active: ActiveSet, speeds: Sequence[Speed], reports: Sequence[RoundReport]
+) -> tuple[MeasuredSteps, bool]:
+    """Return the measurements after an entry, and whether the conditions are new.
 
-
-def _current_active_set(
-    recorded: ActiveMembers | None,
-    all_members: ActiveSet,
-    config: Config,
-    links: Links,
-    workload: Workload,
-) -> ActiveSet:
-    """Return the recorded active set if it is still valid, else all of the job's members."""
-    nodes = _included(all_members, workload) or all_members.nodes
-    if recorded is not None and not workload.excluded_nodes and is_quorum(config, recorded.nodes):
-        nodes = recorded.nodes
-    if nodes == all_members.nodes:
-        return all_members
-    if recorded is not None and recorded.nodes == nodes:
-        return ActiveSet.from_record(recorded, links, workload)
-    network = links.among(nodes)
-    return ActiveSet.with_stripes(select_for_network(network, workload, ()), network, workload)
-
-
-def _with_hysteresis(
-    state: ModeState,
-    best: Mode,
-    costs: dict[Mode, int],
-    reports: Sequence[RoundReport],
-    planned_ns: int,
-) -> ModeState:
-    """Return the state in the best mode if a switch is justified, else with its lost time."""
-    current, is_measured = Mode(solo=state.solo), state.prediction_error_ns is not None
-    alternative_ns = min(ns for mode, ns in costs.items() if mode != current)
-    progress_percent = state.switch_progress_percent
-    if state.solo is None:
-        latest_ns, switch_ns = _measured_ns(reports) or planned_ns, PARALLEL_SWITCH_NS
-        is_certain = planned_ns - alternative_ns >= switch_ns
-    else:
-        latest_ns = costs[current]
-        switch_ns = latest_ns * SOLO_SWITCH_PERCENT // 100
-        is_certain = not all(report.solo_rounds for report in reports)
-    if any(report.units for report in reports):
-        is_slower = (
-            select(current, costs | {current: latest_ns}, is_measured=is_measured) != current
-        )
-        progress_percent = (
-            progress_percent + _lost_time_percent(latest_ns - alternative_ns, switch_ns)
-            if is_slower
-            else 0
-        )
-    if best != current and (is_certain or progress_percent >= 100):
-        return replace(state, solo=best.solo, switch_progress_percent=0)
-    return replace(state, switch_progress_percent=min(progress_percent, 100))
-
-
-def _is_first_segment(view: View, reports: Sequence[RoundReport]) -> bool:
-    """Return whether a segment replaces a timed member's speed in data-parallel rounds."""
-    trainers = {report.node for report in reports if report.solo_rounds}
-    return any(s.node in trainers and s.solo_ns and not s.is_from_segment for s in view.speeds)
-
-
-def _lost_time(
-    before_ns: int, reports: Sequence[RoundReport], solo_ns: int, remaining: RemainingWork | None
-) -> tuple[int, bool]:
-    """Return ``View.lost_ns`` after an entry, and whether it justifies leaving the rounds.
-
-    It takes at least three rounds, because the first ones of a job or after a snapshot are slow.
+    They are new if a member's speed is first known or its CPU limit has changed, or if the links
+    have become clearly faster. Running rounds are measured anyway, but earlier ones are forgotten.
     """
-    remaining_ns = 0 if remaining is None else remaining.rounds * solo_ns
-    limit_ns = min(max(remaining_ns * LOST_PERCENT // 100, PARALLEL_SWITCH_NS), LOST_NS_MAX)
-    measured_ns = _measured_ns([report for report in reports if report.units]) or solo_ns
-    lost_ns = before_ns + min(measured_ns - solo_ns, limit_ns // 3 + 1)
-    return min(max(lost_ns, -LOST_NS_MAX), limit_ns), lost_ns >= limit_ns
+    if view is None:
+        return MeasuredSteps(), True
+    steps = view.steps or MeasuredSteps()
+    limits = {speed.node: speed.allowed_percent for speed in view.speeds}
+    is_new = any(limits.get(speed.node) != speed.allowed_percent for speed in speeds)
+    if view.solo_trainer is None:
+        if round_ns := reported_round_ns(reports):
+            steps = with_round(steps, round_ns, active.transfer_ns)
+        return steps, is_new and not measured_round_ns(steps)
+    if segment_ns := sum(1_000 * report.solo_rounds * report.busy_us for report in reports):
+        steps = with_segment(steps, segment_ns)
+    if is_new or is_faster(active.transfer_ns, steps.transfer_ns, HOPELESS_PERCENT):
+        return MeasuredSteps(entries=steps.entries), True
+    return steps, False
 
 
-def _lost_time_percent(loss_ns: int, switch_ns: int) -> int:
-    """Return an entry's lost time in percent of the switch cost, rounded up; at most 50."""
-    return min(max(-(-100 * loss_ns // switch_ns), -(-100 // LOSING_ENTRIES_MAX)), 100 // 2)
+def _as_for_shares(speeds: Sequence[Speed], view: View) -> tuple[Speed, ...]:
+    """Return the speeds behind the current shares, which a passing delay does not change."""
+    steady = {speed.node: speed for speed in view.share_speeds}
+    return tuple(steady.get(speed.node, speed) for speed in speeds)
 
 
-def _next_active_set(
+def _state_bytes_per_round(remaining: RemainingWork | None) -> int:
+    return 0 if remaining is None else remaining.state_bytes // max(remaining.rounds, 1)
+
+
+def _compare(
+    state: ModeState,
     active: ActiveSet,
     all_members: ActiveSet,
     config: Config,
     links: Links,
     speeds: Sequence[Speed],
     workload: Workload,
-    prediction_error_ns: int | None,
-) -> ActiveSet:
-    """Return the active set for data-parallel rounds. It is always a quorum."""
-    candidates = [all_members]
-    current_ns = active.round_ns(speeds, workload, prediction_error_ns)
-    # Fewer members compute no faster, so a subset can save at most the transfer time.
-    if speeds and is_faster(current_ns - active.exchange_ns - active.broadcast_ns, current_ns):
-        # The older of two members is a quorum. As an active set it would tie with single-node mode
-        # and prevent the switch to it, although it needs a log entry for every round.
-        subsets = all_members.subsets(links, workload)
-        candidates += (s for s in subsets if len(s.nodes) > 1 and is_quorum(config, s.nodes))
-
-    def mode_of(members: ActiveSet) -> Mode:
-        return Mode(standby=tuple(sorted(set(all_members.nodes).difference(members.nodes))))
-
-    sets = {mode_of(candidate): candidate for candidate in (*candidates, active)}
-    costs = {
-        mode: candidate.round_ns(speeds, workload, prediction_error_ns)
-        for mode, candidate in sets.items()
-    }
-    best = sets[select(mode_of(active), costs)]
-    return best if best is active or best is all_members else best.with_best_stripes(workload)
-
-
-def _transfer_ns(
-    all_members: ActiveSet,
-    config: Config,
-    links: Links,
     remaining: RemainingWork | None,
-    origins: Container[NodeId],
-) -> dict[NodeId | None, int]:
-    """Return each member's state transfer cost per remaining round.
-
-    It is zero for ``origins``: the user of the job gets the result there without a transfer.
-    """
-    if remaining is None:
-        return {}
-    network = all_members.network
+) -> _Comparison:
+    """Compare the solo trainers with data-parallel mode on the active set."""
+    solo, steps = state.solo, state.steps or MeasuredSteps()
+    current, network, work = Mode(solo), all_members.network, remaining or RemainingWork(0, 0)
+    planned_ns, measured_ns = active.planned_ns(speeds, workload), measured_round_ns(steps)
     ns_per_mib = links.cached("transfers", config, lambda: state_transfer_costs(network, config))
-    nbytes = remaining.state_bytes // max(remaining.rounds, 1)
-    return {node: ns * nbytes // MIB for node, ns in ns_per_mib.items() if node not in origins}
+    transfer_ns = {node: ns * work.state_bytes // MIB for node, ns in ns_per_mib.items()}
+    # The user of the job gets the result on its origin without a transfer.
+    origins = {speed.node for speed in speeds if speed.is_origin}
+    per_round_ns: dict[NodeId | None, int] = {
+        node: ns // max(work.rounds, 1)
+        for node, ns in transfer_ns.items()
+        if node == solo or node not in origins
+    }
+    round_ns = {Mode(): measured_ns or planned_ns}
+    for node, ns in solo_times(network.nodes, speeds, workload, state.sustained_percent).items():
+        kept_ns = 0 if node in origins else work.kept_states * per_round_ns[node]
+        round_ns[Mode(node)] = max(ns, kept_ns)
+    costs = mode_costs(current, round_ns, per_round_ns)
+    send_costs: dict[NodeId | None, tuple[int, int]] = {
+        node: (per_round_ns.get(node, 0), upload)
+        for node, upload in zip(network.nodes, network.upload, strict=True)
+    }
+    best = select(current, costs, send_costs, is_measured=measured_ns > 0)
+    measured = {Mode(speed.node) for speed in speeds if speed.has_trained_solo}
+    if measured_ns:
+        measured.add(Mode())
+    return _Comparison(
+        current, round_ns, costs, best, frozenset(measured), planned_ns, transfer_ns, work.rounds
+    )
+
+
+def _after_round(
+    modes: _Comparison,
+    steps: MeasuredSteps,
+    lost_ns: int,
+    reports: Sequence[RoundReport],
+    bound_ns: int,
+) -> tuple[Mode, int]:
+    """Return the next mode and ``View.lost_ns`` after an entry in data-parallel mode.
+
+    ``bound_ns`` is the time that newly measured links need for a round, or 0.
+    """
+    solo, newest_ns = modes.alternative, reported_round_ns(reports)
+    solo_ns = modes.costs[solo]
+    # Sparse gradients may need less time than predicted, so a measured round must agree.
+    round_ns = newest_ns or modes.round_ns[modes.current]
+    if is_faster(solo_ns, min(bound_ns, round_ns)):
+        return solo, 0
+    if not newest_ns or steps.entries <= WARM_UP_ROUNDS:
+        return modes.current, lost_ns
+    lost_ns = min(max(lost_ns + newest_ns - solo_ns, -LOST_NS_MAX), modes.lost_ns_max)
+    if modes.current not in modes.measured:
+        return modes.current, lost_ns
+    is_first = steps.entries == WARM_UP_ROUNDS + WINDOW_ROUNDS
+    is_proven = lost_ns >= modes.lost_ns_max or (is_first and modes.best in modes.measured)
+    if is_proven and modes.best != modes.current:
+        return modes.best, lost_ns
+    return solo if is_first and _should_try_solo(modes, solo) else modes.current, lost_ns
+
+
+def _should_try_solo(modes: _Comparison, solo: Mode) -> bool:
+    assert solo.solo is not None, "the alternatives to rounds are solo trainers"
+    round_ns, solo_ns = modes.round_ns[Mode()], modes.costs[solo]
+    if len(modes.measured) > 1 or is_faster(round_ns, solo_ns, HOPELESS_PERCENT):
+        return False
+    loss_ns = 1_000 * trial_segment_us(solo_ns) * max(solo_ns - round_ns, 0) // solo_ns
+    return SWITCH_NS + loss_ns + modes.transfer_ns[solo.solo] <= modes.affordable_ns
+
+
+def _after_segment(
+    modes: _Comparison, steps: MeasuredSteps, lost_ns: int, reports: Sequence[RoundReport]
+) -> tuple[Mode, int]:
+    """Return the next mode and ``View.lost_ns`` after an entry in single-node mode."""
+    rounds = sum(report.solo_rounds for report in reports)
+    if not rounds:
+        return modes.current, lost_ns
+    if modes.best == modes.current:
+        return Mode() if _should_try_rounds(modes, steps) else modes.current, 0
+    if steps.entries == 1 and modes.best == Mode():
+        return modes.best, 0
+    loss_ns = rounds * (modes.costs[modes.current] - modes.costs[modes.best])
+    lost_ns += min(loss_ns, modes.lost_ns_max // SEGMENTS_MIN + 1)
+    return modes.best if lost_ns >= modes.lost_ns_max else modes.current, lost_ns
+
+
+def _should_try_rounds(modes: _Comparison, steps: MeasuredSteps) -> bool:
+    assert modes.current.solo is not None, "a segment has a trainer"
+    solo_ns, round_ns = modes.round_ns[modes.current], modes.round_ns[Mode()]
+    loss_ns = (WARM_UP_ROUNDS + WINDOW_ROUNDS) * max(round_ns - solo_ns, 0)
+    cost_ns = SWITCH_NS + loss_ns + modes.transfer_ns[modes.current.solo]
+    if Mode() not in modes.measured:
+        is_hopeless = is_faster(solo_ns, round_ns, HOPELESS_PERCENT)
+        return steps.entries == 1 and not is_hopeless and cost_ns <= modes.affordable_ns
+    gain_ns = modes.rounds * (solo_ns - modes.planned_ns)
+    if not is_faster(modes.planned_ns, solo_ns) or gain_ns < RETRY_FACTOR * cost_ns:
+        return False
+    # The first retry is early, because a job's first rounds may have met a passing load.
+    return steps.solo_ns >= cost_ns * RETRY_FACTOR ** min(steps.retries, 16)
 
 
 # -- estimates ------------------------------------------------------------------------------------
@@ -426,18 +443,22 @@ def estimate_modes(view: View, units: int = 0) -> ModeEstimates | None:
     """
     workload, speeds = view.workload, view.speeds
     if view.solo_trainer is not None:
-        speeds = _sustained_speeds(speeds, view.sustained_percent)
+        speeds = with_own_waits(speeds)
     if units:
-        workload = msgspec.structs.replace(workload, solo_units=units)
+        workload = replace(workload, solo_units=units)
     if not workload.units or not speeds:
         return None
     all_members = active = ActiveSet.with_stripes(view.stripes, network_of(view), workload)
     if view.active_set is not None:
         active = ActiveSet.from_record(view.active_set, links_of(view), workload)
+    error_ns = view.prediction_error_ns
+    if view.solo_trainer is not None and view.steps is not None:
+        measured_ns = measured_round_ns(view.steps)
+        error_ns = measured_ns - active.planned_ns(speeds, workload) if measured_ns else None
     return ModeEstimates(
-        solo_times(view.members, speeds, workload),
-        active.round_ns(speeds, workload, view.prediction_error_ns),
-        all_members.round_ns(speeds, workload, view.prediction_error_ns),
+        solo_times(view.members, speeds, workload, view.sustained_percent),
+        active.round_ns(speeds, workload, error_ns),
+        all_members.round_ns(speeds, workload, error_ns),
     )
 
 
@@ -460,96 +481,9 @@ def substitutes(view: View, node: NodeId) -> list[NodeId]:
     """Return the members that are clearly faster solo trainers than ``node``, fastest first."""
     if view.solo_trainer is None:
         return []
-    times = solo_times(
-        view.members, _sustained_speeds(view.speeds, view.sustained_percent), view.workload
-    )
+    speeds = with_own_waits(view.speeds)
+    times = solo_times(view.members, speeds, view.workload, view.sustained_percent)
     ranked = sorted(times, key=lambda other: (times[other], other))
     if node not in times:
         return ranked
     return [other for other in ranked if is_faster(times[other], times[node], SOLO_MARGIN_PERCENT)]
-
-
-def solo_times(
-    members: Sequence[NodeId], speeds: Iterable[Speed], workload: Workload
-) -> dict[NodeId, int]:
-    """Return the solo round time of each member that has a known speed and is not paused."""
-    if not workload.solo_units:
-        return {}
-    known = {speed.node: speed for speed in speeds}
-    micro_batches = count_micro_batches(workload.solo_units, workload.micro_batch_size)
-    timings = timings_of(members, per_micro_batch(tuple(known.values()), workload.micro_batch_size))
-    return {
-        node: _capped_ns(fixed + micro_batches * unit, known[node])
-        for node, (fixed, unit) in zip(members, timings, strict=True)
-        if node in known and (fixed, unit) != PAUSED
-    }
-
-
-def _capped_ns(extrapolated_ns: int, speed: Speed) -> int:
-    """Limit a time that was extrapolated from a member's shares to that of its timed solo round."""
-    timed_ns = speed.solo_ns * 100 // max(speed.allowed_percent, 1)
-    return min(extrapolated_ns, timed_ns or extrapolated_ns)
-
-
-def next_prediction_error(
-    before: int | None, reports: Sequence[RoundReport], planned_ns: int, *, is_solo: bool
-) -> int | None:
-    """Return the EWMA of the time that data-parallel rounds take beyond ``planned_ns``.
-
-    It is None until a round is measured, and negative if computation overlaps the all-reduce. A
-    job's first round has warm-up costs, so it counts as twice the planned time at most.
-    """
-    if is_solo:
-        return None if before is None else before - before // ERROR_DECAY_SEGMENTS
-    measured_ns = _measured_ns(reports)
-    if not measured_ns:
-        return before
-    observed_ns = measured_ns - planned_ns
-    if before is None:
-        before, observed_ns = 0, min(observed_ns, planned_ns)
-    return before + (observed_ns - before) // (4 if observed_ns > before else 2)
-
-
-def _measured_ns(reports: Sequence[RoundReport]) -> int:
-    """Return the median reported duration of the latest data-parallel round, or 0."""
-    durations_us = [report.round_us for report in reports if report.round_us]
-    return median_low(durations_us) * 1_000 if durations_us else 0
-
-
-def _sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: int) -> int:
-    """Return the round time of a job's first segment in percent of its prediction, or 0.
-
-    Run-queue wait is excluded because it does not carry over to the other members.
-    """
-    predicted_ns = {speed.node: speed.idle_solo_ns(units) for speed in before}
-    for speed in speeds:
-        if speed.best_cpu_unit_ns and predicted_ns.get(speed.node):
-            percent = (
-                100 * (speed.cpu_fixed_ns + units * speed.cpu_unit_ns) // predicted_ns[speed.node]
-            )
-            return min(max(percent, 100), SUSTAINED_PERCENT_MAX)
-    return 0
-
-
-def _sustained_speeds(speeds: Iterable[Speed], percent: int) -> tuple[Speed, ...]:
-    """Return the speeds that the members would sustain in solo segments.
-
-    The times of a member that was only measured briefly, with warm caches, are scaled by
-    ``percent``. Each result uses the member's own run-queue wait. The equalized speeds that
-    determine shares are not used, because they would make an idle member look as loaded as the solo
-    trainer.
-    """
-    sustained: list[Speed] = []
-    for speed in speeds:
-        own_percent = percent if percent and speed.is_new and not speed.best_cpu_unit_ns else 100
-        unit_ns, fixed_ns = (
-            ns * (1_000_000 + speed.run_queue_us_per_s) * own_percent // 100_000_000
-            for ns in (speed.cpu_unit_ns, speed.cpu_fixed_ns)
-        )
-        solo_ns = (
-            speed.solo_ns * (percent if percent and not speed.best_cpu_unit_ns else 100) // 100
-        )
-        sustained.append(
-            msgspec.structs.replace(speed, unit_ns=unit_ns, fixed_ns=fixed_ns, solo_ns=solo_ns)
-        )
-    return tuple(sustained)

@@ -85,8 +85,12 @@ def select_for_network(
     workload: Workload,
     previous: tuple[Stripe, ...],
     root: NodeId | None = None,
+    min_gain_ns: int = 0,
 ) -> tuple[Stripe, ...]:
-    """Return the stripes to use on an already derived network; see ``select_stripes``."""
+    """Return the stripes to use on an already derived network; see ``select_stripes``.
+
+    Other stripes or another root must also save ``min_gain_ns`` per all-reduce.
+    """
     if len(network) == 1:
         return (Stripe(1, Tree((0,)), Tree((0,))),)
     if uses_unreachable_pairs(previous, network):
@@ -94,12 +98,13 @@ def select_for_network(
     stripes = previous
     if not previous or not _is_near_optimal(previous, network, workload):
         best = min(scored_candidates(network, workload), key=lambda option: option.predicted_ns)
-        if not previous or _is_clear_gain(best.predicted_ns, predict(previous, network, workload)):
+        previous_ns = predict(previous, network, workload) if previous else 0
+        if not previous or _is_clear_gain(best.predicted_ns, previous_ns, min_gain_ns):
             stripes = best.stripes
     stripes = _with_eligible_root(stripes, network)
     if root not in network.nodes or network.nodes.index(root) not in network.eligible_leaders:
         return stripes
-    return _with_stable_root(stripes, network.nodes.index(root), network, workload)
+    return _with_stable_root(stripes, network.nodes.index(root), network, workload, min_gain_ns)
 
 
 def scored_candidates(network: Network, workload: Workload) -> list[ScoredCandidate]:
@@ -218,8 +223,8 @@ def _is_near_optimal(stripes: tuple[Stripe, ...], network: Network, workload: Wo
     return not _is_clear_gain(lower_bound_ns, predict(stripes, network, workload))
 
 
-def _is_clear_gain(new: int, old: int) -> bool:
-    return (old - new) * 100 >= GAIN_PERCENT * old and old > new
+def _is_clear_gain(new_ns: int, old_ns: int, min_gain_ns: int = 0) -> bool:
+    return (old_ns - new_ns) * 100 >= GAIN_PERCENT * old_ns and old_ns - new_ns > min_gain_ns
 
 
 def _with_eligible_root(stripes: tuple[Stripe, ...], network: Network) -> tuple[Stripe, ...]:
@@ -233,13 +238,15 @@ def _with_eligible_root(stripes: tuple[Stripe, ...], network: Network) -> tuple[
 
 
 def _with_stable_root(
-    stripes: tuple[Stripe, ...], leader: int, network: Network, workload: Workload
+    stripes: tuple[Stripe, ...], leader: int, network: Network, workload: Workload, min_gain_ns: int
 ) -> tuple[Stripe, ...]:
     """Keep the leader as root of the first stripe, unless another root is clearly better."""
     rerooted_stripes = with_root(stripes, leader)
     if rerooted_stripes[0].up == stripes[0].up:
         return rerooted_stripes
     is_better = _is_clear_gain(
-        predict(stripes, network, workload), predict(rerooted_stripes, network, workload)
+        predict(stripes, network, workload),
+        predict(rerooted_stripes, network, workload),
+        min_gain_ns,
     )
     return stripes if is_better else rerooted_stripes

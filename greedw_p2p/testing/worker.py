@@ -14,9 +14,9 @@ from greedw_p2p.executor import events as work
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
 from greedw_p2p.executor.reports import Applied, Report, SegmentTrained, SnapshotSaved
 from greedw_p2p.executor.requests import Adopt, Apply, Request
-from greedw_p2p.plan.costs.retention import RESULTS_MIN
 from greedw_p2p.ids import NO_STATE, EntryId, JobId, StateDigest
 from greedw_p2p.node import effects, events
+from greedw_p2p.plan.costs.retention import RESULTS_MIN
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.testing.arithmetic import Sums, digest_of, is_corrupted, next_state, value_of
 from greedw_p2p.testing.data_plane import SimDataPlane

@@ -258,7 +258,7 @@ def test_attempts_too_short_to_measure_are_reported_as_a_series() -> None:
         sampler.close()
 
     run_on_idle_clock(run())
-    assert reports[0].is_lower_bound
+    assert not any(window.limited_us for window in reports[0].windows)
     assert 0 < sum(window.received_bytes for window in reports[0].windows) <= flow.received_bytes
 
 

@@ -1,10 +1,5 @@
-import pytest
-
 from greedw_p2p.links.capacity import (
-    CONFIRMATION_WINDOWS,
     EXPIRE_AFTER_US,
-    REFUTED_FOR_US,
-    REFUTED_WITHIN_US,
     Capacity,
     code_to_publish,
 )
@@ -45,101 +40,52 @@ def test_single_window_is_ignored_as_a_burst_and_the_slower_of_two_counts() -> N
     assert capacity.codes == _at(200).codes
 
 
-def test_limit_close_to_the_estimate_refines_it() -> None:
-    capacity = _probed(100)
-    for _ in range(12):
-        assert capacity.record_limit(_at(95, windows=1), 0)
-    assert capacity.codes == pytest.approx(_at(95).codes, abs=0.2)
-    assert capacity.source is Source.TRAFFIC
-
-
-def test_ambiguous_limits_do_not_drag_the_estimate_down() -> None:
-    capacity = _probed(100)
-    for mbit in (93, 87, 81, 75):
-        capacity.record_limit(_at(mbit), 0, is_ambiguous=True)
-    assert capacity.codes == _at(100).codes
-
-
-def test_much_lower_limit_is_accepted_after_enough_consecutive_windows() -> None:
-    capacity = _probed(200)
-    for _ in range(CONFIRMATION_WINDOWS - 1):
-        assert capacity.record_limit(_at(20, windows=1), 0)
-        assert capacity.codes == _at(200).codes
-    assert capacity.record_limit(_at(20, windows=1), 0)
-    assert capacity.codes == _at(20).codes
-
-
-def test_fast_window_resets_the_count_of_confirming_windows() -> None:
-    capacity = _probed(200)
-    for _ in range(9):
-        capacity.record_limit(_at(20, windows=CONFIRMATION_WINDOWS - 1), 0)
-        capacity.record_lower_bound(_at(195), 0)
-    assert capacity.codes == _at(200).codes
-
-
 def test_much_higher_bandwidth_withdraws_a_limit_and_restores_the_earlier_estimate() -> None:
     capacity = _probed(200)
-    capacity.record_limit(_at(20), 0)
+    capacity.record_limit(_at(20).codes, 0)
     capacity.record_lower_bound(_at(80), 60_000_000)
     assert (capacity.codes, capacity.source) == (_at(200).codes, Source.PROBE)
 
 
 def test_slightly_higher_bandwidth_raises_the_limit() -> None:
     capacity = _probed(200)
-    capacity.record_limit(_at(20), 0)
+    capacity.record_limit(_at(20).codes, 0)
     capacity.record_lower_bound(_at(21), 0)
     assert capacity.codes == _at(20).codes
     capacity.record_lower_bound(_at(24), 0)
     assert (capacity.codes, capacity.source) == (_at(24).codes, Source.TRAFFIC)
 
 
-def test_quickly_refuted_limit_is_ignored_until_the_refutation_expires() -> None:
-    capacity = _probed(200)
-    capacity.record_limit(_at(20), 0)
-    capacity.record_lower_bound(_at(190), REFUTED_WITHIN_US - 1)
-    for now_us in (REFUTED_WITHIN_US, REFUTED_FOR_US):
-        assert not capacity.record_limit(_at(20), now_us)
-        assert capacity.codes == _at(200).codes
-    assert capacity.record_limit(_at(20), REFUTED_WITHIN_US + REFUTED_FOR_US)
-    assert capacity.codes == _at(20).codes
-
-
-def test_limit_is_accepted_again_immediately_after_a_late_recovery() -> None:
-    capacity = _probed(200)
-    capacity.record_limit(_at(20), 0)
-    capacity.record_lower_bound(_at(190), REFUTED_WITHIN_US)
-    assert capacity.record_limit(_at(20), REFUTED_WITHIN_US + 1)
-    assert capacity.codes == _at(20).codes
-
-
-def test_limit_in_the_cpu_bound_range_is_ignored() -> None:
-    capacity = _probed(4_000)
-    capacity.record_limit(_at(1_500), 0)
-    assert capacity.codes == _at(4_000).codes
-
-
 def test_limit_far_below_the_best_link_is_checked_periodically() -> None:
     capacity = _probed(200)
     assert not capacity.needs_check(0)
-    capacity.record_limit(_at(150), 0)
-    assert not capacity.needs_check(0)
-    capacity.record_limit(_at(20), 0)
+    capacity.record_limit(_at(150).codes, 0)
+    assert not capacity.needs_check(CHECK_AFTER_US)
+    capacity.record_limit(_at(20).codes, 0)
     assert capacity.needs_check(0)
-    capacity.record_check(0)
-    assert not capacity.needs_check(CHECK_AFTER_US - 1)
-    assert capacity.needs_check(CHECK_AFTER_US)
+    capacity.record_check(CHECK_AFTER_US)
+    assert not capacity.needs_check(2 * CHECK_AFTER_US - 1)
+    assert capacity.needs_check(2 * CHECK_AFTER_US)
 
 
-def test_unconfirmed_limit_expires() -> None:
-    capacity = _probed(200)
-    capacity.record_limit(_at(20), 0)
-    capacity.expire(EXPIRE_AFTER_US - 1)
-    assert capacity.codes == _at(20).codes
-    capacity.record_lower_bound(_at(19), EXPIRE_AFTER_US - 1)
+def test_unconfirmed_lower_bound_expires() -> None:
+    capacity = _probed(100)
+    capacity.record_lower_bound(_at(200), 0)
+    capacity.record_lower_bound(_at(190), EXPIRE_AFTER_US - 1)
     capacity.expire(EXPIRE_AFTER_US)
-    assert capacity.codes == _at(20).codes
-    capacity.expire(2 * EXPIRE_AFTER_US)
     assert capacity.codes == _at(200).codes
+    capacity.expire(2 * EXPIRE_AFTER_US)
+    assert capacity.codes == _at(100).codes
+
+
+def test_limit_expires_only_once_the_links_themselves_are_slower() -> None:
+    capacity = _probed(200)
+    capacity.record_limit(_at(20).codes, 0)
+    capacity.expire(2 * EXPIRE_AFTER_US)
+    assert capacity.codes == _at(20).codes
+    capacity.best_link_codes = _at(5).codes
+    capacity.expire(2 * EXPIRE_AFTER_US)
+    assert capacity.codes == _at(5).codes
 
 
 def test_a_published_code_stays_within_the_dead_band() -> None:

@@ -9,7 +9,6 @@ from greedw_p2p.links.estimate import RTT_SAMPLES_MIN, RTT_WINDOW_US, LinkEstima
 from greedw_p2p.links.fractional_codes import rate_codes
 from greedw_p2p.links.scale import code_of_cost, code_of_latency, cost_ns_per_mib, latency_us
 from greedw_p2p.links.table import LinkTable
-from greedw_p2p.links.traffic_summary import BandwidthLevel
 
 ME, PEER, OTHER = (NodeId(f"{number:032x}") for number in range(3))
 
@@ -216,14 +215,11 @@ def test_discarded_link_returns_with_a_higher_version() -> None:
     assert _only(estimator).version > before.version
 
 
-def test_link_limited_flow_lowers_the_estimate_after_enough_windows() -> None:
+def test_link_check_lowers_the_estimate() -> None:
     estimator = _estimator()
     for _ in range(3):
         _add_rate(estimator, 24.0)
-    slow = BandwidthLevel(rate_codes(6 * MIB, 1_000_000), 2)
-    estimator.record_limit(PEER, slow)
-    assert _only(estimator).cost == _code(24.0)
-    estimator.record_limit(PEER, slow)
+    estimator.record_limit(PEER, rate_codes(6 * MIB, 1_000_000))
     assert _only(estimator).cost == _code(6.0)
     assert _only(estimator).source is Source.TRAFFIC
     # A burst does not override the limit, but a trusted probe does.
@@ -238,16 +234,6 @@ def test_preliminary_estimate_holds_until_a_firm_sample_arrives() -> None:
         assert _only(estimator).cost == _code(mib_per_s)
     assert _add_rate(estimator, 24.0, 128 * KIB) == _code(24.0)
     estimator.record_preliminary(PEER, rate_codes(4_000 * MIB, 1_000_000))
-    assert _only(estimator).cost == _code(24.0)
-
-
-def test_stalls_separated_by_full_bandwidth_do_not_lower_the_estimate() -> None:
-    estimator = _estimator()
-    for _ in range(3):
-        _add_rate(estimator, 24.0)
-    for _ in range(9):
-        estimator.record_limit(PEER, BandwidthLevel(rate_codes(6 * MIB, 1_000_000), 2))
-        estimator.record_lower_bound(PEER, rate_codes(23 * MIB, 1_000_000))
     assert _only(estimator).cost == _code(24.0)
 
 

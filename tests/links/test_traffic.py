@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.links.flows import SERIES_WINDOWS, WINDOW_US, FlowWindow, Window
+from greedw_p2p.node.peers.link_checks import QUIET_TIMEOUT_US, RETRY_AFTER_US
 from greedw_p2p.view import Workload
 from tests.support.fluid_network import FluidNetwork, FluidTree
 from tests.support.views import view_of
@@ -50,7 +51,7 @@ def test_short_attempts_can_raise_probed_estimates_but_never_lower_them(
 
 
 @pytest.mark.parametrize("mbit", [50, 200, 900])
-def test_new_links_are_probed_even_if_their_endpoints_have_limits_from_earlier_rounds(
+def test_links_of_a_node_that_joins_a_running_job_are_probed(
     mbit: int,
 ) -> None:
     bed = TrafficTestbed(_network([mbit] * 4))
@@ -58,7 +59,7 @@ def test_new_links_are_probed_even_if_their_endpoints_have_limits_from_earlier_r
     for _ in range(4):
         bed.all_reduce(MEDIUM * mbit // 200, [(0, 0, 0)])
     bed.is_probing = True
-    bed.idle(12_000_000)
+    bed.idle(40_000_000)
     found = [bed.pair(*direction) / MBIT for n in range(3) for direction in ((3, n), (n, 3))]
     assert found == pytest.approx([mbit] * 6, rel=0.1)
     assert not any(node.has_provisional_links() for node in bed.nodes)
@@ -83,6 +84,7 @@ def test_traffic_over_any_trees_never_lowers_a_probed_capacity(data: st.DataObje
         trees = [data.draw(_trees(count)) for _ in range(data.draw(st.sampled_from((1, 1, 2, 4))))]
         bed.all_reduce(3_000_000, trees)
         bed.idle(300_000)
+    assert set(bed.checks) <= {"the path is as fast as estimated"}
     for node in range(count):
         for found in (bed.up(node), bed.down(node)):
             assert 0.93 * best[node] * MBIT <= found <= 1.05 * rates[node] * MBIT
@@ -97,7 +99,7 @@ def test_sender_to_two_saturated_receivers_is_not_taken_for_the_bottleneck() -> 
         assert bed.up(3) >= 0.93 * 75 * MBIT
 
 
-def test_bottlenecks_are_measured_from_traffic_without_probes() -> None:
+def test_traffic_shows_the_bandwidth_of_bottlenecks_without_probes() -> None:
     bed = TrafficTestbed(_network([50, *[200] * 7]))
     bed.is_probing = False
     for _ in range(3):
@@ -235,19 +237,52 @@ def test_halved_cut_is_attributed_to_the_crossing_pair_and_not_to_any_node() -> 
 
 
 @pytest.mark.slow
-def test_wrong_attribution_is_corrected_by_a_probe_over_another_path() -> None:
-    # Two flows cross the cut to the same node, which is indistinguishable from a slow node.
+def test_two_flows_across_a_slow_cut_are_not_taken_for_a_slow_receiver() -> None:
     network = _network([200] * 5)
     bed = _probed(network)
     network.cuts = [(frozenset((0, 1)), 40 * MBIT)]
-    tree = (2, 2, 2, 2, 3)
-    bed.all_reduce(MEDIUM, [tree])
-    bed.idle(5_000_000)
-    assert bed.down(2) == pytest.approx(200 * MBIT, rel=0.1)
     for _ in range(3):
-        bed.all_reduce(MEDIUM, [tree])
+        bed.all_reduce(MEDIUM, [(2, 2, 2, 2, 3)])
     assert bed.down(2) == pytest.approx(200 * MBIT, rel=0.1)
-    assert bed.pair(0, 2) + bed.pair(1, 2) == pytest.approx(40 * MBIT, rel=0.15)
+    assert [bed.pair(n, 2) for n in (0, 1)] == pytest.approx([40 * MBIT] * 2, rel=0.1)
+
+
+def test_flows_that_share_a_link_are_checked_once_and_lower_nothing() -> None:
+    bed = _probed(_network([20] * 4))
+    before = [(bed.up(n), bed.down(n), bed.pair(n, 0)) for n in range(1, 4)]
+    for _ in range(6):
+        bed.all_reduce(500_000, [(0, 0, 0, 0)])
+    assert bed.checks == ["the path is as fast as estimated"] * 3
+    assert [(bed.up(n), bed.down(n), bed.pair(n, 0)) for n in range(1, 4)] == before
+
+
+def test_check_is_abandoned_while_another_transfer_uses_the_network() -> None:
+    bed = _probed(_network([200] * 3))
+    bed.network.up[2], bed.busy_nodes = 20 * MBIT, {1}
+    for _ in range(3):
+        bed.all_reduce(1_500_000, [(0, 0, 0)])
+    assert (bed.checks, bed.up(2)) == ([], pytest.approx(200 * MBIT, rel=0.05))
+    assert 0 < bed.paused_us <= QUIET_TIMEOUT_US + 1_000_000
+    bed.busy_nodes = set()
+    bed.idle(RETRY_AFTER_US)
+    bed.all_reduce(1_500_000, [(0, 0, 0)])
+    assert bed.up(2) == pytest.approx(20 * MBIT, rel=0.1)
+
+
+def test_slow_link_between_two_nodes_is_measured_without_a_third() -> None:
+    bed = _probed(_network([200] * 2))
+    bed.network.up[1] = 20 * MBIT
+    bed.all_reduce(1_500_000, [(0, 0)])
+    assert bed.pair(1, 0) == pytest.approx(20 * MBIT, rel=0.1)
+
+
+def test_burst_of_a_shaper_does_not_raise_the_estimate_of_a_slow_link() -> None:
+    bed = _probed(_network([8] * 3))
+    before = bed.up(0), bed.down(0), bed.pair(1, 0)
+    sizes = (160_000, 100_000, 30_000)
+    for _ in range(3):
+        bed.record_series(0, [Window(WINDOW_US, (FlowWindow(NODES[1], n, n, 0),)) for n in sizes])
+    assert (bed.up(0), bed.down(0), bed.pair(1, 0)) == before
 
 
 def test_many_small_rounds_find_a_slow_node_too() -> None:

@@ -4,20 +4,21 @@ import random
 from collections.abc import Iterable, Sequence
 
 from greedw_p2p.config import Address, Config, Member
-from greedw_p2p.ids import ClusterId, EntryIndex, Incarnation, LineageId, NodeId
+from greedw_p2p.ids import NO_ENTRY, NO_STATE, ClusterId, EntryIndex, Incarnation, LineageId, NodeId
 from greedw_p2p.limits import MIB, TICK_US
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell
 from greedw_p2p.links.flows import FlowMeter, Window
 from greedw_p2p.links.scale import cost_ns_per_mib
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.durable import DurableState
+from greedw_p2p.membership.heartbeat import Heartbeat
 from greedw_p2p.membership.peers import Peers
 from greedw_p2p.membership.roster import Roster
 from greedw_p2p.node.context import Boot, Context
-from greedw_p2p.node.effects import Send
+from greedw_p2p.node.effects import Note, Send
 from greedw_p2p.node.events import DeliveryRateSeen, TrafficSeen
 from greedw_p2p.node.outbox import Outbox
-from greedw_p2p.node.peers.link_monitor import LinkMonitor, MeasurementMessage
+from greedw_p2p.node.peers.link_monitor import LinkLoad, LinkMonitor, MeasurementMessage
 from greedw_p2p.wire.messages import ControlMessage, ProbeChunk, ProbeTiming
 from tests.support.fluid_network import (
     STEP_US,
@@ -56,7 +57,16 @@ class TrafficTestbed:
         self.nodes = [LinkMonitor(context) for context in self._contexts]
         self._meters = [FlowMeter() for _ in self.members]
         self._running: FluidAllReduce | None = None
-        self._is_round = False
+        self._is_round = self._has_job = False
+        self.checks: list[str] = []
+        """The findings of all link checks."""
+
+        self.paused_us = 0
+        self.busy_nodes: set[int] = set()
+        """The nodes that keep receiving content."""
+
+        for number in range(count):
+            self._send_heartbeat(number)
 
     def jitter(self, part: float) -> None:
         """Vary all bandwidths randomly by up to the fraction ``part`` every 100 ms."""
@@ -90,7 +100,7 @@ class TrafficTestbed:
             window_bytes=window_bytes / len(stripes),
             slot_bytes=8 * 65_536,
         )
-        self._is_round = True
+        self._is_round = self._has_job = True
         start_us = self.now_us
         while not self._running.is_done:
             self._running.step()
@@ -105,11 +115,15 @@ class TrafficTestbed:
             monitor.probe(quiet=False)
             self._deliver()
         self.idle(60_000)
+        while any(context.checks_links for context in self._contexts):
+            self.paused_us += STEP_US
+            assert self.paused_us < 60_000_000, "a pause did not end"
+            self._step()
         return took_us
 
     def record_series(self, node: int, windows: Sequence[Window]) -> None:
         """Report the traffic windows of a series of short attempts to a node."""
-        self.nodes[node].record_traffic(TrafficSeen(tuple(windows), is_lower_bound=True))
+        self.nodes[node].record_traffic(TrafficSeen(tuple(windows)))
         self._publish(node)
 
     # -- published estimates -----------------------------------------------------------------
@@ -162,8 +176,30 @@ class TrafficTestbed:
         self._contexts[number].now_us = self.now_us
         self._publish(number)
         if self.is_probing and not self._is_round:
-            self.nodes[number].probe(quiet=True)
+            self.nodes[number].probe(quiet=not self._has_job)
         self._deliver()
+
+    def _advance_checks(self, number: int) -> bool:
+        self._contexts[number].now_us = self.now_us
+        has_changed = self.nodes[number].checks.advance(
+            is_in_round=self._is_round, has_traffic=number in self.busy_nodes
+        )
+        if has_changed:
+            self._publish(number)
+            self._send_heartbeat(number)
+        return has_changed
+
+    def _send_heartbeat(self, number: int) -> None:
+        context, sender = self._contexts[number], self.members[number]
+        heartbeat = Heartbeat(
+            *(EntryIndex(0), NO_ENTRY, NO_STATE, True, (), (), True, False, False, 0, 0, 0, 0, 0),
+            checks_links=context.checks_links,
+            is_quiet=context.is_quiet,
+        )
+        for other, monitor in zip(self._contexts, self.nodes, strict=True):
+            if other is not context:
+                other.peers.record_message(sender.id, heartbeat, self.now_us)
+                monitor.checks.on_heartbeat(sender.node, heartbeat)
 
     def _publish(self, number: int) -> None:
         cells = self.nodes[number].cells()
@@ -187,7 +223,9 @@ class TrafficTestbed:
         while waiting:
             waiting = False
             for sender, context in enumerate(self._contexts):
+                waiting |= self._advance_checks(sender)
                 effects = context.out.take()
+                self.checks += [dict(e.fields)["reason"] for e in effects if isinstance(e, Note)]
                 waiting |= bool(effects)
                 self._transmit(sender, [effect for effect in effects if isinstance(effect, Send)])
 
@@ -214,12 +252,13 @@ class TrafficTestbed:
             case ProbeTiming():
                 rate = round(1e6 * self.network.bandwidth_of((receiver, sender)))
                 node.record_delivery_rate(DeliveryRateSeen(sender_id.node, rate))
-                node.on_message(sender_id, message, quiet=False)
+                node.on_message(sender_id, message, LinkLoad.BUSY)
             case _:
                 assert isinstance(message, MeasurementMessage), (
                     "link monitors send only measurement messages"
                 )
-                node.on_message(sender_id, message, quiet=not self._is_round)
+                load = LinkLoad.UNKNOWN if self._has_job else LinkLoad.IDLE
+                node.on_message(sender_id, message, LinkLoad.BUSY if self._is_round else load)
                 self._publish(receiver)
 
     def _context(self, me: Member) -> Context:

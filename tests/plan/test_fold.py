@@ -198,26 +198,6 @@ def test_two_slow_reports_in_a_row_are_held_back_and_the_third_makes_the_speed_j
     assert _speed_fields(jumped, 0) == (168_000, 4_200_000, 0, 0)
 
 
-@pytest.mark.parametrize(
-    ("first_us", "second_us", "unit_ns"),
-    [
-        (40_000, 38_000, 380_000),
-        (26_000, 38_000, 380_000),
-        (24_000, 35_000, 100_000),  # the first report is not slow enough
-        (26_000, 40_000, 100_000),  # the two reports are not similar
-    ],
-)
-def test_two_similar_and_much_slower_reports_make_the_speed_jump(
-    first_us: int, second_us: int, unit_ns: int
-) -> None:
-    config = _config([0])
-    view = _with_reports(genesis_view(config), config, _report(0, 100, 10_000))
-    for compute_us in (first_us, second_us):
-        assert _speed(view, 0).unit_ns == 100_000
-        view = _with_reports(view, config, _report(0, 100, compute_us))
-    assert _speed(view, 0).unit_ns == unit_ns
-
-
 def test_one_much_faster_report_makes_the_speed_jump_immediately() -> None:
     config = _config([0])
     view = _with_reports(genesis_view(config), config, _report(0, 100, 10_000))
@@ -277,13 +257,54 @@ def test_gain_is_relative_to_the_finish_time_including_the_fixed_cost() -> None:
     assert _rounds_until_shares_move(56_000, 200_000) is None
 
 
-def test_a_node_that_became_four_times_slower_has_its_new_share_after_two_rounds() -> None:
+def test_a_node_that_became_four_times_slower_has_its_new_share_after_three_rounds() -> None:
     config = _config([0, 1])
     view = _with_reports(genesis_view(config), config, _report(0, 50, 5_000), _report(1, 50, 5_000))
-    for _ in range(2):
+    for _ in range(3):
         assert _shares(view, 100) == [50, 50]
         view = _with_reports(view, config, _report(0, 50, 5_000), _report(1, 50, 20_000))
     assert _shares(view, 100) == [80, 20]
+
+
+def _steady_pair() -> tuple[View, Config]:
+    config = _config([0, 1])
+    view = genesis_view(config)
+    for _ in range(10):
+        view = _with_reports(view, config, _report(0, 16, 1_600_000), _report(1, 8, 1_600_000))
+    return view, config
+
+
+@pytest.mark.parametrize("rounds", [1, 2])
+@pytest.mark.parametrize(
+    ("compute_us", "run_queue_us"),
+    [(2_300_000, 0), (8_000_000, 0), (8_000_000, 6_400_000), (1_600_000, 900_000), (400_000, 0)],
+    ids=["slower", "much slower", "waits for a core", "waits during its device's work", "faster"],
+)
+def test_one_or_two_unusual_rounds_leave_the_shares(rounds, compute_us, run_queue_us) -> None:
+    view, config = _steady_pair()
+    usual = _report(0, 16, 1_600_000)
+    unusual = msgspec.structs.replace(usual, compute_us=compute_us, run_queue_us=run_queue_us)
+    for report in [unusual] * rounds + [usual] * 10:
+        view = _with_reports(view, config, report, _report(1, 8, 1_600_000))
+        assert _shares(view, 24) == [16, 8]
+
+
+def test_rounds_during_an_evaluation_leave_the_speeds() -> None:
+    view, config = _steady_pair()
+    slow, speeds = ViewDelta((), (_report(0, 16, 8_000_000), _report(1, 8, 1_600_000))), view.speeds
+    for _ in range(6):
+        view = next_view(view, config, slow, IDLE, is_disturbed=True)
+    assert (view.speeds, _shares(view, 24)) == (speeds, [16, 8])
+
+
+@pytest.mark.parametrize(("compute_us", "changes"), [(1_000, True), (60_000_000, False)])
+def test_faster_tree_is_adopted_only_if_it_shortens_the_round(compute_us, changes) -> None:
+    config, workload = _config(range(4)), Workload(800_000)
+    view = next_view(genesis_view(config), config, ViewDelta(), workload)
+    view = next_view(view, config, ViewDelta(_cells(dict.fromkeys(range(4), 100))), workload)
+    slow_root = {n: 200 if NODES[n] == view.root else 100 for n in range(4)}
+    delta = ViewDelta(_cells(slow_root, 2), tuple(_report(n, 10, compute_us) for n in range(4)))
+    assert (next_view(view, config, delta, workload).stripes != view.stripes) == changes
 
 
 def test_shares_account_for_the_time_to_apply_the_previous_result() -> None:

@@ -14,18 +14,19 @@ from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost
 from greedw_p2p.plan.active_set import active_view
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
+from greedw_p2p.plan.measured_steps import ROUNDS_MIN
 from greedw_p2p.plan.mode import (
+    SWITCH_NS,
     Mode,
     ModeEstimates,
     RemainingWork,
     estimate_modes,
     mode_costs,
-    next_prediction_error,
     select,
-    solo_times,
 )
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.view import RoundReport, Speed, View, ViewDelta, Workload
+from greedw_p2p.plan.solo_times import solo_times
+from greedw_p2p.view import MeasuredSteps, RoundReport, Speed, View, ViewDelta, Workload
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 9))
 MS = 1_000_000
@@ -197,21 +198,6 @@ def report(node: NodeId, *, round_us: int = 0, compute_us: int = 5_000) -> Round
     return RoundReport(node, 50, compute_us, 0, 0, 0, 0, round_us)
 
 
-def test_round_time_surplus_is_learned_and_decays_slowly() -> None:
-    reports = [report(node, round_us=30_000) for node in NODES[:2]]
-    first = next_prediction_error(None, reports, 10 * MS, is_solo=False)
-    assert first == 10 * MS // 4  # the first round may be late for any reason
-    surplus = first
-    for _ in range(30):
-        surplus = next_prediction_error(surplus, reports, 10 * MS, is_solo=False)
-    assert surplus is not None
-    assert surplus == pytest.approx(20 * MS, rel=0.01)
-    kept = next_prediction_error(surplus, reports[:1], 10 * MS, is_solo=True)
-    assert kept is not None
-    assert 0.9 * surplus < kept < surplus
-    assert next_prediction_error(None, [report(NODES[0])], 10 * MS, is_solo=False) is None
-
-
 def config_of(count: int) -> Config:
     nodes = NODES[:count]
     return Config(tuple(Member(n, Incarnation(1), n[-1], Address("host", 1)) for n in nodes))
@@ -287,28 +273,33 @@ def test_data_parallel_mode_survives_transient_anomalies(odd: list[tuple[int, in
 
 
 @pytest.mark.parametrize(
-    ("lasting", "count"), [((20_000, 5_000), 8), ((500_000, 5_000), 2), ((10_000, 1_000), 8)]
+    ("lasting", "solo_us"),
+    [((20_000, 5_000), 15_000), ((500_000, 5_000), 15_000), ((10_000, 1_000), 3_000)],
 )
-def test_data_parallel_mode_ends_soon_if_it_is_persistently_slower(
-    lasting: tuple[int, int], count: int
+def test_data_parallel_mode_ends_once_it_has_lost_the_cost_of_a_switch(
+    lasting: tuple[int, int], solo_us: int
 ) -> None:
-    chosen = after_rounds(view_of(4_000), [USUAL] * 10 + [lasting] * 20)
+    chosen = after_rounds(view_of(4_000), [USUAL] * 10 + [lasting] * 60)
     assert chosen[-1] is not None
-    assert len(chosen) == 10 + count
+    slow_rounds, gained_ns = len(chosen) - 10, 10 * 5 * MS
+    assert slow_rounds >= ROUNDS_MIN
+    assert (slow_rounds - ROUNDS_MIN) * 1_000 * (lasting[0] - solo_us) <= SWITCH_NS + gained_ns
 
 
 @pytest.mark.parametrize(("round_us", "ends"), [(15_200, False), (15_900, True)])
 def test_data_parallel_rounds_may_be_only_slightly_slower_than_solo_rounds(
     round_us: int, ends: bool
 ) -> None:
-    chosen = after_rounds(view_of(4_000), [USUAL] * 10 + [(round_us, 5_000)] * 40)
+    chosen = after_rounds(view_of(4_000), [USUAL] * 10 + [(round_us, 5_000)] * 300)
     assert (chosen[-1] is not None) == ends
 
 
-def test_surplus_is_reset_when_a_member_first_reports_its_speed() -> None:
+def test_measured_rounds_are_forgotten_when_a_member_first_reports_its_speed() -> None:
     view = view_of(4_000)
     others = tuple(speed for speed in view.speeds if speed.node != NODES[2])
-    view = msgspec.structs.replace(view, solo_trainer=NODES[0], prediction_error_ns=20 * MS)
+    view = msgspec.structs.replace(
+        view, solo_trainer=NODES[0], steps=MeasuredSteps(1, (30 * MS,) * 8)
+    )
     reported = ViewDelta((), (report(NODES[2]),))
     assert next_view(view, config_of(3), reported, TRAFFIC_OF_VIEWS).solo_trainer is not None
     without = msgspec.structs.replace(view, speeds=others)
@@ -447,6 +438,16 @@ def test_standby_member_becomes_active_when_its_link_is_as_fast_as_the_others() 
     )
     view = next_view(view, config, ViewDelta(newer, reports_of(NODES[:3]).reports), STANDBY_TRAFFIC)
     assert view.standby == ()
+
+
+@pytest.mark.parametrize(("rounds", "standby"), [(10_000, ()), (10, NODES[3:4])])
+def test_standby_member_returns_only_if_that_saves_more_than_its_state_transfer(rounds, standby):
+    newer = tuple(msgspec.structs.replace(cell, version=2) for cell in cells([1000] * 4))
+    delta, remaining = ViewDelta(newer, reports_of(NODES[:3]).reports), RemainingWork(rounds, 2**27)
+    view = next_view(
+        view_on([1000, 1000, 1000, 10]), config_of(4), delta, STANDBY_TRAFFIC, remaining
+    )
+    assert view.standby == standby
 
 
 def test_active_set_is_reselected_when_one_of_its_members_leaves() -> None:

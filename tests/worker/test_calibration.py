@@ -150,6 +150,13 @@ def test_host_slowdown_does_not_change_fixed_cost() -> None:
     assert cost.units == pytest.approx(5)
 
 
+def test_smaller_share_of_a_slowed_host_is_not_taken_for_a_fixed_cost() -> None:
+    cost = FixedCost(1)
+    for count, compute_us in [(8, 1_170_000)] * 20 + [(2, 950_000)] * 3:
+        cost.record_share(count, compute_us)
+    assert cost.units == 1
+
+
 def test_shares_of_similar_size_do_not_change_fixed_cost() -> None:
     cost = FixedCost(7)
     for count, compute_us in ((30, 3_100), (40, 3_900), (35, 3_800), (36, 3_300)):

@@ -12,7 +12,9 @@ smaller estimate is used, because a host with an overestimated fixed cost comput
 blocks that are too large for work stealing.
 
 If the host was busy throughout, the estimate is wrong and shares oscillate. The oscillation yields
-timings for very different share sizes, which correct the estimate.
+timings for very different share sizes, which correct the estimate. After the job's first shares,
+they only lower it: a host that has slowed down gets a smaller share and needs the same time for it,
+which looks like a large fixed cost.
 
 A node must also apply each round's result before it starts the next round. The time to apply it
 does not depend on the node's share, so a slow machine must get fewer samples to compensate.
@@ -89,7 +91,7 @@ class FixedCost:
         """
         self.units = units
         self._shares: list[tuple[int, int]] = []
-        self._last, self._jitter_per_mille = (0, 0), 0
+        self._last, self._jitter_per_mille, self._recorded = (0, 0), 0, 0
         self._apply_units = [apply_units] if apply_units else []
 
     def fixed_us_of(self, compute_us: int, count: int, computations: int = 1) -> int:
@@ -105,6 +107,7 @@ class FixedCost:
         """Update the fixed cost from a share that was computed in one piece."""
         if not count or not compute_us:
             return
+        self._recorded += 1
         (last_count, last_us), self._last = self._last, (count, compute_us)
         if count == last_count:
             self._jitter_per_mille = next_jitter(self._jitter_per_mille, last_us, compute_us)
@@ -119,7 +122,8 @@ class FixedCost:
         points = sorted(self._shares)
         (fewest, shortest_us), (most, longest_us) = points[0], points[-1]
         if most >= SIZE_RATIO_MIN * fewest and 10 * longest_us >= 11 * shortest_us:
-            self.units = min(_fixed_units(points), float(SAMPLES_MAX))
+            units_max = float(SAMPLES_MAX) if self._recorded <= SHARES_KEPT else self.units
+            self.units = min(_fixed_units(points), units_max)
 
     def record_apply(self, apply_us: int, sample_us: float) -> None:
         """Record the time to apply a result, relative to the next share's time per sample."""

@@ -1,11 +1,11 @@
 """Estimate of the host memory that a program's state and vectors need, from its spec."""
 
 from greedw_daemon.worker.shared_memory import Regions, is_large
-from greedw_p2p.plan.costs.retention import RESULTS_MIN
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
 from greedw_p2p.loading.registry import layout_of
+from greedw_p2p.plan.costs.retention import RESULTS_MIN
 
 _SNAPSHOTS_IN_USE = 2
 """Snapshots that exist at a time: those of the committed state and of the next solo segment."""

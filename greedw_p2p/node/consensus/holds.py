@@ -31,8 +31,8 @@ from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.heartbeat import Heartbeat
 from greedw_p2p.node.context import Context
 from greedw_p2p.plan.costs.snapshots import slow_disk_us, slow_link_us
-from greedw_p2p.plan.mode import solo_times
 from greedw_p2p.plan.shares.allocation import compute_ns, timings_of
+from greedw_p2p.plan.solo_times import solo_times
 
 LIMIT_US_MIN: Final = 60_000_000
 
@@ -61,7 +61,6 @@ class _Budget:
 
     transfer_us: int = 0
     """The predicted duration of the node's transfers; 0 if its links are not measured."""
-
 
     requested_us: int = 0
     progress: tuple[int, int, bool] = (0, 0, False)

@@ -13,7 +13,7 @@ Rules:
    part.
 4. A retry is restricted to the participants of the previous attempt if they are a quorum, so that
    they keep their samples and partial sums. Otherwise all samples are reassigned.
-5. Standby members (``plan.mode``) do not take part as long as the active set is a quorum and
+5. Standby members (``plan.standby``) do not take part as long as the active set is a quorum and
    includes the leader. No other member is dropped for being slow.
 """
 

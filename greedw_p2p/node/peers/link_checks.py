@@ -7,9 +7,9 @@ Rules:
    it knows of a request, is in no all-reduce, and has received no bulk data or content for a tick.
 2. While all nodes are quiet, the requester with the lowest id probes. A path is slow only if all of
    ``PROBES_MAX`` probes are. If the flow's path is not, the check ends.
-3. The sender then probes another path. If that is slow too, the sender's uplink is the bottleneck.
-4. Otherwise the receiver has another node probe it. If that path is slow too, the bottleneck is the
-   receiver's downlink, and otherwise the flow's own path.
+3. The sender then probes a few other paths. If all are as slow, its uplink is the bottleneck.
+4. Otherwise the receiver has a few other nodes probe it. If all these paths are as slow, the
+   bottleneck is the receiver's downlink, and otherwise the flow's own path.
 5. A check that cannot proceed is abandoned, so a pause always ends.
 """
 
@@ -50,9 +50,9 @@ class _Check:
     """The check of the flow with ``peer``.
 
     Attributes:
-        other_end: the other end of the path that is being probed.
+        other_ends: the other end of the path of each remaining probe; the next one is first.
         slow_codes: the measurement of the flow's own path; None until it has proven slow.
-        samples: the finished probes of the current path.
+        samples: the finished probes of this step, which were all slow.
         asked_us: the start of the probe in flight, if any.
         is_disturbed: whether the probe in flight may have shared the network.
         waited_us: the time for which other nodes' transfers have delayed the check.
@@ -60,7 +60,7 @@ class _Check:
 
     peer: NodeId
     is_outgoing: bool
-    other_end: NodeId
+    other_ends: list[NodeId]
     slow_codes: float | None = None
     samples: list[float] = field(default_factory=list[float])
     asked_us: int | None = None
@@ -102,10 +102,19 @@ class LinkChecks:
         check = self._check
         if check is None or check.asked_us is None:
             return
-        if (check.other_end, check.is_outgoing) == (peer, is_outgoing):
-            check.asked_us = None
-            if not check.is_disturbed:
-                check.samples.append(codes)
+        if (check.other_ends[0], check.is_outgoing) != (peer, is_outgoing):
+            return
+        check.asked_us = None
+        if check.is_disturbed:
+            return
+        is_faster = check.slow_codes is not None and codes <= check.slow_codes - SLOW_CODES
+        if is_faster or not self._contradicts(peer, codes, is_outgoing=is_outgoing):
+            self._conclude(check, None)
+            return
+        check.samples.append(codes)
+        del check.other_ends[0]
+        if not check.other_ends:
+            self._conclude(check, min(check.samples))
 
     def discard(self, peer: NodeId) -> None:
         """Forget a lost peer."""
@@ -119,14 +128,14 @@ class LinkChecks:
         elapsed_us, self._advanced_us = context.now_us - self._advanced_us, context.now_us
         before = context.checks_links, context.is_quiet
         requesters = [node for node in self._requesters if self._is_reachable(node)]
+        if self._check is None:
+            self._check = self._next_check()
         if (check := self._check) is not None:
             is_quiet = not is_in_round and not has_traffic and self._are_peers_quiet()
             if not is_quiet and not is_in_round:
                 check.waited_us += min(elapsed_us, TICK_US)
             has_turn = all(context.me.node < node for node in requesters)
             self._step(check, may_probe=is_quiet and has_turn)
-        if self._check is None:
-            self._check = self._next_check()
         if self._hand_over is not None:
             receiver, until_us = self._hand_over
             if receiver in requesters or context.now_us >= until_us:
@@ -141,24 +150,17 @@ class LinkChecks:
             sender, codes = self._slow_senders.popitem()
             if not self._contradicts(sender, codes, is_outgoing=False):
                 continue  # the check of another sender has found the cause
-            other = self._alternative(sender, codes, is_outgoing=False)
-            if other is not None:
-                return _Check(sender, is_outgoing=False, other_end=other, slow_codes=codes)
+            if others := self._alternatives(sender, codes, is_outgoing=False):
+                return _Check(sender, is_outgoing=False, other_ends=others, slow_codes=codes)
             self._lower_path(sender, codes)
-        receiver = self.slow_flows.next_to_check()
-        return None if receiver is None else _Check(receiver, is_outgoing=True, other_end=receiver)
+        if (receiver := self.slow_flows.next_to_check()) is None:
+            return None
+        return _Check(receiver, is_outgoing=True, other_ends=[receiver] * PROBES_MAX)
 
     def _step(self, check: _Check, *, may_probe: bool) -> None:
-        context = self._context
-        if check.samples:
-            codes = min(check.samples)
-            is_slow = self._contradicts(check.other_end, codes, is_outgoing=check.is_outgoing)
-            if not is_slow or len(check.samples) >= PROBES_MAX:
-                self._conclude(check, codes if is_slow else None)
-                if self._check is None:
-                    return
+        context, other_end = self._context, check.other_ends[0]
         is_late = check.asked_us is not None and context.now_us > check.asked_us + ANSWER_TIMEOUT_US
-        if is_late or check.waited_us > QUIET_TIMEOUT_US or not self._is_reachable(check.other_end):
+        if is_late or check.waited_us > QUIET_TIMEOUT_US or not self._is_reachable(other_end):
             self._check = None
             self.slow_flows.accept(check.peer, context.now_us + RETRY_AFTER_US)
         elif check.asked_us is not None:
@@ -166,30 +168,26 @@ class LinkChecks:
         elif may_probe:
             check.asked_us, check.is_disturbed = context.now_us, False
             if check.is_outgoing:
-                self._send_probe(check.other_end)
+                self._send_probe(other_end)
             else:
-                self._send(check.other_end, ProbeRequest())
+                self._send(other_end, ProbeRequest())
 
     def _conclude(self, check: _Check, codes: float | None) -> None:
-        """Continue after the probes of a path; ``codes`` is None if the path is not slow."""
-        context, slow_codes, self._check = self._context, check.slow_codes, None
-        if slow_codes is None and codes is None:
-            self.slow_flows.accept(check.peer, context.now_us + USUAL_FOR_US)
-            self._log(check.peer, "the path is as fast as estimated")
-        elif slow_codes is None and codes is not None:
-            other = self._alternative(check.peer, codes, is_outgoing=True)
-            if other is None:
-                self._pass_to_receiver(check.peer, codes)
-            else:
-                check.other_end, check.slow_codes, check.samples = other, codes, []
-                self._check = check
+        """Continue after a step's probes; ``codes`` is their best result if all were slow."""
+        peer, slow_codes, self._check = check.peer, check.slow_codes, None
+        if slow_codes is not None and codes is not None:
+            self._lower_capacity(check, min(codes, slow_codes))
+        elif slow_codes is not None and check.is_outgoing:
+            self._pass_to_receiver(peer, slow_codes)
         elif slow_codes is not None:
-            if codes is not None and codes > slow_codes - SLOW_CODES:
-                self._lower_capacity(check, min(codes, slow_codes))
-            elif check.is_outgoing:
-                self._pass_to_receiver(check.peer, slow_codes)
-            else:
-                self._lower_path(check.peer, slow_codes)
+            self._lower_path(peer, slow_codes)
+        elif codes is None:
+            self.slow_flows.accept(peer, self._context.now_us + USUAL_FOR_US)
+            self._log(peer, "the path is as fast as estimated")
+        elif others := self._alternatives(peer, codes, is_outgoing=True):
+            self._check = _Check(peer, is_outgoing=True, other_ends=others, slow_codes=codes)
+        else:
+            self._pass_to_receiver(peer, codes)
 
     def _pass_to_receiver(self, receiver: NodeId, codes: float) -> None:
         now_us = self._context.now_us
@@ -229,8 +227,11 @@ class LinkChecks:
         known = [codes for codes in (path, *ends) if codes is not None and codes != CODE_UNKNOWN]
         return max(known, default=None)
 
-    def _alternative(self, avoided: NodeId, codes: float, *, is_outgoing: bool) -> NodeId | None:
-        """Return the other end of the fastest other path for which ``codes`` would be slow."""
+    def _alternatives(self, avoided: NodeId, codes: float, *, is_outgoing: bool) -> list[NodeId]:
+        """Return the other ends of three paths for which ``codes`` would be slow, or none.
+
+        They are spread over the candidates, because similar paths may share the real bottleneck.
+        """
         nodes = (peer.member.node for peer in self._context.peers.all())
         candidates = [
             (self._expected(node, is_outgoing=is_outgoing) or 0.0, node)
@@ -239,7 +240,8 @@ class LinkChecks:
             and self._is_reachable(node)
             and self._contradicts(node, codes, is_outgoing=is_outgoing)
         ]
-        return min(candidates)[1] if candidates else None
+        ranked = [node for _, node in sorted(candidates)]
+        return [ranked[0], ranked[-1], ranked[len(ranked) // 2]] if ranked else []
 
     def _are_peers_quiet(self) -> bool:
         return all(

@@ -1,4 +1,4 @@
-"""Events for changes of members, leader, tree and shares.
+"""Events for changes of members, leader, tree, mode and shares.
 
 These all derive from the log: each entry is compared with its predecessor, and differences are
 reported with the measurements that caused them. A ballot above 0 is reported when first seen,
@@ -56,7 +56,7 @@ class ChangeReporter:
         self._last_prepare = self._last_start = _NO_BALLOT
 
     def committed(self, entry: Entry) -> None:
-        """Report the changes of members, leader, tree and shares that an entry makes."""
+        """Report the changes of members, leader, tree, mode and shares that an entry makes."""
         ledger = self._context.ledger
         assert ledger is not None, "an entry was committed"
         self._context.link_ages.record_received(entry.delta.links, self._context.now_us)
@@ -67,6 +67,8 @@ class ChangeReporter:
         view = ledger.view
         if self._view is not None and self._view.stripes != view.stripes and len(view.members) > 1:
             self._report_tree(self._view, view, entry)
+        if self._view is not None and ledger.running_job is not None:
+            self._report_mode(self._view, view, entry)
         self._report_shares(view, ledger.running_job, entry)
         self._report_implausible(entry)
         job = entry.job
@@ -206,6 +208,18 @@ class ChangeReporter:
             entry=entry.index,
             reason=plan_change_reason(before, after, self._context.name_of),
         )
+
+    def _report_mode(self, before: View, after: View, entry: Entry) -> None:
+        """Report another solo trainer or other standby members in a running job."""
+        is_same = (before.solo_trainer, before.standby) == (after.solo_trainer, after.standby)
+        if is_same or not before.workload.is_same_job(after.workload):
+            return
+        name_of, mode = self._context.name_of, "in data-parallel mode"
+        if after.solo_trainer is not None:
+            mode = f"in single-node mode on {name_of(after.solo_trainer)}"
+        elif after.standby:
+            mode += f", with {format_names(after.standby, name_of)} on standby"
+        self._context.out.log(Severity.INFO, "mode changed", mode=mode, entry=entry.index)
 
     def _report_shares(self, view: View, job: JobState | None, entry: Entry) -> None:
         """Report a change in the shares of a full round."""

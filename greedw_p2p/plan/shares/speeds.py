@@ -49,9 +49,6 @@ _JITTER_ROUNDS: Final = 8
 _JITTER_STEP_MAX: Final = 400
 """Largest difference that counts, so that a change of speed and its return stay below the limit."""
 
-MUCH_SLOWER_TENTHS: Final = 25
-"""Slowdown, in tenths, above which two similar consecutive reports reset the estimate."""
-
 SUSTAINED_PERCENT_MAX: Final = 200
 """Maximum time per sample in a solo segment, in percent of the time measured before the node's
 first segment. Beyond that, the machine itself is assumed to have become slower."""
@@ -80,8 +77,9 @@ def fold_speeds(
     for report in sorted(reports):
         speed, allowed = speeds.get(report.node), report.allowed_percent
         if report.node in reported:
+            recent = _recent_timings(speed, reported[report.node])
             speed = _fold_report(speed, report.node, reported[report.node])
-            speed = _with_solo_time(speed, report)
+            speed = _with_solo_time(msgspec.structs.replace(speed, recent=recent), report)
         if speed is not None and speed.allowed_percent != allowed:
             speed = msgspec.structs.replace(speed, allowed_percent=allowed)
         if speed is not None:
@@ -91,12 +89,21 @@ def fold_speeds(
     return equalize_similar(known, units // len(members)) if known and units else known
 
 
+def _recent_timings(before: Speed | None, reported: ReportedSpeed) -> tuple[tuple[int, int], ...]:
+    """Return ``Speed.recent`` after a report. A first report is usually a timing at loading."""
+    if before is None or reported.is_from_segment:
+        return ()
+    cpu_time_us = max(reported.cpu_time_us, 1)
+    unit_ns, fixed_ns = _scaled(reported, cpu_time_us + reported.run_queue_us, cpu_time_us)
+    return (*before.recent, (fixed_ns, unit_ns))[-SLOW_OUTLIERS_TO_RESET:]
+
+
 def _with_solo_time(speed: Speed, report: RoundReport) -> Speed:
     """Add the facts of a job's first report, or replace its solo time by that of a segment."""
     if report.solo_us or report.is_origin:
         solo_ns = min(1_000 * report.solo_us, TIME_NS_MAX)
         return msgspec.structs.replace(speed, solo_ns=solo_ns, is_origin=report.is_origin)
-    if report.solo_rounds and speed.solo_ns:
+    if report.solo_rounds:
         return msgspec.structs.replace(speed, solo_ns=min(1_000 * report.busy_us, TIME_NS_MAX))
     return speed
 
@@ -247,15 +254,8 @@ def _reset_ns(before: Speed, observed_ns: int) -> int | None:
             return observed_ns
         has_repeated = before.outliers + 1 >= SLOW_OUTLIERS_TO_RESET
         return max(observed_ns, before.outlier_ns) if has_repeated else None
-    if not before.outliers:
-        return None
-    last_ns = before.outlier_ns
-    nearer = min(observed_ns, last_ns)
-    if 10 * nearer > MUCH_SLOWER_TENTHS * before.cpu_unit_ns and not _is_outlier(
-        observed_ns, last_ns
-    ):
-        return observed_ns
-    return nearer if before.outliers + 1 >= SLOW_OUTLIERS_TO_RESET else None
+    has_repeated = before.outliers + 1 >= SLOW_OUTLIERS_TO_RESET
+    return min(observed_ns, before.outlier_ns) if has_repeated else None
 
 
 def _is_outlier(observed_ns: int, estimate: int) -> bool:
