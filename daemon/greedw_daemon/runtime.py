@@ -293,6 +293,7 @@ class NodeRuntime:
         run_isolated("running ranks", self.ranks.tick)
         run_isolated("sharing runs", self.runs.tick)
         run_isolated("reserving disk space", self._reserve_disk_space)
+        run_isolated("timing a hold", lambda: self._time_hold(elapsed_us))
         self._ticks += 1
         if self._ticks % ROUND_TRIPS_EVERY_TICKS == 0:
             run_isolated("reading round-trip times", self._post_round_trips)
@@ -300,6 +301,10 @@ class NodeRuntime:
         run_isolated("counting received traffic", self._update_progress)
         host = self.throttle.percent, self._live_progress(), self.ranks.runs, self.ranks.has_ranks
         self.post(events.Ticked(lag_us, self._progress, self._active_peers, *host))
+
+    def _time_hold(self, elapsed_us: int) -> None:
+        if (timer := self._history.timer) is not None and self._node.is_held:
+            timer.on_hold(elapsed_us)
 
     def _reserve_disk_space(self) -> None:
         job = None if self._node.ledger is None else self._node.ledger.job

@@ -48,6 +48,18 @@ class DataSummary(Record, frozen=True):
     lines: tuple[Text, ...]
 
 
+class TimeParts(Record, frozen=True):
+    """A time budget: the parts that add up to the total time of a job or a run."""
+
+    start_up_us: Counter
+    computing_us: Counter
+    communicating_us: Counter
+    stragglers_us: Counter
+    state_transfers_us: Counter
+    evaluations_us: Counter
+    end_us: Counter
+
+
 class JobTimes(Record, frozen=True):
     """A job's time as this node has measured it, and the estimates for its best machine alone.
 
@@ -67,6 +79,7 @@ class JobTimes(Record, frozen=True):
     load_us: Counter
     step_ns: Counter
     evaluation_us: Counter
+    parts: TimeParts | None = None
 
 
 class RunTimes(Record, frozen=True):
@@ -77,6 +90,7 @@ class RunTimes(Record, frozen=True):
     queued_us: Counter
     best: Text
     is_training_only: bool = False
+    parts: TimeParts | None = None
 
 
 class RunState(StrEnum):

@@ -12,7 +12,7 @@ from greedw_p2p.config import is_secondary_name
 from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.history import RunTimes
+from greedw_p2p.log.history import RunTimes, TimeParts
 from greedw_p2p.plan.trees.shape import TreeShape
 
 
@@ -191,11 +191,37 @@ class LiveStatus(msgspec.Struct, frozen=True):
     loss: float | None
 
 
-class TimeComparison(msgspec.Struct, frozen=True):
+class TimeBudget(msgspec.Struct, frozen=True):
+    """The parts of a job's or a run's time, in seconds and in the order of ``TimeParts``."""
+
+    start_up: float
+    computing: float
+    communicating: float
+    stragglers: float
+    state_transfers: float
+    evaluations: float
+    end: float
+
+    @staticmethod
+    def of(parts: TimeParts | None) -> "TimeBudget | None":
+        """Convert a record's parts, which records of earlier releases lack."""
+        if parts is None:
+            return None
+        return TimeBudget(*(part_us / 1e6 for part_us in msgspec.structs.astuple(parts)))
+
+
+class _Budgeted(msgspec.Struct, frozen=True, kw_only=True):
+    """Makes ``budget`` keyword-only, so that subclasses can add fields without defaults."""
+
+    budget: TimeBudget | None = None
+
+
+class TimeComparison(_Budgeted, frozen=True):
     """The time of a job or a run, and the estimate for the machine ``best`` alone.
 
     ``seconds`` excludes ``queued_seconds``. ``best`` is empty if there is no estimate. With
-    ``training_only``, neither time has a script's own loading, evaluations and saving.
+    ``training_only``, neither time has a script's own loading, evaluations and saving. The
+    parts of ``budget`` add up to ``seconds``.
     """
 
     seconds: float
@@ -208,7 +234,8 @@ class TimeComparison(msgspec.Struct, frozen=True):
     def of_run(times: RunTimes) -> "TimeComparison":
         """Return the comparison of an ended run."""
         seconds = times.total_us / 1e6, times.alone_us / 1e6, times.queued_us / 1e6
-        return TimeComparison(*seconds, times.best, times.is_training_only)
+        budget = TimeBudget.of(times.parts)
+        return TimeComparison(*seconds, times.best, times.is_training_only, budget=budget)
 
 
 class JobTiming(TimeComparison, frozen=True):

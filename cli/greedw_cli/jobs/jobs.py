@@ -292,7 +292,9 @@ def _follow_and_report(
         elapsed_s = timing.seconds
         if is_submitter:  # the daemon has not seen this command's start
             elapsed_s = max(elapsed_s, process_age_s(os.getpid()) - timing.queued_seconds)
-        job = replace(job, timing=replace(timing, seconds=elapsed_s))
+        if (budget := timing.budget) is not None:
+            budget = replace(budget, start_up=budget.start_up + elapsed_s - timing.seconds)
+        job = replace(job, timing=replace(timing, seconds=elapsed_s, budget=budget))
     fields, lines = (
         extra_results(job)
         if extra_results is not None and job.state is JobStage.FINISHED

@@ -9,6 +9,10 @@ from greedw_p2p.node.status import JobStage, JobStatus, TimeComparison
 _SAME_RATIO: Final = 1.05
 """Times within this ratio count as equal, because the estimate is no more accurate."""
 
+_LARGE_FRACTION: Final = 0.2
+_LARGE_S: Final = 10.0
+"""An overhead is named if it has at least this duration, and ``_LARGE_FRACTION`` of the time."""
+
 
 def machines_text(job: JobStatus) -> str:
     """Name the machines and the mode of a job's newest rounds; empty if they are unknown."""
@@ -46,14 +50,31 @@ def comparison_text(timing: TimeComparison | None) -> str:
     if timing.queued_seconds >= 1:
         text += f", after {_duration(timing.queued_seconds)} in the queue"
     if not timing.best:
-        return f"{text}."
+        return f"{text}.{_overhead_text(timing)}"
     ratio, verdict = timing.alone_seconds / max(timing.seconds, 1e-6), "about as fast"
     if ratio > _SAME_RATIO:
         verdict = f"{ratio:.1f} times as fast"
     elif ratio < 1 / _SAME_RATIO:
         verdict = f"slower, by {_duration(timing.seconds - timing.alone_seconds)}"
     alone = _duration(timing.alone_seconds)
-    return f"{text}. Estimate for {timing.best} alone: {alone}. greedw was {verdict}."
+    text += f". Estimate for {timing.best} alone: {alone}. greedw was {verdict}."
+    return text + _overhead_text(timing)
+
+
+def _overhead_text(timing: TimeComparison) -> str:
+    """Name the largest part of the time other than computing; empty unless it is large."""
+    if (budget := timing.budget) is None:
+        return ""
+    seconds, name = max(
+        (budget.start_up, "Start-up"),
+        (budget.communicating, "Communication"),
+        (budget.stragglers, "Waiting for slower machines"),
+        (budget.state_transfers, "State transfers"),
+        (budget.evaluations, "Evaluations"),
+        (budget.end, "The work after the last round"),
+    )
+    is_large = seconds >= max(_LARGE_S, _LARGE_FRACTION * timing.seconds)
+    return f" {name} took {_duration(seconds)}." if is_large else ""
 
 
 def _duration(seconds: float) -> str:

@@ -4,6 +4,10 @@ The estimate is the command's time, minus the time that only greedw causes, plus
 time for the same steps. The script's loading, evaluations and saving therefore count on both sides.
 Left out are the submission, the script's loop between kept steps, whose batches the step time
 includes, and the script's waits for a CPU core, which it shares with the worker.
+
+The run's time budget is the sum of its jobs' budgets. Its start-up lasts until the first job has
+been submitted, and its end has the rest. A script that has left a job or has had several also works
+by itself, so its process's time outside the jobs counts as computing.
 """
 
 import time
@@ -11,15 +15,16 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.time_text import comparison_text
+from greedw_daemon.history.time_budget import fitted
 from greedw_daemon.runs.run_times import read_times, write_times
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_p2p.ids import JobId
-from greedw_p2p.log.history import RunTimes
-from greedw_p2p.node.status import JobStatus, TimeComparison
+from greedw_p2p.log.history import RunTimes, TimeParts
+from greedw_p2p.node.status import JobStatus, JobTiming, TimeComparison
 
 
 class ScriptClock:
@@ -29,6 +34,7 @@ class ScriptClock:
         self._run_queue = RunQueueWait()
         self._excluded_ns = self._waited_ns = 0
         self._paused_ns: int | None = None
+        self._submitted_ns: int | None = None
         self.queued_s = 0.0
         """The wait for a place in a full queue."""
 
@@ -51,6 +57,8 @@ class ScriptClock:
             yield
         finally:
             self.resume()
+            if self._submitted_ns is None:  # the first such context submits the first job
+                self._submitted_ns = time.monotonic_ns()
 
     def times(
         self, jobs: Sequence[JobStatus], steps: Sequence[tuple[str, int]], *, is_restart: bool
@@ -59,6 +67,7 @@ class ScriptClock:
 
         ``steps`` has each job that the script has followed, with the number of its steps.
         A restarted script has not run beside all of its ``jobs``, so only their times are compared.
+        Otherwise, the budget's start-up counts from the origin of the monotonic clock.
         """
         known = [job.timing for job in jobs if job.timing is not None and job.timing.best]
         if not known or len(known) < len(jobs):
@@ -75,7 +84,26 @@ class ScriptClock:
             / 1e3
         )
         total_us, alone_us, queued_us = (max(int(1e6 * s), 0) for s in (total_s, alone_s, queued_s))
-        return RunTimes(total_us, alone_us, queued_us, fastest.best, is_training_only=is_restart)
+        parts = _summed_parts(known)
+        if parts is not None and is_restart:
+            parts = fitted(parts, total_us)
+        elif parts is not None:
+            followed = sum(count for _, count in steps)
+            has_own_steps = len(jobs) > 1 or jobs[0].first_round + followed < jobs[0].steps
+            parts = self._with_script(parts, known[0], queued_us, has_own_steps=has_own_steps)
+        return RunTimes(total_us, alone_us, queued_us, fastest.best, is_restart, parts)
+
+    def _with_script(
+        self, parts: TimeParts, first: JobTiming, queued_us: int, *, has_own_steps: bool
+    ) -> TimeParts:
+        """Add the time before the first job's start, and that of the script's own steps."""
+        submitted_us = (self._submitted_ns or 0) // 1_000 - int(1e6 * self.queued_s)
+        further_us = max(parts.start_up_us - round(1e6 * first.start_up_seconds), 0)
+        parts = replace(parts, start_up_us=max(submitted_us, 0) + further_us)
+        if not has_own_steps:
+            return parts
+        own_us = fitted(parts, max(time.monotonic_ns() // 1_000 - queued_us, 0)).end_us
+        return replace(parts, computing_us=parts.computing_us + own_us)
 
     def _now_ns(self) -> int:
         return time.monotonic_ns() - self._run_queue_ns()
@@ -84,6 +112,14 @@ class ScriptClock:
         with suppress(OSError):  # the script has trained in a thread, which has ended
             self._waited_ns = self._run_queue.total_ns()
         return self._waited_ns
+
+
+def _summed_parts(timings: Sequence[JobTiming]) -> TimeParts | None:
+    """Return the sum of the jobs' budgets; None if one has none."""
+    budgets = [astuple(timing.budget) for timing in timings if timing.budget is not None]
+    if len(budgets) < len(timings):
+        return None
+    return TimeParts(*(round(1e6 * sum(parts_s)) for parts_s in zip(*budgets, strict=True)))
 
 
 def finish_times(run: Path, execution: Path, launch_s: float, started_s: float) -> None:
@@ -96,6 +132,10 @@ def finish_times(run: Path, execution: Path, launch_s: float, started_s: float) 
     if not times.is_training_only:
         command_us = max(int(1e6 * (time.monotonic() - started_s)) - times.queued_us, 0)
         alone_us = times.alone_us + max(command_us - times.total_us, 0)
-        times = replace(times, total_us=command_us + int(1e6 * launch_s), alone_us=alone_us)
+        total_us = command_us + int(1e6 * launch_s)
+        if (parts := times.parts) is not None:
+            start_up_us = max(parts.start_up_us - int(1e6 * (started_s - launch_s)), 0)
+            parts = fitted(replace(parts, start_up_us=start_up_us), total_us)
+        times = replace(times, total_us=total_us, alone_us=alone_us, parts=parts)
     write_times(run, times)
     print_stderr(comparison_text(TimeComparison.of_run(times)))

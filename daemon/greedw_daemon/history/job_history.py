@@ -81,7 +81,7 @@ class JobHistoryStore:
             is_outdated = record is not records[-1] and not _has_ended(record)
             if known is None or not (is_outdated and _has_ended(known)):
                 self._records[job] = record if known is None else _prefer_complete(known, record)
-            if _has_ended(record) and (newest := self._newest_times(job)) is not None:
+            if _has_ended(record) and (newest := self._newest_times(job, record.state.next_round)):
                 # A provisional result has ended the job for its user.
                 self._times.setdefault(job, newest[1])
         self._save()
@@ -90,11 +90,11 @@ class JobHistoryStore:
         """Return a job's time beside the estimate for its best machine alone."""
         if job.id in self._times and (record := self._records.get(job.id)) is not None:
             return timing_of(record.state.spec, self._times[job.id], job.round)
-        newest = self._newest_times(job.id) if job.state.is_in_progress else None
+        newest = self._newest_times(job.id, job.newest_round) if job.state.is_in_progress else None
         return None if newest is None else timing_of(*newest, job.newest_round)
 
-    def _newest_times(self, job: JobId) -> tuple[JobSpec, JobTimes] | None:
-        return None if self.timer is None else self.timer.newest(job, monotonic_us())
+    def _newest_times(self, job: JobId, rounds_done: int) -> tuple[JobSpec, JobTimes] | None:
+        return None if self.timer is None else self.timer.newest(job, monotonic_us(), rounds_done)
 
     def states(self) -> list[JobState]:
         """Return the last known state of each job, oldest first. Any thread may call this."""

@@ -9,13 +9,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from greedw_daemon.history.time_budget import BudgetCounter
 from greedw_p2p.description.kinds import is_benchmark, is_pagerank
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JobTimes
-from greedw_p2p.node.status import JobTiming
+from greedw_p2p.node.status import JobTiming, TimeBudget
 from greedw_p2p.plan.mode import is_faster, trains_solo
 from greedw_p2p.plan.shares.speeds import fold_speeds
 from greedw_p2p.view import Speed, View
@@ -60,15 +61,26 @@ class JobTimer:
                 self._job = _TimedJob(job, view, start, queued_us, now_us) if is_first else None
             if self._job is not None:
                 self._job.add(entry, job, view)
+                self._job.budget.add(entry, job, now_us)
         waiting = tuple(queued.spec.id for queued in entry.queue)
         self._queued_us = {one: self._queued_us.get(one, 0) for one in waiting}
         self._blocked, self._last_commit_us = waiting if is_running else waiting[1:], now_us
 
-    def newest(self, job: JobId, now_us: int) -> tuple[JobSpec, JobTimes] | None:
-        """Return a job's spec and its times so far; None unless it is the newest job."""
+    def on_hold(self, elapsed_us: int) -> None:
+        """Record time in which the leader has started no round, because a node was catching up."""
+        if self._job is not None:
+            self._job.budget.add_hold(elapsed_us)
+
+    def newest(
+        self, job: JobId, now_us: int, rounds_done: int = 0
+    ) -> tuple[JobSpec, JobTimes] | None:
+        """Return a job's spec and its times so far; None unless it is the newest job.
+
+        ``rounds_done`` includes a solo trainer's rounds that are not yet committed.
+        """
         if (timed := self._job) is None or timed.spec.id != job:
             return None
-        return timed.spec, timed.times(self._name_of, now_us)
+        return timed.spec, timed.times(self._name_of, now_us, rounds_done)
 
 
 def timing_of(spec: JobSpec, times: JobTimes, rounds_done: int) -> JobTiming:
@@ -88,6 +100,7 @@ def timing_of(spec: JobSpec, times: JobTimes, rounds_done: int) -> JobTiming:
         machines=times.machines,
         single_node=times.is_solo,
         parallel_rounds=times.parallel_rounds,
+        budget=TimeBudget.of(times.parts),
     )
 
 
@@ -98,6 +111,7 @@ class _TimedJob:
         self, job: JobState, view: View, start: JobStart, queued_us: int, now_us: int
     ) -> None:
         self.spec: Final = job.spec
+        self.budget: Final = BudgetCounter(job, now_us)
         self._rounds_done, self._view = job.next_round, view
         self._began_us = min(start.at_us + queued_us, now_us)
         self._load_us, self._queued_us, self._started_us = start.load_us, queued_us, now_us
@@ -128,7 +142,7 @@ class _TimedJob:
                     before_us = self._evaluation_us.get(report.node, whole_us)
                     self._evaluation_us[report.node] = min(before_us, whole_us)
 
-    def times(self, name_of: Callable[[NodeId], str], now_us: int) -> JobTimes:
+    def times(self, name_of: Callable[[NodeId], str], now_us: int, rounds_done: int) -> JobTimes:
         spec = self.spec
         # A member that has not computed was only timed briefly, which is optimistic.
         percent = max(self._view.sustained_percent, 100)
@@ -139,18 +153,24 @@ class _TimedJob:
             best = best if is_faster(step_ns[best], own_ns) else self._machines[0]
         best_ns = step_ns.get(best, 0)
         assumed_us = int(FORWARD_FRACTION * best_ns * spec.held_out / spec.batch / 1_000)
+        evaluation_us = self._evaluation_us.get(best, assumed_us)
+        start_up_us = self._started_us - self._began_us
+        solo_rounds_done = rounds_done if self._is_solo else None
         return JobTimes(
             job=spec.id,
             machines=tuple(sorted(map(name_of, self._machines))),
             is_solo=self._is_solo,
             parallel_rounds=self._parallel_rounds,
             total_us=now_us - self._began_us,
-            start_up_us=self._started_us - self._began_us,
+            start_up_us=start_up_us,
             queued_us=self._queued_us,
             best=best and name_of(best),
             load_us=self._load_us,
             step_ns=best_ns,
-            evaluation_us=self._evaluation_us.get(best, assumed_us),
+            evaluation_us=evaluation_us,
+            parts=self.budget.parts(
+                start_up_us, now_us, solo_rounds_done=solo_rounds_done, evaluation_us=evaluation_us
+            ),
         )
 
     def _step_ns(self, speed: Speed) -> int:

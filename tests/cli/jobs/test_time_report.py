@@ -3,14 +3,14 @@
 from types import SimpleNamespace
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from greedw_cli.jobs.time_text import comparison_text, machines_text
 from greedw_cli.scripts import script_clock
 from greedw_daemon.history.job_timer import JobTimer, timing_of
-from greedw_daemon.runs.run_times import write_times
+from greedw_daemon.runs.run_times import read_times, write_times
 from greedw_p2p.description.mode import Reduction
-from greedw_p2p.node.status import JobTiming
+from greedw_p2p.node.status import JobTiming, TimeBudget
 from tests.node.consensus.test_solo_trainer_selection import SECOND_US, training
 
 TIMING = JobTiming(60, 100, 30, "desk", False, 10, 1_000, ("desk", "shed"), False, 7)
@@ -53,6 +53,49 @@ def test_comparison_ends_with_a_verdict(seconds, verdict):
     assert comparison_text(replace(TIMING, seconds=seconds)).endswith(f"greedw was {verdict}.")
 
 
+@pytest.mark.parametrize(
+    ("budget", "ending"),
+    [
+        ((5, 25, 0, 0, 18, 0, 12), "as fast. State transfers took 18.0 s."),
+        ((11, 49, 0, 0, 0, 0, 0), "as fast."),
+        ((9, 1, 0, 0, 0, 0, 0), "as fast."),
+    ],
+)
+def test_comparison_names_the_largest_overhead_if_it_is_large(budget, ending):
+    timing = replace(TIMING, seconds=sum(budget), budget=TimeBudget(*budget))
+    assert comparison_text(timing).endswith(ending)
+
+
+@pytest.mark.parametrize(
+    ("jobs", "followed", "is_restart", "expected"),
+    [
+        (1, 100, False, (26, 40, 5, 3, 0, 2, 72)),
+        (1, 60, False, (26, 110, 5, 3, 0, 2, 2)),
+        (2, 100, False, (36, 90, 10, 6, 0, 4, 2)),
+        (1, 100, True, (10, 40, 5, 3, 0, 2, 0)),
+    ],
+)
+def test_budget_of_a_run_adds_up_to_its_time(
+    monkeypatch, tmp_path, jobs, followed, is_restart, expected
+):
+    spent_s = [1_000, 10]  # the command starts, and the script loads
+    now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
+    monkeypatch.setattr(script_clock, "time", now)
+    monkeypatch.setattr(script_clock.RunQueueWait, "total_ns", lambda _: 0)
+    clock = script_clock.ScriptClock()
+    with clock.excluding():
+        spent_s.append(15)
+    spent_s.append(120)
+    timing = replace(TIMING, queued_seconds=0, budget=TimeBudget(10, 40, 5, 3, 0, 2, 0))
+    job = SimpleNamespace(id="job", timing=timing, first_round=0, steps=100)
+    write_times(tmp_path, clock.times([job] * jobs, [("job", followed)], is_restart=is_restart))
+    spent_s.append(2)  # the process exits
+    script_clock.finish_times(tmp_path, tmp_path, launch_s=1, started_s=1_000)
+    times = read_times(tmp_path)
+    assert astuple(TimeBudget.of(times.parts)) == expected
+    assert sum(astuple(times.parts)) == times.total_us
+
+
 def test_compression_is_named_only_while_rounds_use_it():
     mode = {"rank": 8, "reduction": Reduction.FLOAT32, "compression": 51.0, "local_steps": 0}
     assert machines_text(SimpleNamespace(timing=TIMING, **mode)) == (
@@ -88,6 +131,8 @@ def test_queued_job_is_timed_without_its_wait_and_against_the_faster_machine():
     assert (timing.best, len(timing.machines)) == (cluster.hosts[1].node_id, 2)
     assert timing.alone_seconds == pytest.approx(0.06 * (160 + 8 / 3), rel=0.02)
     assert timing.seconds == pytest.approx(6.3, abs=0.5)
+    assert sum(astuple(timing.budget)) == pytest.approx(timing.seconds)
+    assert timing.budget.computing > 0.8 * timing.seconds
     queued_s = (changes_us["started"] - changes_us["queued"]) / SECOND_US
     assert timing.queued_seconds == pytest.approx(queued_s, abs=0.1)
     assert queued_s > 4, "the job has waited for most of the first one"
