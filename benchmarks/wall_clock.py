@@ -5,15 +5,21 @@
     python benchmarks/wall_clock.py --rows lora --contenders python,fastest --length 0.1
     python benchmarks/wall_clock.py --rows fast4,one_slow8,slow4
     python benchmarks/wall_clock.py --report --details
+    python benchmarks/wall_clock.py --rows lm --contenders fastest --jobs 1 --bursts
 
 Needs root, iproute2, two cores, transformers and accelerate, and for ``diloco`` a ``--peer-python``
 that also has torchft. docs/benchmarks.md describes the method.
 
 Each cell is stored in ``--output`` as soon as it is measured, with the command's output and its
 loss curve. The table shows the stored cells, so rows and contenders can be measured separately.
+
+Two more tables explain the cells of greedw. One counts the daemons' events after the first 20
+steps. Its rules hold if no member has fetched the state, the trees have changed at most twice, and
+the leader and the mode never. The other divides the command's time into its parts.
 """
 
 import argparse
+import contextlib
 import shutil
 import subprocess
 import sys
@@ -23,7 +29,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from contest.bursts import bursts
 from contest.cells import Results, cell_text
+from contest.diagnosis import diagnosis_tables
 from contest.measurement import Measurement
 from contest.rows import CONTENDERS, MODELS, ROWS, RUN_OPTIONS
 from greedw_p2p.errors import DaemonError
@@ -79,7 +87,9 @@ def selection(options: argparse.Namespace) -> list[Measurement]:
         for contender in (name for name in row.contenders if name in options.contenders):
             stored = options.results.load(row, contender) if options.resume else None
             if stored is None or stored.outcome == "failed":
-                each = Measurement(row, contender, options.results, options.peer_python)
+                each = Measurement(
+                    row, contender, options.results, options.peer_python, options.bursts
+                )
                 chosen.setdefault(each.directory, each)
     return list(chosen.values())
 
@@ -103,7 +113,8 @@ def measure(options: argparse.Namespace) -> list[str]:
             for each in measurements
             if each.row.is_emulated == is_emulated
         }
-        failures += run_tasks(tasks, jobs)
+        with bursts(options.seed) if options.bursts else contextlib.nullcontext():
+            failures += run_tasks(tasks, jobs)
     return failures
 
 
@@ -136,6 +147,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--resume", action="store_true", help="only missing and failed cells")
     parser.add_argument("--report", action="store_true", help="only print the stored cells")
     parser.add_argument("--details", action="store_true", help="also print start-up and CPU load")
+    parser.add_argument("--bursts", action="store_true", help="also load a core in random bursts")
     parser.add_argument("--slot", type=int, default=0, help="use the network slots after this one")
     options = parser.parse_args(arguments)
     if not (options.jobs > 0 and options.length > 0):
@@ -159,6 +171,7 @@ def main() -> int:
     except (DaemonError, OSError) as error:
         return failed(error)
     sys.stdout.write(options.results.summary(options.rows))
+    sys.stdout.writelines(f"\n{each}" for each in diagnosis_tables(options.results, options.rows))
     if options.details:
         sys.stdout.write("\n" + options.results.details(options.rows))
     sys.stderr.writelines(f"failed: see {directory}\n" for directory in failures)

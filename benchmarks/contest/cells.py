@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from contest.contention import Contention
+from contest.counts import Counts
 from contest.rows import CONTENDERS, Row
 from report import table
 
@@ -51,6 +52,10 @@ class Cell(msgspec.Struct):
 
     contention: Contention = msgspec.field(default_factory=Contention)
     error: str = ""
+    counts: Counts | None = None
+    """The events in the daemons' logs; None without daemons, or with too few steps."""
+
+    has_bursts: bool = False
 
     @property
     def loss(self) -> float | None:
@@ -61,6 +66,14 @@ class Cell(msgspec.Struct):
     def step_s(self) -> float:
         """The median time of the later half of the steps, without warm-up and evaluations."""
         return median(b.seconds - a.seconds for a, b in pairwise(self._later_steps()))
+
+    @property
+    def mean_step_s(self) -> float | None:
+        """The mean time of the steps after the first, with evaluations; None without any."""
+        if len(self.training) < 2:
+            return None
+        first, last = self.training[0], self.training[-1]
+        return (last.seconds - first.seconds) / max(last.step - first.step, 1)
 
     @property
     def estimated_python_s(self) -> float | None:
@@ -105,7 +118,17 @@ class Results:
     def load(self, row: Row, contender: str) -> Cell | None:
         """Return a stored cell, if any."""
         path = self.directory(row, contender) / CELL_FILE
-        return msgspec.json.decode(path.read_bytes(), type=Cell) if path.exists() else None
+        return _read_cell(path) if path.exists() else None
+
+    def python_baseline(self, row: Row) -> Cell | None:
+        """Return the finished cell of ``python`` whose number of steps is nearest to the row's."""
+        pattern = f"{row.workload.name}-python-*-steps-seed-{row.seed}/{CELL_FILE}"
+        cells = map(_read_cell, sorted(self.path.glob(pattern)))
+        return min(
+            (cell for cell in cells if cell.outcome == "finished" and cell.training),
+            key=lambda cell: abs(cell.training[-1].step - row.workload.steps),
+            default=None,
+        )
 
     def save(self, row: Row, contender: str, cell: Cell) -> None:
         """Store a cell atomically, because concurrent tasks read the cells of ``python``."""
@@ -141,6 +164,10 @@ class Results:
             if (cell := self.load(row, contender)) and cell.training
         )
         return table(_DETAILS, lines)
+
+
+def _read_cell(path: Path) -> Cell:
+    return msgspec.json.decode(path.read_bytes(), type=Cell)
 
 
 def _measured_table(names: Sequence[str], lines: Sequence[Sequence[str]]) -> str:

@@ -25,6 +25,12 @@ class Contention(msgspec.Struct):
     waited: float | None = None
     """``waited_s`` as a fraction of the command's time; None without emulated GPUs."""
 
+    host_busy: float | None = None
+    """The fraction of all cores' time that was used after the first step; None without a step."""
+
+    own_busy: float = 0.0
+    """The part of ``host_busy`` that the command's machines have used."""
+
     @property
     def is_distorting(self) -> bool:
         """Whether the command's time should be measured again with less load."""
@@ -69,6 +75,12 @@ class LoadMeter:
         self.sample()
         self._before_s = sum(self._cpu_s.values())
         self._started_s, self._host_before_s = time.monotonic(), _host_cpu_s()
+        self._first_step: tuple[float, float, float] | None = None
+
+    def note_step(self) -> None:
+        """Note that the training has begun. The start-up is always CPU-bound."""
+        if self._first_step is None:
+            self._first_step = time.monotonic(), _host_cpu_s(), sum(self._cpu_s.values())
 
     def sample(self) -> None:
         """Record the processes' CPU times, which are unavailable after they have exited."""
@@ -83,9 +95,16 @@ class LoadMeter:
         elapsed_s = time.monotonic() - self._started_s
         own_s = sum(self._cpu_s.values()) - self._before_s
         other_s = max(_host_cpu_s() - self._host_before_s - own_s, 0.0)
-        return Contention(
+        load = Contention(
             own_s, other_s / elapsed_s, waited_s(passes) / elapsed_s if passes else None
         )
+        if self._first_step is not None:
+            step_at_s, host_before_s, own_before_s = self._first_step
+            available_s = (time.monotonic() - step_at_s) * (psutil.cpu_count() or 1)
+            load.host_busy = min((_host_cpu_s() - host_before_s) / available_s, 1.0)
+            own_busy = (sum(self._cpu_s.values()) - own_before_s) / available_s
+            load.own_busy = min(own_busy, load.host_busy)
+        return load
 
 
 def _host_cpu_s() -> float:

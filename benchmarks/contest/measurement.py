@@ -14,6 +14,7 @@ from typing import Final
 
 from contest.cells import Cell, Results
 from contest.contention import LoadMeter, Pass, parse_passes
+from contest.counts import Counts, count_events, warm_up_end_s
 from contest.rows import MODELS, PEERS, RUN_OPTIONS, Row
 from greedw_p2p.errors import DaemonError
 from network.bed import Bed
@@ -43,6 +44,7 @@ class Measurement:
     contender: str
     results: Results
     peer_python: str
+    has_bursts: bool = False
 
     @property
     def directory(self) -> Path:
@@ -51,7 +53,7 @@ class Measurement:
 
     def take(self, slot: int) -> Cell:
         """Run the command, and store its cell even if it has failed."""
-        cell = Cell()
+        cell = Cell(has_bursts=self.has_bursts)
         with contextlib.ExitStack() as stack:
             # Starts take turns, because imports need far more CPU time than emulated steps.
             lock = stack.enter_context((self.results.path / "start.lock").open("wb"))
@@ -81,10 +83,22 @@ class Measurement:
                     daemon.log_path = self.directory / daemon.log_path.name
                 cluster.form(LINKS_S)
                 command = cluster.command_line(0, "run", *RUN_OPTIONS[self.contender], *script)
-                self._time(bed, [command], cell, on_started)
+                started_s = self._time(bed, [command], cell, on_started)
                 cell.status = cluster.answer(0, "jobs")
                 for path in cluster.daemons[0].state_dir.glob("metrics/*.jsonl"):
                     shutil.copy(path, self.directory / f"metrics-{path.name}")
+                cell.counts = self._counts(cell, started_s)
+
+    def _counts(self, cell: Cell, started_s: float) -> Counts | None:
+        """Count the daemons' events after the warm-up; None if the training has not passed it."""
+        printed = ((point.step, started_s + point.seconds) for point in cell.training)
+        if (from_s := warm_up_end_s(printed, self._texts("metrics-*.jsonl"))) is None:
+            return None
+        return count_events(self._texts("*.log"), from_s, started_s + cell.total_s)
+
+    def _texts(self, pattern: str) -> list[str]:
+        paths = self.directory.glob(pattern)
+        return [path.read_text(encoding="utf-8", errors="replace") for path in paths]
 
     def _prefix(self, machine: int) -> list[str]:
         """Return the command prefix that gives a process its machine's GPU or core."""
@@ -99,7 +113,8 @@ class Measurement:
 
     def _time(
         self, bed: Bed, commands: Sequence[list[str]], cell: Cell, on_started: Callable[[], None]
-    ) -> None:
+    ) -> float:
+        """Run the commands, fill in the cell, and return the Unix time of their start."""
         project, output = bed.scratch / "project", self.directory / "output.txt"
         project.mkdir()
         scripts = {self.row.script(contender)[0] for contender in ("python", self.contender)}
@@ -131,11 +146,14 @@ class Measurement:
                 for line in lines:
                     cell.read_line(line, started_s)
                 meter.sample()
+                if cell.training:
+                    meter.note_step()
                 if cell.training or cell.total_s > START_S:
                     on_started()
                 if self._has_ended(cell, codes, python_step_s):
                     break
             cell.contention = meter.result(self._passes())
+        return started_s
 
     def _has_ended(self, cell: Cell, codes: Sequence[int | None], python_step_s: float) -> bool:
         """Return whether the measurement is over, and then set the cell's outcome."""
