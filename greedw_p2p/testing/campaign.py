@@ -6,9 +6,11 @@ from dataclasses import dataclass, field
 from greedw_p2p.testing import ranks
 from greedw_p2p.testing.faults import KINDS
 from greedw_p2p.testing.mutants import mutant_named
-from greedw_p2p.testing.profiles import profile_named, profile_of
+from greedw_p2p.testing.profiles import STEADY, profile_named, profile_of
 from greedw_p2p.testing.run_plan import RunPlan, plan_seed
 from greedw_p2p.testing.runner import MutantResult, RunOutcome, find_mutant, run
+from greedw_p2p.testing.steady.conditions import draw_conditions
+from greedw_p2p.testing.steady.run import SteadyRun
 
 SHRINK_TRIES = 60
 
@@ -91,6 +93,8 @@ def run_seed(campaign: CampaignSpec, seed: int) -> RunOutcome:
     """Run one seed."""
     if campaign.profile == ranks.PROFILE:
         return ranks.run_ranks(seed, campaign.nodes)
+    if campaign.profile == STEADY.name:
+        return SteadyRun(draw_conditions(seed, campaign.nodes)).go()
     return run(campaign.run_plan(seed))
 
 
@@ -102,7 +106,7 @@ def explain_failure(campaign: CampaignSpec, outcome: RunOutcome, *, minimize: bo
         return Failure(outcome.seed, ranks.PROFILE, outcome.stalled, outcome.fault, replay, "", ())
     plan = campaign.run_plan(outcome.seed)
     shrunk = ""
-    if minimize:
+    if minimize and plan.profile is not STEADY:  # it plans no faults
         plan = shrink_plan(plan, stalled=outcome.stalled)
         shrunk = plan.replay
     return Failure(

@@ -39,7 +39,7 @@ from greedw_p2p.testing.oracle import Oracle, ViolationError
 from greedw_p2p.testing.outbox import SendToSelf
 from greedw_p2p.testing.trace import Trace
 from greedw_p2p.testing.transfers import Transfers
-from greedw_p2p.testing.worker import SimWorker, measured_step_time
+from greedw_p2p.testing.worker import SimWorker
 from greedw_p2p.wire.messages import StealingMessage
 
 CLUSTER: Final = ClusterId("c" * 32)
@@ -82,7 +82,7 @@ class SimCluster:
         self.seed = seed
         self.rng = random.Random(seed)  # noqa: S311 - not used for cryptography
         self.agenda = Agenda()
-        self.network = SimNetwork(self.agenda, random.Random(seed + 1), options or NetworkOptions())  # noqa: S311
+        self.network = self._create_network(random.Random(seed + 1), options or NetworkOptions())  # noqa: S311
         self.hosts = [self._create_host(number) for number in range(hosts)]
         replay_command = replay or f"SimCluster({hosts}, seed={seed})"
         self.oracle = Oracle(
@@ -93,9 +93,8 @@ class SimCluster:
         """Predicate that selects control messages to drop, as a broken connection would."""
 
         self.fault_hooks: FaultHooks = FaultHooks()
-        transfers = Transfers(self.network, result_bytes=RESULT_BYTES, state_bytes=STATE_BYTES)
-        self.transfers = transfers
-        self.connections = Connections(self.network, transfers, self._by_node, self.rng)
+        self.transfers = self._create_transfers()
+        self.connections = Connections(self.network, self.transfers, self._by_node, self.rng)
         self._last_request_id = 0
         self._trace = Trace()
         self._lineage = LineageId(f"{seed % 2**64:032x}")
@@ -233,9 +232,11 @@ class SimCluster:
         )
         for other in unsuitable:
             self.hosts[other].data.unsuitable_jobs.add(spec.id)
-        host = self.hosts[number]
+        return self._submit_spec(self.hosts[number], spec, may_queue=may_queue)
+
+    def _submit_spec(self, host: SimHost, spec: JobSpec, *, may_queue: bool) -> JobId:
         host.load_for_submission(spec, INITIAL_STATE)
-        step_time = measured_step_time(spec, host.unit_us)
+        step_time = host.step_time(spec)
         request, rounding = self._last_request_id, host.program.rounding
         self.oracle.queue.submissions[request] = spec.id
         fields = request, spec, INITIAL_STATE, step_time, rounding
@@ -505,6 +506,12 @@ class SimCluster:
         self.fault_hooks.after(host, effect)
 
     # -- internals -----------------------------------------------------------------------------
+
+    def _create_network(self, rng: random.Random, options: NetworkOptions) -> SimNetwork:
+        return SimNetwork(self.agenda, rng, options)
+
+    def _create_transfers(self) -> Transfers:
+        return Transfers(self.network, result_bytes=RESULT_BYTES, state_bytes=STATE_BYTES)
 
     def _create_host(self, number: int) -> SimHost:
         node_id = NodeId(f"{random.Random(self.seed * 1000 + number).getrandbits(128):032x}")  # noqa: S311

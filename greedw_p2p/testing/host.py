@@ -8,6 +8,7 @@ from functools import partial
 from greedw_p2p.config import Address, Member
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor import events as work
+from greedw_p2p.executor.reports import Report
 from greedw_p2p.ids import (
     EntryId,
     Incarnation,
@@ -20,6 +21,7 @@ from greedw_p2p.limits import TICK_US
 from greedw_p2p.node import effects, events
 from greedw_p2p.node.context import Boot
 from greedw_p2p.node.core import Node
+from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.testing.arithmetic import Sums, in_other_layout
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt
 from greedw_p2p.testing.checkpoint_writer import SimCheckpointWriter
@@ -27,13 +29,15 @@ from greedw_p2p.testing.cluster_services import ClusterServices
 from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.disk import Disk
 from greedw_p2p.testing.job_data import SimData
+from greedw_p2p.testing.memory import SimMemory
 from greedw_p2p.testing.network import Agenda
 from greedw_p2p.testing.outbox import ObservedOutbox, SendToSelf
 from greedw_p2p.testing.process import FIXED_US as FIXED_US
+from greedw_p2p.testing.process import SimProcess
 from greedw_p2p.testing.programs import SimProgram
 from greedw_p2p.testing.queue_files import SimQueueFiles
 from greedw_p2p.testing.states import SimStates
-from greedw_p2p.testing.worker import SimWorker
+from greedw_p2p.testing.worker import SimWorker, measured_step_time
 from greedw_p2p.wire.messages import Heartbeat, StealingMessage
 
 RESULTS_KEPT = 8
@@ -308,6 +312,16 @@ class SimHost:
         """Crash a job's worker; the daemon starts a replacement."""
         if job in self.workers:
             self.workers[job].crash(reason, restart_after_us)
+
+    def create_process(
+        self, spec: JobSpec, memory: SimMemory, state: StateDigest, report: Callable[[Report], None]
+    ) -> SimProcess:
+        """Return a new worker process for a job."""
+        return SimProcess(self, spec, memory, state, report, self.program)
+
+    def step_time(self, spec: JobSpec) -> StepTime:
+        """Return the step time that this host measures when it loads a job."""
+        return measured_step_time(spec, self.unit_us)
 
     def _start_worker(self, spec: JobSpec, state: StateDigest) -> SimWorker:
         worker = self.workers[spec.id] = SimWorker(

@@ -108,7 +108,7 @@ class ProcessHost(Protocol):
 
 
 @dataclass(slots=True)
-class _SimSoloTraining:
+class SimSoloTraining:
     """State of solo training. The rounds [first, next) have not been reported yet."""
 
     first_round: int
@@ -167,7 +167,7 @@ class SimProcess:
         """Whether a sample of the current share raised an exception."""
 
         self._has_computed = False
-        self._solo: _SimSoloTraining | None = None
+        self._solo: SimSoloTraining | None = None
         self._inbox: deque[Request] = deque()
         self._is_asleep = True
         self._coroutine = self._serve()
@@ -394,7 +394,7 @@ class SimProcess:
             or request.round_number != solo.first_round
         ):
             yield from self._load()
-            solo = _SimSoloTraining(request.round_number, request.round_number)
+            solo = SimSoloTraining(request.round_number, request.round_number)
         solo.ticket, self._solo = request.ticket, solo
         memory.own_sum[:] = garbage()
         while solo.next_round < spec.rounds and (
@@ -424,7 +424,7 @@ class SimProcess:
                 break
         yield from self._deliver(solo)
 
-    def _deliver(self, solo: _SimSoloTraining) -> ProcessCoroutine:
+    def _deliver(self, solo: SimSoloTraining, run_queue_us: int = 0) -> ProcessCoroutine:
         """Deliver the segment's state, and start the next segment from it."""
         rounds, units = (
             solo.next_round - solo.first_round,
@@ -438,7 +438,9 @@ class SimProcess:
         solo.first_round, solo.elapsed_us = solo.next_round, 0
         evaluations, solo.evaluations = tuple(solo.evaluations), []
         self._has_computed |= rounds > 0
-        self._report(SegmentTrained(rounds, metric_sums, result, elapsed_us, 0, evaluations))
+        self._report(
+            SegmentTrained(rounds, metric_sums, result, elapsed_us, run_queue_us, evaluations)
+        )
 
 
 def _step_sizes(units: int) -> Iterator[int]:

@@ -487,7 +487,17 @@ EXCLUSIONS: Final = RunProfile(
     excludes_members=True,
 )
 
-NAMED_ONLY: Final = (CHURN, LONG_ROUNDS, TIE_BREAKER, DEFERRED_REPAIR, GPUS, EXCLUSIONS)
+STEADY: Final = RunProfile(
+    "steady",
+    "a healthy cluster with noisy compute times keeps its plan, leader, shares and mode",
+    (3, 5),
+    {},
+    faults=(0, 0),
+    targeted_faults=(0, 0),
+)
+"""Only names the profile. ``greedw_p2p.testing.steady`` draws and executes its runs."""
+
+NAMED_ONLY: Final = (CHURN, LONG_ROUNDS, TIE_BREAKER, DEFERRED_REPAIR, GPUS, EXCLUSIONS, STEADY)
 """Profiles that run only when they are selected by name."""
 
 

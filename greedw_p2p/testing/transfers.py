@@ -121,9 +121,8 @@ class Transfers:
                 if self._active.get(key) is transfer:
                     holder.call_later(PARAMETERS_POLL_US, respond)
                 return
-            size = 0 if action is None else nbytes
-            self._network.send(
-                holder.node_id, host.node_id, CHANNEL, lambda: finish(action), nbytes=size
+            self._send(
+                host, holder, request, 0 if action is None else nbytes, lambda: finish(action)
             )
 
         def on_request() -> None:
@@ -134,6 +133,17 @@ class Transfers:
                 holder.call_later(0, respond)
 
         self._network.send(host.node_id, holder.node_id, "control", on_request)
+
+    def _send(
+        self,
+        host: SimHost,
+        holder: SimHost,
+        request: TransferRequest,
+        nbytes: int,
+        finish: Callable[[], None],
+    ) -> None:
+        """Send the response to a request, and call ``finish`` when its last byte has arrived."""
+        self._network.send(holder.node_id, host.node_id, CHANNEL, finish, nbytes=nbytes)
 
 
 def fail(host: SimHost, request: TransferRequest, reason: str) -> None:

@@ -34,6 +34,16 @@ class WorkerHost(ProcessHost, Protocol):
     program: SimProgram
     failed_jobs: set[JobId]
 
+    def create_process(
+        self, spec: JobSpec, memory: SimMemory, state: StateDigest, report: Callable[[Report], None]
+    ) -> SimProcess:
+        """Return a new worker process for a job."""
+        ...
+
+    def step_time(self, spec: JobSpec) -> StepTime:
+        """Return the step time that the host measures when it loads a job."""
+        ...
+
     def deliver_later(self, delay_us: int, event: events.Event) -> None:
         """Deliver a local event to the host's node after a delay."""
         ...
@@ -194,9 +204,7 @@ class SimWorker:
 
     def _start_process(self, state: StateDigest) -> None:
         host = self._host
-        self._process = SimProcess(
-            host, self.spec, self.memory, state, self._on_report, host.program
-        )
+        self._process = host.create_process(self.spec, self.memory, state, self._on_report)
         regions = len(self.memory.results)
         self.post(work.Opened(self.spec, regions, rounding_signature=host.program.rounding))
 
@@ -363,9 +371,7 @@ class SimWorker:
             case events.JobLoaded(spec=spec):
                 host.deliver_later(
                     0,
-                    msgspec.structs.replace(
-                        effect, step_time=measured_step_time(spec, host.unit_us)
-                    ),
+                    msgspec.structs.replace(effect, step_time=host.step_time(spec)),
                 )
             case events.StateApplied(state=state):
                 self.digest = state
