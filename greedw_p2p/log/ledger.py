@@ -22,7 +22,7 @@ from greedw_p2p.log.audit import AuditTrail, trail_after
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, unwitnessed_after
 from greedw_p2p.log.job_queue import QueuedJob, without_job
-from greedw_p2p.log.workload import is_disturbed, remaining_work, workload_after
+from greedw_p2p.log.workload import remaining_work, without_disturbed_times, workload_after
 from greedw_p2p.plan.costs.retention import reachable_lag
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.view import View, ViewDelta
@@ -127,11 +127,11 @@ class Ledger:
 
     def view_after(self, config: Config, delta: ViewDelta, job: JobState | None) -> View:
         """Return the view that an entry with this config, delta and job would lead to."""
+        delta = without_disturbed_times(delta, job)
         inputs = config, delta, workload_after(job), remaining_work(job)
-        disturbed, cached = is_disturbed(job), self._next_view_cache
-        if cached is None or cached[0] != (*inputs, disturbed):
-            view = next_view(self.view, *inputs, is_disturbed=disturbed)
-            cached = self._next_view_cache = (*inputs, disturbed), view
+        cached = self._next_view_cache
+        if cached is None or cached[0] != inputs:
+            cached = self._next_view_cache = inputs, next_view(self.view, *inputs)
         return cached[1]
 
     def commit(self, entry: Entry) -> None:

@@ -3,13 +3,15 @@
 from functools import lru_cache
 from typing import Final
 
+from msgspec.structs import replace
+
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.repair_schedule import mean_repair_interval
 from greedw_p2p.description.round_traffic import overlap_units, sent_bytes
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.mode import RemainingWork
-from greedw_p2p.view import Workload
+from greedw_p2p.view import ViewDelta, Workload
 
 DISTURBED_ROUNDS: Final = 6
 """Number of rounds after a kept step whose times do not count. A longer evaluation is a real
@@ -37,6 +39,13 @@ def _workload_of(spec: JobSpec, excluded: tuple[NodeId, ...]) -> Workload:
         overlap_units=overlap_units(spec),
         excluded_nodes=excluded,
     )
+
+
+def without_disturbed_times(delta: ViewDelta, job: JobState | None) -> ViewDelta:
+    """Return the delta without the work units of a round that a script's evaluation has slowed."""
+    if any(report.solo_rounds for report in delta.reports) or not is_disturbed(job):
+        return delta
+    return replace(delta, reports=tuple(replace(report, units=0) for report in delta.reports))
 
 
 def is_disturbed(job: JobState | None) -> bool:

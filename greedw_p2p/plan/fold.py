@@ -41,14 +41,11 @@ def next_view(
     delta: ViewDelta,
     workload: Workload,
     remaining: RemainingWork | None = None,
-    *,
-    is_disturbed: bool = False,
 ) -> View:
     """Return the view after an entry with this config and delta.
 
     The function is pure and uses only integers, so every node gets the same view. ``workload``
-    describes the rounds after the entry, and ``remaining`` is the job's remaining work. The times
-    of a round that ``is_disturbed`` by a script's evaluation do not count.
+    describes the rounds after the entry, and ``remaining`` is the job's remaining work.
     """
     members = tuple(sorted(config.nodes))
     same_members = members == view.members
@@ -63,15 +60,11 @@ def next_view(
         workload, view.workload if same_job else None, delta, members
     )
     reports = delta.reports
-    if is_disturbed:
-        reports = tuple(
-            r if r.solo_rounds else msgspec.structs.replace(r, units=0) for r in reports
-        )
     speeds = fold_speeds(view.speeds if same_job else (), reports, members)
     stripes, min_gain_ns = view.stripes, 0
     if not same_links or not same_job:
         previous_stripes = stripes if same_members and same_job else ()
-        min_gain_ns = _min_gain_ns(network, delta.reports, remaining) if previous_stripes else 0
+        min_gain_ns = _min_gain_ns(network, reports, remaining) if previous_stripes else 0
         stripes = select_for_network(network, workload, previous_stripes, view.root, min_gain_ns)
     # Cached values are valid for these link costs; each one checks its other inputs itself.
     cache = dict(view.derived) if same_links else {}

@@ -11,8 +11,9 @@ than the current one includes the state transfers of a switch, spread over the r
 Rules:
 
 1. A job starts in the cheapest mode. It also switches to that mode at once if the conditions are
-   new, or if newly measured links alone make rounds slower than a solo trainer.
-2. A mode's first measurement is compared at once with the other measured modes.
+   new, or if the transfers of a round have become slower than a solo trainer.
+2. A mode's first measurement is compared at once with the other measured modes. The second
+   window of rounds is also compared with the predicted ones.
 3. Otherwise a switch needs evidence: the time lost against the cheapest other mode must add up to
    ``LOST_PERCENT`` of the remaining time. Earlier gains of data-parallel rounds count against it.
 4. A prediction may be wrong. After its first measurement, a job therefore tries the other mode,
@@ -249,7 +250,7 @@ def next_mode(
         speeds = with_own_waits(speeds)
     recorded = None if view is None else view.active_set
     active = current_active_set(recorded, all_members, config, links, workload)
-    steps, is_new = _next_steps(view, active, speeds, reports)
+    steps, is_new = _next_steps(view, active, speeds, reports, workload)
     measured_ns, error_ns = measured_round_ns(steps), None
     if measured_ns and solo is None:
         error_ns = measured_ns - active.planned_ns(speeds, workload)
@@ -277,7 +278,8 @@ def next_mode(
     chosen, lost_ns = modes.best, 0
     if view is not None and not is_new and modes.current in modes.costs and len(modes.costs) > 1:
         if solo is None:
-            bound_ns = active.transfer_ns if links.are_new else 0
+            is_known = view.steps is not None and view.steps.transfer_ns == active.transfer_ns
+            bound_ns = 0 if is_known else active.transfer_ns
             chosen, lost_ns = _after_round(modes, steps, view.lost_ns, reports, bound_ns)
         else:
             chosen, lost_ns = _after_segment(modes, steps, view.lost_ns, reports)
@@ -290,18 +292,24 @@ def next_mode(
 
 
 def _next_steps(
-    view: View | None, active: ActiveSet, speeds: Sequence[Speed], reports: Sequence[RoundReport]
+    view: View | None,
+    active: ActiveSet,
+    speeds: Sequence[Speed],
+    reports: Sequence[RoundReport],
+    workload: Workload,
 ) -> tuple[MeasuredSteps, bool]:
     """Return the measurements after an entry, and whether the conditions are new.
 
-    They are new if a member's speed is first known or its CPU limit has changed, or if the links
-    have become clearly faster. Running rounds are measured anyway, but earlier ones are forgotten.
+    They are new if a member's speed is first known, if its CPU limit or its rounding has changed,
+    or if the links have become clearly faster.
+    Running rounds are measured anyway, but earlier ones are forgotten.
     """
     if view is None:
         return MeasuredSteps(), True
     steps = view.steps or MeasuredSteps()
     limits = {speed.node: speed.allowed_percent for speed in view.speeds}
     is_new = any(limits.get(speed.node) != speed.allowed_percent for speed in speeds)
+    is_new |= workload.rounding_signatures != view.workload.rounding_signatures
     if view.solo_trainer is None:
         if round_ns := reported_round_ns(reports):
             steps = with_round(steps, round_ns, active.transfer_ns)
@@ -373,7 +381,7 @@ def _after_round(
 ) -> tuple[Mode, int]:
     """Return the next mode and ``View.lost_ns`` after an entry in data-parallel mode.
 
-    ``bound_ns`` is the time that newly measured links need for a round, or 0.
+    ``bound_ns`` is the predicted time of a round's transfers if it has just changed, else 0.
     """
     solo, newest_ns = modes.alternative, reported_round_ns(reports)
     solo_ns = modes.costs[solo]
@@ -383,11 +391,14 @@ def _after_round(
         return solo, 0
     if not newest_ns or steps.entries <= WARM_UP_ROUNDS:
         return modes.current, lost_ns
-    lost_ns = min(max(lost_ns + newest_ns - solo_ns, -LOST_NS_MAX), modes.lost_ns_max)
+    lost_ns += newest_ns - solo_ns * (100 + MEASURED_MARGIN_PERCENT) // 100
+    lost_ns = min(max(lost_ns, -LOST_NS_MAX), modes.lost_ns_max)
     if modes.current not in modes.measured:
         return modes.current, lost_ns
     is_first = steps.entries == WARM_UP_ROUNDS + WINDOW_ROUNDS
-    is_proven = lost_ns >= modes.lost_ns_max or (is_first and modes.best in modes.measured)
+    is_second = steps.entries == WARM_UP_ROUNDS + 2 * WINDOW_ROUNDS
+    is_proven = lost_ns >= modes.lost_ns_max or is_second
+    is_proven |= is_first and modes.best in modes.measured
     if is_proven and modes.best != modes.current:
         return modes.best, lost_ns
     return solo if is_first and _should_try_solo(modes, solo) else modes.current, lost_ns

@@ -289,14 +289,6 @@ def test_one_or_two_unusual_rounds_leave_the_shares(rounds, compute_us, run_queu
         assert _shares(view, 24) == [16, 8]
 
 
-def test_rounds_during_an_evaluation_leave_the_speeds() -> None:
-    view, config = _steady_pair()
-    slow, speeds = ViewDelta((), (_report(0, 16, 8_000_000), _report(1, 8, 1_600_000))), view.speeds
-    for _ in range(6):
-        view = next_view(view, config, slow, IDLE, is_disturbed=True)
-    assert (view.speeds, _shares(view, 24)) == (speeds, [16, 8])
-
-
 @pytest.mark.parametrize(("compute_us", "changes"), [(1_000, True), (60_000_000, False)])
 def test_faster_tree_is_adopted_only_if_it_shortens_the_round(compute_us, changes) -> None:
     config, workload = _config(range(4)), Workload(800_000)

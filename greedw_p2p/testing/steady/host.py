@@ -3,15 +3,18 @@
 from collections.abc import Callable
 from typing import Final
 
+from msgspec.structs import replace
+
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor.reports import Report
 from greedw_p2p.ids import NodeId, StateDigest
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node import effects, events
+from greedw_p2p.plan.costs.retention import retained_results
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem
 from greedw_p2p.testing.cluster_services import ClusterServices
-from greedw_p2p.testing.host import RESULTS_KEPT, SimHost
+from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.memory import SimMemory
 from greedw_p2p.testing.process import SimProcess
 from greedw_p2p.testing.steady.conditions import Conditions
@@ -43,12 +46,12 @@ class SteadyHost(SimHost):
         self.device = device
         self.unit_us, self.apply_us = device.unit_us, device.apply_us
         self.snapshot_us = conditions.state_bytes // SNAPSHOT_BYTES_PER_US
-        self.results_kept = RESULTS_KEPT
+        self.results_kept = retained_results(conditions.result_bytes, conditions.state_bytes)
         self.computed_us: dict[int, int] = {}
         """The time at which this host last finished computing each round."""
 
         self._data_plane = self.data_plane = SteadyDataPlane(self, device, reports)
-        self._network = network
+        self._network, self._has_traffic = network, False
         self._sampler = SimSampler(self, network)
 
     def create_process(
@@ -67,10 +70,13 @@ class SteadyHost(SimHost):
     def record_content(self) -> None:
         """Count a received piece of a transfer as progress."""
         self._past_progress += 1
+        self._has_traffic = True
 
     def deliver(self, event: events.Event) -> None:
         """Deliver an event. The kernel's delivery rate precedes the reply to a probe."""
-        if isinstance(event, events.MessageReceived):
+        if isinstance(event, events.Ticked):
+            event, self._has_traffic = replace(event, has_traffic=self._has_traffic), False
+        elif isinstance(event, events.MessageReceived):
             if isinstance(event.message, ProbeTiming):
                 flow = self._network.flow(self.node_id, event.sender.node, PROBES)
                 rate = round(flow.bytes_per_us * 1_000_000)
@@ -81,7 +87,7 @@ class SteadyHost(SimHost):
 
     def on_bulk_item(self, sender: NodeId, attempt: AttemptKey, item: BulkItem) -> None:
         """Receive an item from a tree neighbor. A paused daemon forwards nothing."""
-        receive = super().on_bulk_item
+        receive, self._has_traffic = super().on_bulk_item, True
         self.call_later(0, lambda: receive(sender, attempt, item))
 
     def _start_worker(self, spec: JobSpec, state: StateDigest) -> SimWorker:

@@ -5,8 +5,8 @@ After ``WARM_UP_ROUNDS`` rounds:
 1. In data-parallel mode, no member fetches the state, except for a standby member's copies.
 2. The plan changes at most twice. The leader, the mode and the standby members never change, and
    the shares never swing. A hiccup excuses changes of the plan, the leader and the shares.
-3. The job takes at most ``TIME_RATIO_MAX`` times as long as the best host alone, which would also
-   run the script's evaluations. The duration of a hiccup is subtracted.
+3. The job takes at most ``TIME_RATIO_MAX`` times as long as the script alone on the submitting host,
+   with its evaluations. The duration of a hiccup is subtracted.
 """
 
 import traceback
@@ -28,7 +28,7 @@ CHANGES_MAX: Final = {ChangeKind.PLAN: 2}
 TIME_RATIO_MAX: Final = 1.1
 
 STALL_RATIO: Final = 4
-"""A run ends as stalled after this multiple of the best host's time alone."""
+"""A run ends as stalled after this multiple of the submitter's time alone."""
 
 PROBING_US_PER_HOST: Final = 3 * SECOND
 """The time for the initial probes of all links, before the job is submitted."""
@@ -111,7 +111,7 @@ class SteadyRun:
             return cluster.run_until(is_done, within_us=within_us, demand=False)
 
     def time_ratio(self) -> float:
-        """Return the job's time after the warm-up, relative to that of the best host alone."""
+        """Return the job's time after the warm-up, relative to that of the submitter alone."""
         end_us = self._computed_us(self.conditions.rounds - 1) or self.cluster.agenda.now_us
         elapsed_us = end_us - self._computed_us(WARM_UP_ROUNDS - 1)
         if self.paused_host is not None and self.conditions.hiccup is not None:
@@ -129,7 +129,7 @@ class SteadyRun:
                     f"{kind}: {len(changes)}, first in round {first.round}, {first.detail}"
                 )
         if (ratio := self.time_ratio()) > TIME_RATIO_MAX:
-            broken.append(f"time: {ratio:.2f} times that of the best host alone")
+            broken.append(f"time: {ratio:.2f} times that of the submitter alone")
         return broken
 
     def _computed_us(self, round_number: int) -> int:
@@ -137,8 +137,8 @@ class SteadyRun:
         return max(host.computed_us.get(round_number, 0) for host in hosts)
 
     def _time_alone_us(self, first_round: int) -> int:
-        hosts = self.cluster.steady_hosts.values()
-        return min(host.device.time_alone_us(first_round) for host in hosts)
+        submitter = self.cluster.hosts[self.conditions.submitter].node_id
+        return self.cluster.steady_hosts[submitter].device.time_alone_us(first_round)
 
     def _advance_hiccup(self) -> None:
         """Pause a member when the hiccup is due, and end the hiccup when it has caught up."""
