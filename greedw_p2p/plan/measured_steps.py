@@ -44,6 +44,11 @@ def measured_round_ns(steps: MeasuredSteps) -> int:
     return sum(counted) // len(counted)
 
 
+def are_mostly_slower(steps: MeasuredSteps, other_ns: int) -> bool:
+    """Return whether three quarters of the window's rounds took longer than ``other_ns``."""
+    return 4 * sum(ns > other_ns for ns in steps.rounds_ns) >= 3 * len(steps.rounds_ns)
+
+
 def reported_round_ns(reports: Sequence[RoundReport]) -> int:
     """Return the median duration of the newest round in a training entry's reports, or 0."""
     durations_us = [report.round_us for report in reports if report.round_us and report.units]

@@ -41,6 +41,7 @@ from greedw_p2p.plan.followers import state_transfer_costs, trial_segment_us
 from greedw_p2p.plan.measured_steps import (
     WARM_UP_ROUNDS,
     WINDOW_ROUNDS,
+    are_mostly_slower,
     measured_round_ns,
     reported_round_ns,
     with_round,
@@ -397,7 +398,7 @@ def _after_round(
         return modes.current, lost_ns
     is_first = steps.entries == WARM_UP_ROUNDS + WINDOW_ROUNDS
     is_second = steps.entries == WARM_UP_ROUNDS + 2 * WINDOW_ROUNDS
-    is_proven = lost_ns >= modes.lost_ns_max or is_second
+    is_proven = lost_ns >= modes.lost_ns_max or (is_second and are_mostly_slower(steps, solo_ns))
     is_proven |= is_first and modes.best in modes.measured
     if is_proven and modes.best != modes.current:
         return modes.best, lost_ns

@@ -19,29 +19,29 @@ SCRIPT = Path(__file__).with_name("plan_digests.py")
 # nodes of this version and the previous one compute different plans: raise PROTOCOL_VERSION.
 GOLDEN: dict[str, str] = {
     "equal nodes, exact search": (
-        "ae87a6608554613859eb3d749665834e cb5fea32d73f21e042baf3443df6c6b2 "
-        "ddc8e58b23cfd41993fc62dc1c930ec1 e2911e0bd1ce1a86cbbe4299c1fecf41 "
-        "e4638dc228dda1016c02c39dc0f7b846"
+        "7621ec293c66f88399d5f9106b00293d 2ff11511c7dc8abf015b31dcb6fffa84 "
+        "0c558af643cb13af2aec4344ec38fde0 b744723527701ab2a821d1392091e7d3 "
+        "1ff27d9e27717b02d2fda2416b6abc27"
     ),
     "unequal nodes, exact search": (
-        "b9ae34fb474b6a1ccf3160f175993a50 0878706eb1244f1e66bc1db199b895a4 "
-        "9bdd143674d31655e9238df8b1fe6e1a 70797555dfdb0bb1d8a97b7b0b0fc511 "
-        "d60ee2c2c76858a1bc3a79209abbb43a"
+        "f0d18718f5ab2ca60a9ac3b8228f5d39 d57b285a94cd957be51d87960deeacd7 "
+        "840c61bb1317f6959d56533c1d8d3954 7c556bed53fc8101ff31ac2a225ff93e "
+        "646bd508080f72011ea337b8690dfd1a"
     ),
     "slow pairs, exact search": (
-        "23406d9f4fa09d5593482e988aaf48c5 686931577d13c45f029acc88122f818a "
-        "14e30e2d9e616a55e9cdbf0441f4f5c8 97bf6746370733f31c86b63c1db66ee6 "
-        "dde5df7aa2635a438c207225f3930127"
+        "db0ee972106da96c2e1ce4bf1d985ca6 6f605afa5b2cce8ab2c9b7eaaa4bc0ec "
+        "44f1d4ece2ca8e1f8d58b497047f7a89 edefaa4e8f32c833e9240a76c16824df "
+        "f19cd5e00f380a1d620682a58beae611"
     ),
     "unequal nodes, growth": (
-        "49250db2616d2ca330c871f66d8edd42 d4785dfcc96bab75c7ccfbb333a17f0e "
-        "82207bab8cffe2c52e22b566ca04cab5 093a0450295f0730ffa69434208fbf78 "
-        "8654c4a29ea1a5c7d39e7bc7963a84af"
+        "61b18f2674153fc77be992eb46cf0981 fcf4437e6f4a20566dcdeb8e4d95eead "
+        "3f8a63e325ec2c69e347ae4aa4b1a681 1cdb906966cb4ae292189622c603a395 "
+        "92fc973b37cc1f0adb239c49ae720ae3"
     ),
     "slow pairs, growth": (
-        "d6fe45f94f33b5b4e37d58de2e7f449a 6d7d7d36660cb0475be77b420133d091 "
-        "db1b9fc3d7a0726c041b187b78339b83 fd5ba114e23563596d5330f2705fc147 "
-        "12c51cbf2ecf2bec1b978844bcecff84"
+        "dee2e2176857affe8e3a9772ad641d37 dfd7beb1ae967f523744d4d74e09778f "
+        "200d79f59cfb37616649950d0c5f113a b960aa89ff280b818e106ee0fc7a13fd "
+        "7a0791e05f1005c26a515739e3b8fdcf"
     ),
 }
 

@@ -290,7 +290,8 @@ def test_data_parallel_mode_ends_once_it_has_lost_the_cost_of_a_switch(
 def test_data_parallel_rounds_may_be_only_slightly_slower_than_solo_rounds(
     round_us: int, ends: bool
 ) -> None:
-    chosen = after_rounds(view_of(4_000), [USUAL] * 10 + [(round_us, 5_000)] * 300)
+    chosen = after_rounds(view_of(4_000), [(round_us, 5_000)] * 300)
+    assert len(chosen) < 20 if ends else len(chosen) == 300
     assert (chosen[-1] is not None) == ends
 
 

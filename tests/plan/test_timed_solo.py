@@ -44,7 +44,8 @@ def train(round_ms: Callable[[int], int]) -> tuple[list[str | None], float]:
 def test_slower_rounds_are_left_once_for_the_submitting_node(times_ms: list[int]) -> None:
     trainers, seconds = train(lambda step: times_ms[step % len(times_ms)])
     assert trainers == [None, ORIGIN]
-    assert seconds < 1.03 * STEPS
+    # Besides the permitted loss, there are the warm-up round and the one that exceeds it.
+    assert seconds <= 1.02 * STEPS + 2 * (max(times_ms) / 1_000 - 1)
 
 
 @pytest.mark.slow_variants

@@ -8,6 +8,7 @@ import pytest
 from greedw_p2p.ids import NodeId
 from greedw_p2p.links.scale import mbit_of_ns
 from greedw_p2p.plan.costs.network import network_of
+from greedw_p2p.plan.costs.retention import RESULTS_USUAL
 from greedw_p2p.testing.campaign import CampaignSpec, run_seed
 from greedw_p2p.testing.network import Agenda, NetworkOptions
 from greedw_p2p.testing.steady.changes import ChangeKind
@@ -26,9 +27,17 @@ def test_healthy_cluster_keeps_its_speed_under_constant_conditions(seed: int) ->
 def running(**changes) -> SteadyRun:
     """Return four equal hosts after 25 rounds, in which a link needs 0.4 s for a result."""
     usual = {
-        "speeds": (1.0,) * 4, "mbit": (40.0,) * 4, "result_bytes": 2_000_000, "batch": 48,
-        "step_us": 6_000_000, "rounds": 10_000, "keep_every": 5_000, "evaluate_rounds": 5_000,
-        "submitter": 0, "spike_rate": 0.0, "hiccup": None,
+        "speeds": (1.0,) * 4,
+        "mbit": (40.0,) * 4,
+        "result_bytes": 2_000_000,
+        "batch": 48,
+        "step_us": 6_000_000,
+        "rounds": 10_000,
+        "keep_every": 5_000,
+        "evaluate_rounds": 5_000,
+        "submitter": 0,
+        "spike_rate": 0.0,
+        "hiccup": None,
     }
     run = SteadyRun(replace(draw_conditions(0, 4), **usual | changes))
     run.start()
@@ -74,7 +83,7 @@ def test_member_catches_up_from_results_and_rounds_wait_only_if_it_is_too_slow(r
             holds._budgets for holds in (h.node._admissions.holds for h in run.cluster.hosts)
         )
     absent = [n for n, shares in run.log.shares.items() if not shares[run.paused_host]]
-    assert len(absent) > 20
+    assert len(absent) > 2 * RESULTS_USUAL
     assert run.log.shares[138][run.paused_host] > 0
     assert not run.log.counts()[ChangeKind.STATE_FETCH]
     assert was_held == waits

@@ -125,9 +125,9 @@ def test_heartbeat_has_the_documented_bytes() -> None:
         echo_delay_us=0,
     )
     expected = (
-        "67570110" + "00000065" + "00000000"  # gW, version 1, kind 16; header 101 bytes; no body
+        "67570110" + "00000067" + "00000000"  # gW, version 1, kind 16; header 103 bytes; no body
         "0123456789abcdef0123456789abcdef"  # lineage
-        "dc0018" + "cd012c" + "c410" + "01" * 16 + "c400" + "c2"  # 24 fields
+        "dc001a" + "cd012c" + "c410" + "01" * 16 + "c400" + "c2"  # 26 fields
         "91"
         + "d920"
         + "3066" * 16  # one node id
@@ -136,7 +136,7 @@ def test_heartbeat_has_the_documented_bytes() -> None:
         + "0000"
         + "ce004c4b40"
         + "00000064"
-        + "00c2c0a0c090c090"
+        + "00c2c0a0c090c090c2c2"
     )
     assert encode_control(LINEAGE, message).hex() == expected
 

@@ -5,8 +5,8 @@ After ``WARM_UP_ROUNDS`` rounds:
 1. In data-parallel mode, no member fetches the state, except for a standby member's copies.
 2. The plan changes at most twice. The leader, the mode and the standby members never change, and
    the shares never swing. A hiccup excuses changes of the plan, the leader and the shares.
-3. The job takes at most ``TIME_RATIO_MAX`` times as long as the script alone on the submitting host,
-   with its evaluations. The duration of a hiccup is subtracted.
+3. The job takes at most ``TIME_RATIO_MAX`` times as long as the script alone on the submitting
+   host, with its evaluations. The duration of a hiccup is subtracted.
 """
 
 import traceback

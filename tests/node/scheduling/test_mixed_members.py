@@ -12,11 +12,12 @@ from greedw_p2p.ids import ContentDigest, JobId
 from greedw_p2p.node.events import JobLoaded, SubmitJob
 from greedw_p2p.node.scheduling.loading import JobLoading
 from greedw_p2p.program_errors import UnsuitableDeviceError
-from greedw_p2p.testing.cluster import INITIAL_STATE, JOB_SIZES, SimCluster, measured_step_time
+from greedw_p2p.testing.cluster import INITIAL_STATE, JOB_SIZES, SimCluster
 from greedw_p2p.testing.faults import KINDS
 from greedw_p2p.testing.profiles import EXCLUSIONS
 from greedw_p2p.testing.run_plan import plan_seed
 from greedw_p2p.testing.runner import run
+from greedw_p2p.testing.worker import measured_step_time
 from tests.node.peers.test_secondaries import cluster_of
 from tests.node.scheduling.test_queue import (
     LONG,
