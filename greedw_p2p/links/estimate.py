@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from greedw_p2p.ids import Incarnation, NodeId
-from greedw_p2p.links.capacity import Capacity, code_to_publish
+from greedw_p2p.links.capacity import REFUTATION_CODES, Capacity, code_to_publish
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
 from greedw_p2p.links.fractional_codes import (
     NOISE_CODES,
@@ -133,9 +133,12 @@ class _BandwidthEstimate:
             self._smooth(codes, SMOOTHING if codes < self.codes else DECAY)
 
     def record_lower_bound(self, codes: float) -> None:
-        """Record a lower bound of the link's bandwidth."""
-        if codes < self.codes - NOISE_CODES:
-            self.codes, self.outlier_side, self.source = codes, 0, Source.AT_LEAST
+        """Record a lower bound of the link's bandwidth. A limit is adjusted unless refuted."""
+        if codes >= self.codes - NOISE_CODES:
+            return
+        if self.source is not Source.TRAFFIC or codes <= self.codes - REFUTATION_CODES:
+            self.source = Source.AT_LEAST
+        self.codes, self.outlier_side = codes, 0
 
     def _smooth(self, codes: float, weight: float) -> None:
         deviation = codes - self.codes

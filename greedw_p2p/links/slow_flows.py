@@ -63,6 +63,11 @@ class SlowFlows:
         ]
         return max(found)[1] if found else None
 
+    def codes_of(self, peer: NodeId) -> float | None:
+        """Return the newest bandwidth of the flow to a peer, if it is slow."""
+        level = self._slow.get(peer)
+        return None if level is None else level.codes
+
     def accept(self, peer: NodeId, until_us: int) -> None:
         """Treat the bandwidth of a slow flow as usual until a time."""
         if (level := self._slow.pop(peer, None)) is not None:

@@ -222,8 +222,11 @@ def test_link_check_lowers_the_estimate() -> None:
     estimator.record_limit(PEER, rate_codes(6 * MIB, 1_000_000))
     assert _only(estimator).cost == _code(6.0)
     assert _only(estimator).source is Source.TRAFFIC
+    # Slightly faster traffic adjusts the limit, which still outdates the cut's older measurements.
+    assert _add_rate(estimator, 8.0, at_least=True) == _code(8.0)
+    assert _only(estimator).source is Source.TRAFFIC
     # A burst does not override the limit, but a trusted probe does.
-    assert _add_rate(estimator, 400.0, 64 * KIB) == _code(6.0)
+    assert _add_rate(estimator, 400.0, 64 * KIB) == _code(8.0)
     assert _add_rate(estimator, 24.0, 128 * KIB) == _code(24.0)
 
 

@@ -7,8 +7,8 @@ Rules:
    it knows of a request, is in no all-reduce, and has received no bulk data or content for a tick.
 2. While all nodes are quiet, the requester with the lowest id probes. A path is slow only if all of
    ``PROBES_MAX`` probes are. If the flow's path is not, the check ends.
-3. The sender then probes a few other paths. If all are as slow, its uplink is the bottleneck.
-4. Otherwise the receiver has a few other nodes probe it. If all these paths are as slow, the
+3. The sender then probes a few other paths. If all are slow too, its uplink is the bottleneck.
+4. Otherwise the receiver has a few other nodes probe it. If all these paths are slow too, the
    bottleneck is the receiver's downlink, and otherwise the flow's own path.
 5. A check that cannot proceed is abandoned, so a pause always ends.
 """
@@ -23,7 +23,7 @@ from greedw_p2p.links.cell import CODE_UNKNOWN, COST_CODE_MAX
 from greedw_p2p.links.estimate import LinkEstimator
 from greedw_p2p.links.fractional_codes import codes_between
 from greedw_p2p.links.probe import PROBES_OF_LAST_SIZE
-from greedw_p2p.links.slow_flows import CPU_BOUND_CODES, SLOW_CODES, USUAL_FOR_US, SlowFlows
+from greedw_p2p.links.slow_flows import CPU_BOUND_CODES, USUAL_FOR_US, SlowFlows
 from greedw_p2p.membership.heartbeat import Heartbeat
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
@@ -107,7 +107,9 @@ class LinkChecks:
         check.asked_us = None
         if check.is_disturbed:
             return
-        is_faster = check.slow_codes is not None and codes <= check.slow_codes - SLOW_CODES
+        # Another path counts as slow only if it is nearer to the flow's path than to its estimate.
+        expected = self._expected(peer, is_outgoing=is_outgoing) or 0.0
+        is_faster = check.slow_codes is not None and 2 * codes < check.slow_codes + expected
         if is_faster or not self._contradicts(peer, codes, is_outgoing=is_outgoing):
             self._conclude(check, None)
             return
@@ -175,6 +177,9 @@ class LinkChecks:
     def _conclude(self, check: _Check, codes: float | None) -> None:
         """Continue after a step's probes; ``codes`` is their best result if all were slow."""
         peer, slow_codes, self._check = check.peer, check.slow_codes, None
+        if slow_codes is None and codes is not None:
+            # TCP needs longer than a probe to adapt to a slower path, but the flow had the time.
+            codes = min(codes, self.slow_flows.codes_of(peer) or codes)
         if slow_codes is not None and codes is not None:
             self._lower_capacity(check, min(codes, slow_codes))
         elif slow_codes is not None and check.is_outgoing:
