@@ -165,7 +165,7 @@ class RanksRow(Row):
 _MINILM: Final = Workload(
     UNEMULATED, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066, checkpoints=3
 )
-_FINETUNE: Final = Workload("finetune", "full fine-tune", 400, 0.75, 2_705_290, 0.16, 67_000_000)
+_FINETUNE: Final = Workload("finetune", "full fine-tune", 400, 0.9, 2_705_290, 0.16, 67_000_000)
 _LORA: Final = Workload("lora", "LoRA", 100, 3.0, 667_402, 3.0, 10_000_000)
 _LM: Final = Workload("lm", "language model", 300, 1.0, 944_000, 4.0, 124_000_000, checkpoints=10)
 _CNN: Final = Workload("cnn", "CNN", 400, 0.75, 688_874, 0.2, 25_600_000)

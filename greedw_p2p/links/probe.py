@@ -10,6 +10,7 @@ A receiver that was descheduled reads the queued data all at once, so its timing
 too short or too long (measured with a quarter of a CPU). The TCP delivery rate from the sender's
 kernel (the *kernel rate*), if available, is nearly always within 2 %. The kernel rate is sometimes
 far off too, but rarely in the same way as the receiver's timing, so both measurements are combined.
+A long probe needs no such correction.
 """
 
 from collections.abc import Collection, Sequence
@@ -74,6 +75,13 @@ INCONCLUSIVE_PROBES_MAX: Final = 6
 
 KERNEL_FASTER_PERCENT: Final = 15
 """A kernel rate more than this percentage above the receiver's rate is ignored as a burst."""
+
+LONG_US: Final = 30_000
+"""Duration of a second half from which the receiver's timing is used alone.
+
+Scheduling delays are then small, but the probe overflows the queue of so slow a link. Measured at
+8.2 Mbit/s on a loaded host, the timings gave 8.0 to 8.7, and the kernel 1.8 to 8.1.
+"""
 
 THROTTLED_INTERVAL_US: Final = 2_000_000
 BAD_INTERVAL_US: Final = 10_000_000
@@ -191,6 +199,8 @@ def combine_with_kernel_rate(sample: Sample, kernel_bytes_per_s: int) -> Sample:
     Each is rarely too fast, and in measurements they were never both too fast. A result that is too
     slow is harmless, because the best of several probes is used.
     """
+    if sample.elapsed_us >= LONG_US:
+        return sample
     kernel_us = min(max(sample.nbytes * 1_000_000 // kernel_bytes_per_s, 1), ELAPSED_US_MAX)
     if (100 + KERNEL_FASTER_PERCENT) * kernel_us < 100 * sample.elapsed_us:
         return sample

@@ -219,6 +219,11 @@ def test_slower_of_sample_and_kernel_rate_is_used_unless_they_nearly_agree() -> 
     )
 
 
+def test_long_probe_keeps_its_timing_although_the_kernel_has_seen_losses() -> None:
+    sample = Sample(65_536, 62_000)
+    assert combine_with_kernel_rate(sample, 600_000) == sample
+
+
 def test_inconclusive_probes_grow_and_are_eventually_accepted() -> None:
     schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, code_of_cost(10**9 // 6))])
     sizes: list[int] = []
