@@ -110,12 +110,13 @@ class _BandwidthEstimate:
     samples: int = 1
     outlier_side: int = 0
     source: Source = Source.PROBE
+    is_checked: bool = False
 
     @property
     def is_settled(self) -> bool:
-        """Whether the link's first probes have finished."""
+        """Whether the link's first probes have finished, or a link check has measured it."""
         is_long = self.trusted or self.nbytes >= PROBE_BYTES_MAX // 2
-        return self.source is Source.TRAFFIC or (is_long and self.samples >= PROBES_OF_LAST_SIZE)
+        return self.is_checked or (is_long and self.samples >= PROBES_OF_LAST_SIZE)
 
     def add(self, codes: float, nbytes: int, *, trusted: bool) -> None:
         if self.source is Source.TRAFFIC and not trusted and nbytes < PROBE_BYTES_MAX // 2:
@@ -206,6 +207,8 @@ class LinkEstimator:
     def record_preliminary(self, peer: NodeId, codes: float) -> None:
         """Record a preliminary measurement of the link from ``peer``; it may be far too fast."""
         link = self._links.setdefault(peer, _LinkState())
+        if self.is_settled(peer):
+            return
         if link.bandwidth is None or (
             link.bandwidth.source is Source.AT_LEAST and not link.bandwidth.nbytes
         ):
@@ -225,7 +228,7 @@ class LinkEstimator:
     def record_limit(self, peer: NodeId, codes: float) -> None:
         """Record the bandwidth at which probes have found the link to be the bottleneck."""
         # Zero the sample size, so that a probe on an idle network replaces this estimate.
-        limit = _BandwidthEstimate(codes, 0, trusted=False, source=Source.TRAFFIC)
+        limit = _BandwidthEstimate(codes, 0, trusted=False, source=Source.TRAFFIC, is_checked=True)
         self._links.setdefault(peer, _LinkState()).bandwidth = limit
 
     def is_settled(self, peer: NodeId) -> bool:

@@ -391,7 +391,12 @@ class ProbeSchedule:
         return not self._probed_within(pause_us, now_us)
 
     def _is_bad(self, cell: LinkCell, table: LinkTable) -> bool:
-        """Return whether a link is clearly slower than the capacities of both its ends."""
+        """Return whether a link is clearly slower than the capacities of both its ends.
+
+        That includes any link that a link check has found slower.
+        """
+        if cell.source is Source.TRAFFIC:
+            return True
         mine = table.get(writer=self._me, peer=self._me)
         theirs = table.get(writer=cell.writer, peer=cell.writer)
         if mine is None or theirs is None or CODE_UNKNOWN in (mine.sent_cost, theirs.cost):

@@ -27,6 +27,10 @@ CPU_BOUND_CODES: Final = 54.0
 USUAL_FOR_US: Final = 600_000_000
 """Time for which a bandwidth counts as usual. A later plan may give the flow more bandwidth."""
 
+DEFER_US_MIN: Final = 1_000_000
+"""Time for which a flow counts as usual after a check has found its path slow. It grows fourfold
+with each such check, because the new estimate may not explain the flow, or may not last."""
+
 
 class SlowFlows:
     """The slow flows of one node, by receiver."""
@@ -37,6 +41,9 @@ class SlowFlows:
         self._slow: dict[NodeId, BandwidthLevel] = {}
         self._usual: dict[NodeId, tuple[float, int]] = {}
         """The cost code of each checked flow, and the time until which it counts as usual."""
+
+        self._deferrals: dict[NodeId, tuple[int, int]] = {}
+        """The start and the duration of each flow's last deferral."""
 
     def record(
         self, flows: Mapping[NodeId, LimitedFlow | None], upload_codes: float | None, now_us: int
@@ -73,8 +80,18 @@ class SlowFlows:
         if (level := self._slow.pop(peer, None)) is not None:
             self._usual[peer] = level.codes, until_us
 
+    def defer(self, peer: NodeId, now_us: int) -> None:
+        """Cause no check of a flow for a while, because one has found its path slow."""
+        since_us, before_us = self._deferrals.get(peer, (now_us, 0))
+        if now_us - since_us > before_us + USUAL_FOR_US:
+            before_us = 0
+        duration_us = min(max(4 * before_us, DEFER_US_MIN), USUAL_FOR_US)
+        self._deferrals[peer] = now_us, duration_us
+        self.accept(peer, now_us + duration_us)
+
     def discard(self, peer: NodeId) -> None:
-        """Forget a flow, because its cause has been found or its receiver is lost."""
+        """Forget the flow to a lost peer."""
+        self._deferrals.pop(peer, None)
         self._slow.pop(peer, None)
         self._usual.pop(peer, None)
 

@@ -127,7 +127,8 @@ class Ledger:
 
     def view_after(self, config: Config, delta: ViewDelta, job: JobState | None) -> View:
         """Return the view that an entry with this config, delta and job would lead to."""
-        delta = without_disturbed_times(delta, job)
+        if self.view.solo_trainer is None:
+            delta = without_disturbed_times(delta, job)
         inputs = config, delta, workload_after(job), remaining_work(job)
         cached = self._next_view_cache
         if cached is None or cached[0] != inputs:

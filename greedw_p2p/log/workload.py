@@ -43,7 +43,7 @@ def _workload_of(spec: JobSpec, excluded: tuple[NodeId, ...]) -> Workload:
 
 def without_disturbed_times(delta: ViewDelta, job: JobState | None) -> ViewDelta:
     """Return the delta without the work units of a round that a script's evaluation has slowed."""
-    if any(report.solo_rounds for report in delta.reports) or not is_disturbed(job):
+    if not is_disturbed(job):
         return delta
     return replace(delta, reports=tuple(replace(report, units=0) for report in delta.reports))
 

@@ -1,6 +1,5 @@
 """The fold: apply a committed entry to the current view to derive the next view."""
 
-from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -14,10 +13,11 @@ from greedw_p2p.plan.active_set import ActiveSet, Links
 from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
 from greedw_p2p.plan.costs.network import Network, cache_network, network_of
 from greedw_p2p.plan.mode import ModeState, RemainingWork, next_mode
+from greedw_p2p.plan.shares.allocation import compute_ns
 from greedw_p2p.plan.shares.rebalancing import next_share_speeds
 from greedw_p2p.plan.shares.speeds import fold_speeds
 from greedw_p2p.plan.stripe_selection import select_for_network, select_stripes
-from greedw_p2p.view import RoundReport, Speed, View, ViewDelta, Workload
+from greedw_p2p.view import Speed, View, ViewDelta, Workload
 
 PLAN_GAIN_PERCENT: Final = 3
 """Part of a round's compute time that a new plan or leader must save, besides its own cost."""
@@ -64,7 +64,9 @@ def next_view(
     stripes, min_gain_ns = view.stripes, 0
     if not same_links or not same_job:
         previous_stripes = stripes if same_members and same_job else ()
-        min_gain_ns = _min_gain_ns(network, reports, remaining) if previous_stripes else 0
+        if previous_stripes:
+            units = workload.units or sum(report.units for report in reports)
+            min_gain_ns = _min_gain_ns(network, compute_ns(view, units), remaining)
         stripes = select_for_network(network, workload, previous_stripes, view.root, min_gain_ns)
     # Cached values are valid for these link costs; each one checks its other inputs itself.
     cache = dict(view.derived) if same_links else {}
@@ -121,14 +123,11 @@ def preferred_root(view: View) -> NodeId:
     return view.root if view.active_set is None else view.active_set.root
 
 
-def _min_gain_ns(
-    network: Network, reports: Sequence[RoundReport], remaining: RemainingWork | None
-) -> int:
+def _min_gain_ns(network: Network, computing_ns: int, remaining: RemainingWork | None) -> int:
     """Return the time per round that a new plan or leader must save."""
-    compute_ns = 1_000 * max((report.busy_us for report in reports), default=0)
     change_ns = PLAN_CHANGE_NS + PLAN_CHANGE_ROUND_TRIPS * 1_000 * int(network.hop_us.max())
     amortized_ns = 0 if remaining is None else change_ns // max(remaining.rounds, 1)
-    return compute_ns * PLAN_GAIN_PERCENT // 100 + amortized_ns
+    return computing_ns * PLAN_GAIN_PERCENT // 100 + amortized_ns
 
 
 def _with_rounding_signatures(

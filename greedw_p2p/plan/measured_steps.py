@@ -29,6 +29,11 @@ def with_round(steps: MeasuredSteps, round_ns: int, transfer_ns: int) -> Measure
     return replace(steps, entries=entries, rounds_ns=window, transfer_ns=transfer_ns)
 
 
+def with_only(steps: MeasuredSteps, round_ns: int, transfer_ns: int) -> MeasuredSteps:
+    """Replace the window by one round, because the links of the earlier ones were faster."""
+    return replace(steps, rounds_ns=(round_ns,) * ROUNDS_MIN, transfer_ns=transfer_ns)
+
+
 def with_segment(steps: MeasuredSteps, segment_ns: int) -> MeasuredSteps:
     """Add a solo segment. The members' speeds have its time per round."""
     solo_ns = min(steps.solo_ns + segment_ns, TIME_NS_MAX)

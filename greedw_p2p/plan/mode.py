@@ -11,7 +11,7 @@ than the current one includes the state transfers of a switch, spread over the r
 Rules:
 
 1. A job starts in the cheapest mode. It also switches to that mode at once if the conditions are
-   new, or if the transfers of a round have become slower than a solo trainer.
+   new, or if the transfers of a round have become much slower than a solo trainer.
 2. A mode's first measurement is compared at once with the other measured modes. The second
    window of rounds is also compared with the predicted ones.
 3. Otherwise a switch needs evidence: the time lost against the cheapest other mode must add up to
@@ -44,6 +44,7 @@ from greedw_p2p.plan.measured_steps import (
     are_mostly_slower,
     measured_round_ns,
     reported_round_ns,
+    with_only,
     with_round,
     with_segment,
 )
@@ -78,7 +79,7 @@ SEGMENTS_MIN: Final = 3
 
 RETRY_FACTOR: Final = 4
 """A retry of the rounds must promise this multiple of its cost. The wait before it starts at that
-cost, and grows by this factor."""
+cost, and grows fourfold."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,8 +281,13 @@ def next_mode(
     if view is not None and not is_new and modes.current in modes.costs and len(modes.costs) > 1:
         if solo is None:
             is_known = view.steps is not None and view.steps.transfer_ns == active.transfer_ns
-            bound_ns = 0 if is_known else active.transfer_ns
-            chosen, lost_ns = _after_round(modes, steps, view.lost_ns, reports, bound_ns)
+            # Sparse gradients may need less time than predicted, so a measured round must agree.
+            round_ns = reported_round_ns(reports) or modes.round_ns[modes.current]
+            bound_ns, chosen = min(active.transfer_ns, round_ns), modes.alternative
+            if not is_known and is_faster(modes.costs[chosen], bound_ns, HOPELESS_PERCENT):
+                steps = with_only(steps, round_ns, active.transfer_ns)
+            else:
+                chosen, lost_ns = _after_round(modes, steps, view.lost_ns, reports)
         else:
             chosen, lost_ns = _after_segment(modes, steps, view.lost_ns, reports)
     if chosen == modes.current:
@@ -378,18 +384,10 @@ def _after_round(
     steps: MeasuredSteps,
     lost_ns: int,
     reports: Sequence[RoundReport],
-    bound_ns: int,
 ) -> tuple[Mode, int]:
-    """Return the next mode and ``View.lost_ns`` after an entry in data-parallel mode.
-
-    ``bound_ns`` is the predicted time of a round's transfers if it has just changed, else 0.
-    """
+    """Return the next mode and ``View.lost_ns`` after an entry in data-parallel mode."""
     solo, newest_ns = modes.alternative, reported_round_ns(reports)
     solo_ns = modes.costs[solo]
-    # Sparse gradients may need less time than predicted, so a measured round must agree.
-    round_ns = newest_ns or modes.round_ns[modes.current]
-    if is_faster(solo_ns, min(bound_ns, round_ns)):
-        return solo, 0
     if not newest_ns or steps.entries <= WARM_UP_ROUNDS:
         return modes.current, lost_ns
     lost_ns += newest_ns - solo_ns * (100 + MEASURED_MARGIN_PERCENT) // 100
@@ -442,7 +440,7 @@ def _should_try_rounds(modes: _Comparison, steps: MeasuredSteps) -> bool:
     if not is_faster(modes.planned_ns, solo_ns) or gain_ns < RETRY_FACTOR * cost_ns:
         return False
     # The first retry is early, because a job's first rounds may have met a passing load.
-    return steps.solo_ns >= cost_ns * RETRY_FACTOR ** min(steps.retries, 16)
+    return steps.solo_ns >= cost_ns << (2 * min(steps.retries, 16))
 
 
 # -- estimates ------------------------------------------------------------------------------------

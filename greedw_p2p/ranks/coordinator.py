@@ -10,6 +10,7 @@ Rules:
    else restarts if ``restarts_max`` allows it, or else fails.
 4. A node whose ranks have finished is needed until all others have the last result.
 5. A link check needs an idle network. It starts a generation, which stays paused until it ends.
+   That repeats the open sum, so it happens at most once per sum.
 """
 
 from collections.abc import Collection, Sequence
@@ -89,6 +90,7 @@ class Coordinator:
         self._names: dict[NodeId, str] = {}
         self._reports: dict[NodeId, Report] = {}
         self._ticks = self._failures = self._failed_sum = 0
+        self._checked_sum = -1
         self._broken = ""
         self._pace: RankPace | None = None
         self._status: RankStatus | None = None
@@ -107,7 +109,8 @@ class Coordinator:
             self._start_if_ready()
         elif self._orders.is_paused:
             self._resume_if_ready()
-        elif facts.checks_links:
+        elif facts.checks_links and self._sums_done > self._checked_sum:
+            self._checked_sum = self._sums_done
             self._new_generation()
         elif not self._retry() and self._ticks % _REVIEW_TICKS == 0:
             self._review()
@@ -185,10 +188,14 @@ class Coordinator:
         is_needed = min(counts.values()) < counts[holder]
         return Repair(holder, self._reports[holder].done) if is_needed else None
 
+    @property
+    def _sums_done(self) -> int:
+        return max(report.done.count for report in self._reports.values())
+
     def _retry(self) -> bool:
         """Start a generation if a sum has failed. Return whether the run is recovering."""
         orders = self._orders
-        if (done := max(r.done.count for r in self._reports.values())) > self._failed_sum:
+        if (done := self._sums_done) > self._failed_sum:
             self._failures, self._failed_sum = 0, done
         for node, report in self._reports.items():
             if report.broken and report.generation == orders.generation:
@@ -262,6 +269,7 @@ class Coordinator:
             self.launch = LaunchId(self.launch.run, self.launch.restarts + 1)
             self._orders, self._pace = self._first_orders, None
             self._failures = self._failed_sum = 0
+            self._checked_sum = -1
             self._inform(
                 f"warning: {failure.text}\nAll ranks start again (restart "
                 f"{self.launch.restarts} of {orders.options.restarts_max})."

@@ -128,7 +128,8 @@ class _Simulation:
             if other.is_port_closed:
                 host.node.port_closed(other.id)
         members = {one.id: one.id[:4] for one in self._hosts.values() if not one.is_down}
-        host.node.tick(fx.ClusterFacts(members, _RUN))
+        checks_links = self.now_us // TICK_US % 40 in {20, 21}
+        host.node.tick(fx.ClusterFacts(members, _RUN, checks_links=checks_links))
 
     # -- faults -----------------------------------------------------------------------------------
 

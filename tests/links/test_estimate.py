@@ -230,6 +230,14 @@ def test_link_check_lowers_the_estimate() -> None:
     assert _add_rate(estimator, 24.0, 128 * KIB) == _code(24.0)
 
 
+def test_link_that_has_recovered_from_a_limit_stays_settled() -> None:
+    estimator = _estimator()
+    estimator.record_limit(PEER, rate_codes(2 * MIB, 1_000_000))
+    assert _add_rate(estimator, 24.0, at_least=True) == _code(24.0)
+    estimator.record_preliminary(PEER, rate_codes(MIB, 1_000_000))
+    assert (estimator.is_settled(PEER), _only(estimator).cost) == (True, _code(24.0))
+
+
 def test_preliminary_estimate_holds_until_a_firm_sample_arrives() -> None:
     estimator = _estimator()
     for mib_per_s in (4_000, 300):

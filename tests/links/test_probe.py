@@ -209,11 +209,11 @@ def test_second_half_that_was_read_late_is_not_faster_than_the_whole_probe() -> 
 
 
 def test_slower_of_sample_and_kernel_rate_is_used_unless_they_nearly_agree() -> None:
-    sample = Sample(1_000_000, 40_000)  # 25 MB/s
-    assert combine_with_kernel_rate(sample, 24_000_000) == Sample(1_000_000, 41_666)
-    assert combine_with_kernel_rate(sample, 28_000_000) == Sample(1_000_000, 35_714)
+    sample = Sample(500_000, 20_000)  # 25 MB/s
+    assert combine_with_kernel_rate(sample, 24_000_000) == Sample(500_000, 20_833)
+    assert combine_with_kernel_rate(sample, 28_000_000) == Sample(500_000, 17_857)
     assert combine_with_kernel_rate(sample, 40_000_000) == sample
-    assert combine_with_kernel_rate(sample, 6_000_000) == Sample(1_000_000, 166_666)
+    assert combine_with_kernel_rate(sample, 6_000_000) == Sample(500_000, 83_333)
     assert combine_with_kernel_rate(sample, 1).elapsed_us < 2**32, (
         "the elapsed time must fit into a message"
     )

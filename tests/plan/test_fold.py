@@ -294,8 +294,10 @@ def test_faster_tree_is_adopted_only_if_it_shortens_the_round(compute_us, change
     config, workload = _config(range(4)), Workload(800_000)
     view = next_view(genesis_view(config), config, ViewDelta(), workload)
     view = next_view(view, config, ViewDelta(_cells(dict.fromkeys(range(4), 100))), workload)
+    reports = tuple(_report(n, 10, compute_us) for n in range(4))
+    view = next_view(view, config, ViewDelta((), reports), workload)
     slow_root = {n: 200 if NODES[n] == view.root else 100 for n in range(4)}
-    delta = ViewDelta(_cells(slow_root, 2), tuple(_report(n, 10, compute_us) for n in range(4)))
+    delta = ViewDelta(_cells(slow_root, 2), reports)
     assert (next_view(view, config, delta, workload).stripes != view.stripes) == changes
 
 

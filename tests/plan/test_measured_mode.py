@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 
 import pytest
+from msgspec.structs import replace
 
 from greedw_p2p.plan.fold import next_view, preferred_root
 from greedw_p2p.plan.followers import segment_us
@@ -34,6 +35,7 @@ def train(
     mbit: float = 1_000,
     steps: int = 300,
     state_bytes: int = 2**24,
+    later_mbit: float = 0,
 ) -> Training:
     """Train a job whose solo step was timed at ``timed_ms``, and whose shares take a third."""
     timed_us, done = 1_000 * timed_ms, Training()
@@ -44,7 +46,10 @@ def train(
     view = next_view(view_of(mbit), CONFIG, ViewDelta(), Workload())
     while (step := len(done.is_solo)) < steps:
         remaining = RemainingWork(steps - step, state_bytes)
-        view = next_view(view, CONFIG, ViewDelta((), tuple(reports)), WORKLOAD, remaining)
+        links = ()
+        if later_mbit and step > 50:
+            links = tuple(replace(cell, version=2) for cell in view_of(later_mbit).links)
+        view = next_view(view, CONFIG, ViewDelta(links, tuple(reports)), WORKLOAD, remaining)
         rounds, us = 1, 1_000 * round_ms(step)
         reports = [RoundReport(n, 10, timed_us // 3, 0, 0, 0, 0, us) for n in NODES[:3]]
         if (trainer := view.solo_trainer) is not None:
@@ -86,6 +91,21 @@ def test_rounds_that_met_a_passing_load_are_tried_again():
     done = train(lambda step: 3_000 if step < 9 else 330, 750, 750, mbit=40, steps=400)
     assert done.modes == ["rounds", "solo", "rounds"]
     assert done.seconds < 0.65 * 400 * 0.75
+
+
+def test_rounds_are_left_once_when_the_links_become_much_slower():
+    done = train(
+        lambda step: 350 if step < 50 else 6_000, 1_000, 1_000, later_mbit=0.5, state_bytes=1
+    )
+    assert done.modes == ["rounds", "solo"]
+    assert done.is_solo.index(True) <= 52
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("mbit", [1.8, 1.6, 2, 2.2, 2.5, 3])
+def test_links_that_make_rounds_a_little_slower_cause_at_most_one_trial(mbit):
+    done = train(lambda _: 1_250, 1_000, 1_000, mbit=mbit, steps=600, state_bytes=1)
+    assert done.modes.count("rounds") <= 1
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from greedw_p2p.ranks.coordinator import Coordinator
 from greedw_p2p.ranks.node import RankNode
 from greedw_p2p.ranks.pace import pace_of
 from greedw_p2p.ranks.participant import Participant
-from greedw_p2p.ranks.records import LaunchId, Orders, RankOptions, RankState, Report
+from greedw_p2p.ranks.records import LaunchId, Orders, RankOptions, RankState, Report, SumsDone
 from greedw_p2p.ranks.silence import Silence
 from greedw_p2p.ranks.sums import SCALED_LABEL, Sum, SumKind
 from greedw_p2p.testing.campaign import CampaignSpec, run_seed
@@ -99,6 +99,23 @@ def test_ranks_are_dealt_to_the_nodes_with_gpus_first(options, machines):
 
 def test_a_node_without_a_gpu_is_left_out_with_a_note():
     assert "note: b is left out, because it has no GPU" in start(gpus="ac")
+
+
+def test_a_link_check_pauses_the_sums_until_it_ends_and_only_once_per_sum():
+    out, nodes = [], {A: "a", B: "b"}
+    run = Coordinator(A, "run", Orders(1, b"", 0, RankOptions()), (), out)
+
+    def is_paused_after(checks_links, done=0):
+        run.tick(fx.ClusterFacts(nodes, "run", checks_links=checks_links))
+        orders = run._orders
+        for node in nodes:
+            state = {"generation": orders.generation, "done": SumsDone(done)}
+            run.on_report(node, Report(orders.version, is_ready=True, **state))
+        return run._orders.is_paused
+
+    checks = [False, True, True, False, True]
+    assert [is_paused_after(one) for one in checks] == [False, True, True, False, False]
+    assert [is_paused_after(True, done=1) for _ in range(2)] == [False, True]
 
 
 def test_a_run_waits_for_its_turn():

@@ -13,8 +13,8 @@ blocks that are too large for work stealing.
 
 If the host was busy throughout, the estimate is wrong and shares oscillate. The oscillation yields
 timings for very different share sizes, which correct the estimate. After the job's first shares,
-they only lower it: a host that has slowed down gets a smaller share and needs the same time for it,
-which looks like a large fixed cost.
+it cannot rise further: a host that has slowed down gets a smaller share and needs the same time
+for it, which looks like a large fixed cost.
 
 A node must also apply each round's result before it starts the next round. The time to apply it
 does not depend on the node's share, so a slow machine must get fewer samples to compensate.
@@ -90,6 +90,7 @@ class FixedCost:
             apply_units: cost of applying a result.
         """
         self.units = units
+        self._units_max = float(SAMPLES_MAX)
         self._shares: list[tuple[int, int]] = []
         self._last, self._jitter_per_mille, self._recorded = (0, 0), 0, 0
         self._apply_units = [apply_units] if apply_units else []
@@ -108,6 +109,8 @@ class FixedCost:
         if not count or not compute_us:
             return
         self._recorded += 1
+        if self._recorded == SHARES_KEPT + 1:
+            self._units_max = self.units
         (last_count, last_us), self._last = self._last, (count, compute_us)
         if count == last_count:
             self._jitter_per_mille = next_jitter(self._jitter_per_mille, last_us, compute_us)
@@ -122,8 +125,7 @@ class FixedCost:
         points = sorted(self._shares)
         (fewest, shortest_us), (most, longest_us) = points[0], points[-1]
         if most >= SIZE_RATIO_MIN * fewest and 10 * longest_us >= 11 * shortest_us:
-            units_max = float(SAMPLES_MAX) if self._recorded <= SHARES_KEPT else self.units
-            self.units = min(_fixed_units(points), units_max)
+            self.units = min(_fixed_units(points), self._units_max)
 
     def record_apply(self, apply_us: int, sample_us: float) -> None:
         """Record the time to apply a result, relative to the next share's time per sample."""

@@ -38,8 +38,8 @@ QUIET_TIMEOUT_US: Final = 4_000_000
 """Time for which a check waits for the other nodes' transfers to end."""
 
 ANSWER_TIMEOUT_US: Final = 15_000_000
-RETRY_AFTER_US: Final = 60_000_000
-"""Time for which a flow causes no further check after an abandoned one."""
+RETRY_AFTER_US: Final = 30_000_000
+"""Time without checks after an abandoned one. It doubles until a check succeeds."""
 
 HAND_OVER_US: Final = 2 * TICK_US
 """Time for which a sender keeps the pause, so that the receiver can request its own."""
@@ -84,7 +84,7 @@ class LinkChecks:
 
         self._requesters: set[NodeId] = set()
         self._hand_over: tuple[NodeId, int] | None = None
-        self._advanced_us = 0
+        self._advanced_us = self._retry_us = self._abandoned = 0
 
     def on_heartbeat(self, sender: NodeId, heartbeat: Heartbeat) -> None:
         """Record whether a peer requests a pause."""
@@ -148,6 +148,9 @@ class LinkChecks:
         return before != (context.checks_links, context.is_quiet)
 
     def _next_check(self) -> _Check | None:
+        if self._context.now_us < self._retry_us:
+            self._slow_senders.clear()
+            return None
         while self._slow_senders:
             sender, codes = self._slow_senders.popitem()
             if not self._contradicts(sender, codes, is_outgoing=False):
@@ -164,7 +167,8 @@ class LinkChecks:
         is_late = check.asked_us is not None and context.now_us > check.asked_us + ANSWER_TIMEOUT_US
         if is_late or check.waited_us > QUIET_TIMEOUT_US or not self._is_reachable(other_end):
             self._check = None
-            self.slow_flows.accept(check.peer, context.now_us + RETRY_AFTER_US)
+            self._retry_us = context.now_us + (RETRY_AFTER_US << min(self._abandoned, 4))
+            self._abandoned += 1
         elif check.asked_us is not None:
             check.is_disturbed |= not may_probe
         elif may_probe:
@@ -177,6 +181,7 @@ class LinkChecks:
     def _conclude(self, check: _Check, codes: float | None) -> None:
         """Continue after a step's probes; ``codes`` is their best result if all were slow."""
         peer, slow_codes, self._check = check.peer, check.slow_codes, None
+        self._abandoned = 0
         if slow_codes is None and codes is not None:
             # TCP needs longer than a probe to adapt to a slower path, but the flow had the time.
             codes = min(codes, self.slow_flows.codes_of(peer) or codes)
@@ -196,15 +201,14 @@ class LinkChecks:
 
     def _pass_to_receiver(self, receiver: NodeId, codes: float) -> None:
         now_us = self._context.now_us
-        # The receiver's new estimate arrives by gossip, possibly after the next round.
-        self.slow_flows.accept(receiver, now_us + HAND_OVER_US)
+        self.slow_flows.defer(receiver, now_us)
         self._hand_over = receiver, now_us + HAND_OVER_US
         self._send(receiver, PathSlow(min(round(codes), COST_CODE_MAX)))
 
     def _lower_capacity(self, check: _Check, codes: float) -> None:
         if check.is_outgoing:
             self._estimator.up.record_limit(codes, self._context.now_us)
-            self.slow_flows.discard(check.peer)
+            self.slow_flows.defer(check.peer, self._context.now_us)
         else:
             self._estimator.down.record_limit(codes, self._context.now_us)
         direction = "uplink" if check.is_outgoing else "downlink"
@@ -224,7 +228,7 @@ class LinkChecks:
         theirs = links.get(writer=peer, peer=peer)
         if is_outgoing:
             cell = links.get(writer=peer, peer=me)
-            path = None if cell is None else cell.cost
+            path = None if cell is None else float(cell.cost)
             ends = estimator.up.codes, None if theirs is None else theirs.cost
         else:
             path = estimator.pair_codes(peer)

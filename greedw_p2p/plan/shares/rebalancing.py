@@ -40,12 +40,12 @@ def next_share_speeds(
     """
     present = frozenset(members)
     current = tuple(speed for speed in before if speed.node in present)
-    units = sum(report.units for report in reports if report.node in present)
-    if not units:
-        return current
     allowed = {speed.node: speed.allowed_percent for speed in current}
     if any(speed.allowed_percent != allowed.get(speed.node, 100) for speed in speeds):
         return speeds
+    units = sum(report.units for report in reports if report.node in present)
+    if not units:
+        return current
     micro_batches = count_micro_batches(units, workload.micro_batch_size)
 
     def timings(known: Sequence[Speed]) -> list[tuple[int, int]]:
