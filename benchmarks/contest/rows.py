@@ -35,7 +35,7 @@ RUN_OPTIONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A training of about five minutes, and the real training that it stands for."""
+    """A training of five to eight minutes, and the real training that it stands for."""
 
     name: str
     title: str
@@ -165,10 +165,12 @@ class RanksRow(Row):
 _MINILM: Final = Workload(
     UNEMULATED, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066, checkpoints=3
 )
-_FINETUNE: Final = Workload("finetune", "full fine-tune", 400, 0.9, 2_705_290, 0.16, 67_000_000)
+_FINETUNE: Final = Workload("finetune", "full fine-tune", 400, 1.05, 2_705_290, 0.16, 67_000_000)
 _LORA: Final = Workload("lora", "LoRA", 100, 3.0, 667_402, 3.0, 10_000_000)
-_LM: Final = Workload("lm", "language model", 300, 1.0, 944_000, 4.0, 124_000_000, checkpoints=10)
-_CNN: Final = Workload("cnn", "CNN", 400, 0.75, 688_874, 0.2, 25_600_000)
+_LM: Final = Workload("lm", "language model", 300, 1.5, 944_000, 4.0, 124_000_000, checkpoints=10)
+_CNN: Final = Workload("cnn", "CNN", 400, 1.05, 688_874, 0.2, 25_600_000)
+_RANKS_LM: Final = replace(_LM, step_s=1.0)
+"""The links of rows with ranks are not scaled, so a longer step would change their ratio."""
 
 ROWS: Final = {
     row.name: row
@@ -180,8 +182,8 @@ ROWS: Final = {
         Row("lora-slow", _LORA, 20, powersgd_rank=1, diloco_steps=50, delay_s=0.02),
         Row("lm", _LM, 1000, powersgd_rank=16, diloco_steps=30, may_project=False),
         Row("cnn", _CNN, 1000, powersgd_rank=4, diloco_steps=50),
-        RanksRow("fast4", _LM, 1000),
-        RanksRow("one_slow8", _LM, 50, network="one_slow8"),
-        RanksRow("slow4", _LM, 30),
+        RanksRow("fast4", _RANKS_LM, 1000),
+        RanksRow("one_slow8", _RANKS_LM, 50, network="one_slow8"),
+        RanksRow("slow4", _RANKS_LM, 30),
     )
 }
