@@ -303,6 +303,8 @@ class MeasuredSteps(Record, frozen=True):
         transfer_ns: the part of the last such round that the links predicted.
         solo_ns: the time of the solo segments since that round.
         retries: the number of returns to rounds that had been measured before.
+        best_computing_ns: the lowest predicted time of a round without its transfers. The members'
+            current speeds may stem from a load that has passed.
     """
 
     entries: Counter = 0
@@ -310,6 +312,7 @@ class MeasuredSteps(Record, frozen=True):
     transfer_ns: Counter = 0
     solo_ns: Counter = 0
     retries: Counter = 0
+    best_computing_ns: Counter = 0
 
 
 class View(Record, frozen=True, dict=True):

@@ -39,12 +39,14 @@ from greedw_p2p.plan.active_set import ActiveSet, Links, links_of
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.followers import state_transfer_costs, trial_segment_us
 from greedw_p2p.plan.measured_steps import (
+    ROUNDS_MIN,
     WARM_UP_ROUNDS,
     WINDOW_ROUNDS,
     are_mostly_slower,
     measured_round_ns,
     reported_round_ns,
     with_only,
+    with_prediction,
     with_round,
     with_segment,
 )
@@ -79,7 +81,7 @@ SEGMENTS_MIN: Final = 3
 
 RETRY_FACTOR: Final = 4
 """A retry of the rounds must promise this multiple of its cost. The wait before it starts at that
-cost, and grows fourfold."""
+cost, and grows 16-fold."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +194,7 @@ class _Comparison:
         costs: the same with the state transfers of a switch.
         best: the cheapest mode if it beats the current one by the margin, else the current one.
         measured: the modes whose time was measured.
-        planned_ns: the predicted time of a data-parallel round.
+        hoped_ns: the predicted time of a data-parallel round at the members' best speeds.
         transfer_ns: each solo trainer's time to replicate a state.
         rounds: the remaining rounds; 0 if they are unknown.
     """
@@ -202,7 +204,7 @@ class _Comparison:
     costs: dict[Mode, int]
     best: Mode
     measured: frozenset[Mode]
-    planned_ns: int
+    hoped_ns: int
     transfer_ns: Mapping[NodeId, int]
     rounds: int
 
@@ -254,8 +256,10 @@ def next_mode(
     active = current_active_set(recorded, all_members, config, links, workload)
     steps, is_new = _next_steps(view, active, speeds, reports, workload)
     measured_ns, error_ns = measured_round_ns(steps), None
-    if measured_ns and solo is None:
-        error_ns = measured_ns - active.planned_ns(speeds, workload)
+    if solo is None and speeds:
+        planned_ns = active.planned_ns(speeds, workload)
+        error_ns = measured_ns - planned_ns if measured_ns else None
+        steps = with_prediction(steps, planned_ns - active.transfer_ns)
     if workload.standby_units:
         has_rounds = view is not None and solo is None
         active = next_active_set(
@@ -294,7 +298,8 @@ def next_mode(
         return dataclasses.replace(state, lost_ns=lost_ns)
     steps = replace(steps, entries=0)
     if chosen.solo is None:
-        steps = MeasuredSteps(retries=steps.retries + bool(steps.rounds_ns))
+        retries = steps.retries + bool(steps.rounds_ns)
+        steps = MeasuredSteps(retries=retries, best_computing_ns=steps.best_computing_ns)
     return ModeState(chosen.solo, None, active_set, percent, 0, steps)
 
 
@@ -374,8 +379,11 @@ def _compare(
     measured = {Mode(speed.node) for speed in speeds if speed.has_trained_solo}
     if measured_ns:
         measured.add(Mode())
+    hoped_ns = (
+        steps.best_computing_ns + active.transfer_ns if steps.best_computing_ns else planned_ns
+    )
     return _Comparison(
-        current, round_ns, costs, best, frozenset(measured), planned_ns, transfer_ns, work.rounds
+        current, round_ns, costs, best, frozenset(measured), hoped_ns, transfer_ns, work.rounds
     )
 
 
@@ -431,16 +439,19 @@ def _after_segment(
 def _should_try_rounds(modes: _Comparison, steps: MeasuredSteps) -> bool:
     assert modes.current.solo is not None, "a segment has a trainer"
     solo_ns, round_ns = modes.round_ns[modes.current], modes.round_ns[Mode()]
-    loss_ns = (WARM_UP_ROUNDS + WINDOW_ROUNDS) * max(round_ns - solo_ns, 0)
+    slower_ns = max(round_ns - solo_ns, 0)
+    # A trial ends after its first window, or once it has lost enough.
+    early_ns = max(ROUNDS_MIN * slower_ns, modes.lost_ns_max) + WARM_UP_ROUNDS * slower_ns
+    loss_ns = min((WARM_UP_ROUNDS + WINDOW_ROUNDS) * slower_ns, early_ns)
     cost_ns = SWITCH_NS + loss_ns + modes.transfer_ns[modes.current.solo]
     if Mode() not in modes.measured:
         is_hopeless = is_faster(solo_ns, round_ns, HOPELESS_PERCENT)
         return steps.entries == 1 and not is_hopeless and cost_ns <= modes.affordable_ns
-    gain_ns = modes.rounds * (solo_ns - modes.planned_ns)
-    if not is_faster(modes.planned_ns, solo_ns) or gain_ns < RETRY_FACTOR * cost_ns:
+    gain_ns = modes.rounds * (solo_ns - modes.hoped_ns)
+    if not is_faster(modes.hoped_ns, solo_ns) or gain_ns < RETRY_FACTOR * cost_ns:
         return False
     # The first retry is early, because a job's first rounds may have met a passing load.
-    return steps.solo_ns >= cost_ns << (2 * min(steps.retries, 16))
+    return steps.solo_ns >= cost_ns << (4 * min(steps.retries, 8))
 
 
 # -- estimates ------------------------------------------------------------------------------------

@@ -36,6 +36,7 @@ def train(
     steps: int = 300,
     state_bytes: int = 2**24,
     later_mbit: float = 0,
+    is_loaded: bool = False,
 ) -> Training:
     """Train a job whose solo step was timed at ``timed_ms``, and whose shares take a third."""
     timed_us, done = 1_000 * timed_ms, Training()
@@ -51,7 +52,8 @@ def train(
             links = tuple(replace(cell, version=2) for cell in view_of(later_mbit).links)
         view = next_view(view, CONFIG, ViewDelta(links, tuple(reports)), WORKLOAD, remaining)
         rounds, us = 1, 1_000 * round_ms(step)
-        reports = [RoundReport(n, 10, timed_us // 3, 0, 0, 0, 0, us) for n in NODES[:3]]
+        share_us = us - 20_000 if is_loaded else timed_us // 3
+        reports = [RoundReport(n, 10, share_us, 0, 0, 0, 0, us) for n in NODES[:3]]
         if (trainer := view.solo_trainer) is not None:
             us = 1_000 * solo_ms
             rounds = min(-(-segment_us(view, CONFIG, trainer, state_bytes) // us), steps - step)
@@ -87,8 +89,11 @@ def test_rounds_resume_after_one_segment_that_is_slower_than_predicted():
     assert sum(done.is_solo) <= 10
 
 
-def test_rounds_that_met_a_passing_load_are_tried_again():
-    done = train(lambda step: 3_000 if step < 9 else 330, 750, 750, mbit=40, steps=400)
+@pytest.mark.parametrize("is_loaded", [False, True], ids=["the links", "the machines"])
+def test_rounds_that_met_a_passing_load_are_tried_again(is_loaded):
+    done = train(
+        lambda step: 3_000 if step < 9 else 330, 750, 750, mbit=40, steps=400, is_loaded=is_loaded
+    )
     assert done.modes == ["rounds", "solo", "rounds"]
     assert done.seconds < 0.65 * 400 * 0.75
 

@@ -73,9 +73,9 @@ def test_slower_host_is_relieved_within_five_rounds_and_gets_its_share_back() ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("result_bytes", "waits"), [(200_000, False), (2_000_000, True)])
-def test_member_catches_up_from_results_and_rounds_wait_only_if_it_is_too_slow(result_bytes, waits):
-    run = running(step_us=1_600_000, result_bytes=result_bytes, hiccup=Hiccup(30, 25_000_000))
+@pytest.mark.parametrize(("seconds", "waits"), [(25, False), (55, True)])
+def test_member_catches_up_from_results_and_rounds_wait_only_before_they_expire(seconds, waits):
+    run = running(step_us=1_600_000, result_bytes=200_000, hiccup=Hiccup(30, seconds * 10**6))
     was_held = False
     for rounds in range(26, 140):
         assert run.run_to_round(rounds)

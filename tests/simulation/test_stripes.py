@@ -52,7 +52,11 @@ def random_tree(rng: random.Random, count: int, root: int) -> Tree:
 
 
 def random_stripes(
-    network: Network, traffic: Workload, before: tuple[Stripe, ...], root: NodeId | None = None
+    network: Network,
+    traffic: Workload,
+    before: tuple[Stripe, ...],
+    root: NodeId | None = None,
+    _min_gain_ns: int = 0,
 ) -> tuple[Stripe, ...]:
     """Return random stripes that ignore link costs and are identical on every node."""
     del before

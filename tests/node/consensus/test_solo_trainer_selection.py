@@ -103,7 +103,7 @@ def test_second_fastest_host_takes_over_when_fastest_crashes(unit_us: tuple[int,
 
 
 @pytest.mark.slow
-def test_rounds_that_prove_slower_than_one_machine_end_and_do_not_return() -> None:
+def test_rounds_that_prove_slower_than_one_machine_end_and_their_retries_cost_little() -> None:
     cluster = training(60_000, 60_000, samples=16 * 60, epochs=1, fastest=True)
     for host in cluster.hosts:
         host.apply_us = 800_000  # the timing has missed this cost
@@ -115,7 +115,9 @@ def test_rounds_that_prove_slower_than_one_machine_end_and_do_not_return() -> No
         return bool(kinds) and ledger.running_job is None
 
     cluster.run_until(has_ended, within_us=66 * SECOND_US)  # one machine needs 58 s
-    assert [kind for kind, _ in groupby(kinds.values())] == [EntryKind.ROUND, EntryKind.SEGMENT]
+    modes = [kind for kind, _ in groupby(kinds.values())]
+    assert (modes[0], modes[-1]) == (EntryKind.ROUND, EntryKind.SEGMENT)
+    assert modes.count(EntryKind.ROUND) <= 3
 
 
 @pytest.mark.slow
