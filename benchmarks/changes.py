@@ -199,7 +199,7 @@ def _round_times(rounds: list[Round]) -> str:
 
 
 def _rounds(count: int | None) -> str:
-    return "never" if count is None else f"{count} rounds"
+    return "never" if count is None else f"{count} round{'s' * (count != 1)}"
 
 
 def parse() -> argparse.Namespace:
