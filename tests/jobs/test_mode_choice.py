@@ -164,7 +164,7 @@ def test_local_sgd_of_fastest_is_left_if_its_rounds_are_slower_than_one_machine(
         workload_after(JobState.started(spec, NO_STATE)),
     )
     reports = first_reports(times_of(HOME), spec.batch, None, chosen)
-    for _ in range(4):
+    for _ in range(5):  # the start, a warm-up round and three measured ones
         view = next_view(view, config, ViewDelta(reports=reports), workload)
         round_us = slowdown * chosen.mode.round_ns // 1_000
         reports = tuple(replace(report, round_us=round_us) for report in reports)
