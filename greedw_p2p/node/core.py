@@ -33,7 +33,7 @@ from greedw_p2p.node.outbox import Outbox
 from greedw_p2p.node.peers.connections import PeerConnections
 from greedw_p2p.node.peers.departure import Departure, phase_of
 from greedw_p2p.node.peers.evictions import Evictions
-from greedw_p2p.node.peers.link_monitor import LinkLoad, LinkMonitor
+from greedw_p2p.node.peers.link_monitor import LinkMonitor, OtherTraffic
 from greedw_p2p.node.peers.probing import PeerProber
 from greedw_p2p.node.peers.reachability import dials_only, peers_reaching
 from greedw_p2p.node.peers.tie_breaker import TieBreaker
@@ -466,11 +466,11 @@ class Node:
         return not self._has_ranks and self._round is None
 
     @property
-    def _link_load(self) -> LinkLoad:
+    def _link_load(self) -> OtherTraffic:
         if not self._is_network_idle:
-            return LinkLoad.BUSY
+            return OtherTraffic.BUSY
         has_job = self.ledger is not None and self.ledger.running_job is not None
-        return LinkLoad.UNKNOWN if has_job or self._has_traffic else LinkLoad.IDLE
+        return OtherTraffic.UNKNOWN if has_job or self._has_traffic else OtherTraffic.IDLE
 
     def _connected(self, member: Member) -> None:
         context = self._context

@@ -18,7 +18,7 @@ from greedw_p2p.node.context import Boot, Context
 from greedw_p2p.node.effects import Note, Send
 from greedw_p2p.node.events import DeliveryRateSeen, TrafficSeen
 from greedw_p2p.node.outbox import Outbox
-from greedw_p2p.node.peers.link_monitor import LinkLoad, LinkMonitor, MeasurementMessage
+from greedw_p2p.node.peers.link_monitor import LinkMonitor, MeasurementMessage, OtherTraffic
 from greedw_p2p.wire.messages import ControlMessage, ProbeChunk, ProbeTiming
 from tests.support.fluid_network import (
     STEP_US,
@@ -252,13 +252,13 @@ class TrafficTestbed:
             case ProbeTiming():
                 rate = round(1e6 * self.network.bandwidth_of((receiver, sender)))
                 node.record_delivery_rate(DeliveryRateSeen(sender_id.node, rate))
-                node.on_message(sender_id, message, LinkLoad.BUSY)
+                node.on_message(sender_id, message, OtherTraffic.BUSY)
             case _:
                 assert isinstance(message, MeasurementMessage), (
                     "link monitors send only measurement messages"
                 )
-                load = LinkLoad.UNKNOWN if self._has_job else LinkLoad.IDLE
-                node.on_message(sender_id, message, LinkLoad.BUSY if self._is_round else load)
+                load = OtherTraffic.UNKNOWN if self._has_job else OtherTraffic.IDLE
+                node.on_message(sender_id, message, OtherTraffic.BUSY if self._is_round else load)
                 self._publish(receiver)
 
     def _context(self, me: Member) -> Context:

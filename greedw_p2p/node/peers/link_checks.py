@@ -129,7 +129,7 @@ class LinkChecks:
         context = self._context
         elapsed_us, self._advanced_us = context.now_us - self._advanced_us, context.now_us
         before = context.checks_links, context.is_quiet
-        requesters = [node for node in self._requesters if self._is_reachable(node)]
+        requesters = [node for node in sorted(self._requesters) if self._is_reachable(node)]
         if self._check is None:
             self._check = self._next_check()
         if (check := self._check) is not None:

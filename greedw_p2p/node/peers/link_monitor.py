@@ -53,7 +53,7 @@ PROBE_TIMEOUT_US: Final = 15_000_000
 """An unanswered probe counts as lost after this time. The first size takes 10 s at 0.1 Mbit/s."""
 
 
-class LinkLoad(Enum):
+class OtherTraffic(Enum):
     """A node's knowledge of the other traffic on its paths."""
 
     IDLE = auto()
@@ -159,7 +159,7 @@ class LinkMonitor:
         self._neighbors = tuple(traffic.outgoing)
         self.checks.slow_flows.record(traffic.outgoing, estimator.up.codes, now_us)
 
-    def on_message(self, sender: MemberId, message: MeasurementMessage, load: LinkLoad) -> None:
+    def on_message(self, sender: MemberId, message: MeasurementMessage, load: OtherTraffic) -> None:
         """Handle a message about a probe or a link check."""
         match message:
             case ProbeTiming():
@@ -205,7 +205,7 @@ class LinkMonitor:
         message = ProbeResult(timing.probe, sample.nbytes, sample.elapsed_us, confidence)
         self._context.out.send(receiver, message)
 
-    def _on_probe_result(self, sender: MemberId, message: ProbeResult, load: LinkLoad) -> None:
+    def _on_probe_result(self, sender: MemberId, message: ProbeResult, load: OtherTraffic) -> None:
         """Record the sender's final rate for a probe that this node timed."""
         context = self._context
         if self._timed_probes.pop(sender.node, None) != message.probe:
@@ -218,8 +218,8 @@ class LinkMonitor:
             self._estimator.record_preliminary(sender.node, codes)
             return
         is_reliable = message.confidence is ProbeConfidence.CHECKED and is_trusted(sample)
-        may_lower = load is LinkLoad.IDLE or (
-            load is LinkLoad.UNKNOWN and not self._estimator.is_settled(sender.node)
+        may_lower = load is OtherTraffic.IDLE or (
+            load is OtherTraffic.UNKNOWN and not self._estimator.is_settled(sender.node)
         )
         if not may_lower or self._is_node_limited(sender.node, codes):
             if is_reliable:

@@ -34,7 +34,7 @@ _EXCUSABLE: Final = frozenset({ChangeKind.PLAN, ChangeKind.LEADER, ChangeKind.SH
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class ObservedChange:
     """An event after ``round`` committed rounds. The warm-up and a hiccup are not counted."""
 
     kind: ChangeKind
@@ -48,7 +48,7 @@ class ChangeLog(FaultHooks):
     """Observes a cluster's effects. Unlike the oracle, it reads the nodes' views."""
 
     def __init__(self, cluster: SimCluster) -> None:
-        self.changes: list[Change] = []
+        self.changes: list[ObservedChange] = []
         self.shares: dict[int, tuple[int, ...]] = {}
         """The samples of each host, by the number of each data-parallel round."""
 
@@ -131,7 +131,7 @@ class ChangeLog(FaultHooks):
             self.is_in_hiccup and kind in _EXCUSABLE
         )
         now_us = self._cluster.agenda.now_us
-        self.changes.append(Change(kind, self.rounds, now_us, detail, is_counted))
+        self.changes.append(ObservedChange(kind, self.rounds, now_us, detail, is_counted))
 
     def _names(self, *nodes: NodeId) -> str:
         return ", ".join(host.name for host in self._cluster.hosts if host.node_id in nodes)

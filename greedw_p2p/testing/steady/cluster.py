@@ -11,7 +11,7 @@ from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.connections import BULK
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.network import NetworkOptions, SimNetwork
-from greedw_p2p.testing.steady.conditions import Conditions
+from greedw_p2p.testing.steady.conditions import SteadyConditions
 from greedw_p2p.testing.steady.device import Device
 from greedw_p2p.testing.steady.host import SteadyHost
 from greedw_p2p.testing.steady.network import PROBES, SharedNetwork
@@ -26,7 +26,7 @@ LATENCY: Final = NetworkOptions(delay_us_min=200, delay_us_max=600, jitter_us_ma
 class SteadyCluster(SimCluster):
     """The cluster that ``conditions`` describe."""
 
-    def __init__(self, conditions: Conditions) -> None:
+    def __init__(self, conditions: SteadyConditions) -> None:
         self.conditions: Final = conditions
         self.steady_hosts: Final[dict[NodeId, SteadyHost]] = {}
         self._reports: dict[NodeId, RoundReport] = {}

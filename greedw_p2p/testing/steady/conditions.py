@@ -30,7 +30,7 @@ class Hiccup:
 
 
 @dataclass(frozen=True, slots=True)
-class Conditions:
+class SteadyConditions:
     """The constant conditions of a run. Tests derive variants with ``dataclasses.replace``.
 
     Attributes:
@@ -96,7 +96,7 @@ class Conditions:
         )
 
 
-def draw_conditions(seed: int, nodes: int | None = None) -> Conditions:
+def draw_conditions(seed: int, nodes: int | None = None) -> SteadyConditions:
     """Return a seed's conditions. ``nodes`` overrides the number of hosts."""
     rng = random.Random(f"{STEADY.name}/{seed}")  # noqa: S311 - not used for cryptography
     hosts = nodes or rng.choice((3, 4, 4, 4, 4, 5))
@@ -111,7 +111,7 @@ def draw_conditions(seed: int, nodes: int | None = None) -> Conditions:
     mbit = min(2 * 15 ** rng.random(), RESULT_BYTES_MAX / send_s / BYTES_PER_S_PER_MBIT)
     spread = rng.choice((0, 0, 0.25))
     hiccup = Hiccup(rng.randint(31, 100), rng.randint(3 * SECOND, 10 * SECOND))
-    return Conditions(
+    return SteadyConditions(
         seed=seed,
         speeds=tuple(speeds),
         mbit=tuple(mbit * rng.uniform(1 - spread, 1 + spread) for _ in range(hosts)),

@@ -7,7 +7,7 @@ the same disturbances, and a host's time alone is known without a second run.
 import random
 from typing import Final, NamedTuple
 
-from greedw_p2p.testing.steady.conditions import Conditions
+from greedw_p2p.testing.steady.conditions import SteadyConditions
 
 APPLY_PART: Final = 0.01
 """The time to apply a result, relative to a pass over the whole batch."""
@@ -23,7 +23,7 @@ class PassTime(NamedTuple):
 class Device:
     """One host's device. ``slowdown`` is a lasting factor on its times, which tests may change."""
 
-    def __init__(self, conditions: Conditions, number: int) -> None:
+    def __init__(self, conditions: SteadyConditions, number: int) -> None:
         self.slowdown = 1.0
         self.fixed_units: Final = conditions.fixed_units
         self._conditions = conditions

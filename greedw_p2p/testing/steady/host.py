@@ -17,7 +17,7 @@ from greedw_p2p.testing.cluster_services import ClusterServices
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.memory import SimMemory
 from greedw_p2p.testing.process import SimProcess
-from greedw_p2p.testing.steady.conditions import Conditions
+from greedw_p2p.testing.steady.conditions import SteadyConditions
 from greedw_p2p.testing.steady.data_plane import SteadyDataPlane
 from greedw_p2p.testing.steady.device import Device
 from greedw_p2p.testing.steady.network import PROBES, SharedNetwork
@@ -38,7 +38,7 @@ class SteadyHost(SimHost):
         plain: SimHost,
         services: ClusterServices,
         network: SharedNetwork,
-        conditions: Conditions,
+        conditions: SteadyConditions,
         device: Device,
         reports: dict[NodeId, RoundReport],
     ) -> None:

@@ -21,7 +21,7 @@ _Port = tuple[NodeId, bool]
 
 
 @dataclass(slots=True, eq=False)
-class Flow:
+class SimFlow:
     """One direction of a connection, with cumulative counters like the kernel's."""
 
     source: NodeId
@@ -48,8 +48,8 @@ class SharedNetwork(SimNetwork):
     def __init__(self, agenda: Agenda, rng: random.Random, options: NetworkOptions) -> None:
         super().__init__(agenda, rng, options)
         self._bytes_per_us: dict[NodeId, float] = {}
-        self._flows: dict[tuple[NodeId, NodeId, str], Flow] = {}
-        self._active: list[Flow] = []
+        self._flows: dict[tuple[NodeId, NodeId, str], SimFlow] = {}
+        self._active: list[SimFlow] = []
         self._counted_us = 0
         self._version = 0
 
@@ -59,11 +59,11 @@ class SharedNetwork(SimNetwork):
         self._bytes_per_us[node] = mbit / 8
         self._share_bandwidth()
 
-    def flow(self, source: NodeId, target: NodeId, channel: str) -> Flow:
+    def flow(self, source: NodeId, target: NodeId, channel: str) -> SimFlow:
         """Return a flow. Its counters are current after ``update_counters``."""
         key = source, target, channel
         if key not in self._flows:
-            self._flows[key] = Flow(*key)
+            self._flows[key] = SimFlow(*key)
         return self._flows[key]
 
     def update_counters(self) -> None:

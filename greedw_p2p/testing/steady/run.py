@@ -20,7 +20,7 @@ from greedw_p2p.testing.profiles import SECOND, STEADY
 from greedw_p2p.testing.runner import RunOutcome
 from greedw_p2p.testing.steady.changes import WARM_UP_ROUNDS, ChangeKind, ChangeLog
 from greedw_p2p.testing.steady.cluster import SteadyCluster
-from greedw_p2p.testing.steady.conditions import Conditions
+from greedw_p2p.testing.steady.conditions import SteadyConditions
 
 CHANGES_MAX: Final = {ChangeKind.PLAN: 2}
 """The permitted number of changes of a kind, if it is not 0."""
@@ -43,7 +43,7 @@ HICCUP_ROUNDS_MAX: Final = 30
 class SteadyRun:
     """Executes a run: ``go`` does all of it, and a test calls ``start`` and ``run_to_round``."""
 
-    def __init__(self, conditions: Conditions) -> None:
+    def __init__(self, conditions: SteadyConditions) -> None:
         self.conditions: Final = conditions
         self.cluster: Final = SteadyCluster(conditions)
         self.log: Final = ChangeLog(self.cluster)

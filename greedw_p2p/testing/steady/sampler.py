@@ -8,7 +8,7 @@ from greedw_p2p.links.flows import ConnectionReading, FlowMeter
 from greedw_p2p.node.events import TrafficSeen
 from greedw_p2p.testing.connections import BULK
 from greedw_p2p.testing.host import SimHost
-from greedw_p2p.testing.steady.network import Flow, SharedNetwork
+from greedw_p2p.testing.steady.network import SharedNetwork, SimFlow
 
 SAMPLE_INTERVAL_US: Final = 20_000
 
@@ -23,7 +23,7 @@ class SimSampler:
         self._host = host
         self._network = network
         self._meter = FlowMeter()
-        self._flows: list[tuple[Flow, Flow]] = []
+        self._flows: list[tuple[SimFlow, SimFlow]] = []
         """The outgoing and the incoming flow of each peer."""
 
         self._attempts = 0
