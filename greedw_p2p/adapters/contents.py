@@ -91,7 +91,9 @@ def _slots_of(kind: type) -> tuple[str, ...]:
 
 def set_part(owner: Any, key: Any, value: object) -> None:  # noqa: ANN401
     """Set an attribute or an item, or remove it if the value is ``MISSING``."""
-    if is_a(owner, dict | list | deque):
+    if is_a(owner, dict) and value is MISSING:
+        owner.pop(key, None)
+    elif is_a(owner, dict | list | deque):
         owner[key] = value
     elif is_a(owner, type):
         delattr(owner, key) if value is MISSING else setattr(owner, key, value)
@@ -187,5 +189,5 @@ def memory_of(tensor: Tensor) -> int:
     """Return an address that a tensor shares with its views; 0 if it has none."""
     try:
         return int(tensor.untyped_storage().data_ptr())
-    except RuntimeError:  # it is sparse, or has no storage
+    except (RuntimeError, ValueError):  # it is sparse or lazy, or has no storage
         return 0

@@ -15,8 +15,9 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.failed_checks import CheckError
+from greedw_p2p.adapters.noise import NOISE_FACTOR
 from greedw_p2p.adapters.recipe import BatchPosition, Optimizer, Recipe
-from greedw_p2p.adapters.step_probe import NOISE_FACTOR, calibrate_loss_scale
+from greedw_p2p.adapters.step_probe import calibrate_loss_scale
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch

@@ -5,13 +5,14 @@ what the script has changed, or "".
 """
 
 import copy
+import math
 import time
 import warnings
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from greedw_p2p.adapters.contents import MISSING
+from greedw_p2p.adapters.placeholders import Place
 from greedw_p2p.adapters.recipe import (
     Optimizer,
     PeriodicScheduler,
@@ -20,18 +21,17 @@ from greedw_p2p.adapters.recipe import (
     step_schedulers,
 )
 from greedw_p2p.adapters.recipe_summary import are_close
-from greedw_p2p.adapters.step_inputs import InputChange, Path, StepInputs
+from greedw_p2p.adapters.step_inputs import OBJECTS_MAX, InputChange, Path, StepInputs
 from greedw_p2p.adapters.step_probe import StepProbe
+from greedw_p2p.adapters.step_writes import current_of
 from greedw_p2p.adapters.weight_averages import tensors_of
+from greedw_p2p.adapters.write_checks import carried_variable
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 _THOROUGH_INTERVAL_FACTOR: Final = 50
 """Between kept steps, the comparison of all data takes at most a fiftieth of the time."""
-
-_HARMLESS_CHANGES_MAX: Final = 2
-"""A variable that has changed this often without an effect is left to the probes at kept steps."""
 
 
 class ScheduleGuard:
@@ -52,6 +52,7 @@ class ScheduleGuard:
         self._parameters: Final = [*recipe.model.parameters(), *recipe.optimized]
         self.trainable: Final = [(one, one.requires_grad) for one in self._parameters]
         self._optimized: Final = list(map(id, recipe.optimized))
+        self._hooks: Final = recipe.gradient_hooks()
 
     def check(self) -> str:
         """Check the settings for the current step."""
@@ -62,6 +63,10 @@ class ScheduleGuard:
         if not self.is_planned(self._recipe.optimizer.param_groups):
             return "set the learning rate or another optimizer setting"
         return ""
+
+    def has_other_hooks(self) -> bool:
+        """Return whether the script has added or removed a hook on a parameter's gradient."""
+        return list(map(id, self._recipe.gradient_hooks())) != list(map(id, self._hooks))
 
     def is_planned(self, groups: Sequence[dict[str, Any]]) -> bool:
         """Return whether parameter groups have the planned numbers."""
@@ -105,12 +110,16 @@ def _followed_tensors(recipe: Recipe) -> list[Tensor]:
 class InputGuard:
     """Compares a step's inputs with those that the members have.
 
+    A probe can prove a change, but not its absence, because other samples or later weights may show
+    an effect. A changed input is therefore accepted only if the step overwrites it, as it then does
+    on the members too. An unnamed variable is no input while the step runs without its value.
+
     The weights in this process stay constant from one kept step to the next, and so must the result
-    of a probe. It decides about indirect inputs, and finds changes that no variable shows.
+    of a probe. That finds changes which no variable shows.
     """
 
     def __init__(self, recipe: Recipe, step: int, ignored: set[Path]) -> None:
-        """Record the inputs. The paths of those without an effect are added to ``ignored``."""
+        """Record the inputs. The paths of those that a step writes are added to ``ignored``."""
         self._recipe, self._ignored = recipe, ignored
         self.inputs: Final = StepInputs(recipe.roots, recipe.writes.names)
         self.inputs.omit(_followed_tensors(recipe))
@@ -118,10 +127,22 @@ class InputGuard:
         # What reading and computing change themselves, such as a cache, changes on members too.
         for change in (*self._probe.calibrate(self.inputs), *recipe.writes.variables):
             ignored.add(change.path)
-        self._harmless: Final = Counter[Path]()
+        self._carried: Final = carried_variable(recipe)
+        self._unused: Final[dict[object, tuple[Place, str]]] = {}
+        """The unnamed variables that have changed, with their names. Each probe hides them."""
+
         self._next_thorough_s = 0.0
         self.own_tensors: Final = set[int]()
         """The ids of the tensors that the script updates and the step does not use."""
+
+    @property
+    def obstacle(self) -> str:
+        """Why the members' steps cannot be verified; empty if they can."""
+        if not self.inputs.is_complete:
+            return f"a step can reach more than {OBJECTS_MAX:,} objects"
+        if error := self._probe.recorded.error:
+            return f"a step on the first samples fails with {error}"
+        return self._carried and f"each step changes and uses the variable {self._carried}"
 
     def changes(self, *, is_thorough: bool = True) -> list[InputChange]:
         """Return the changed inputs."""
@@ -129,6 +150,8 @@ class InputGuard:
         for change in self.inputs.changes(is_thorough=is_thorough):
             if change.path in self._ignored:
                 self.inputs.accept(change, forever=True)
+            elif change.unnamed and all(one.identity in self._unused for one in change.unnamed):
+                self._accept_unused(change)
             else:
                 changes.append(change)
         return changes
@@ -143,19 +166,49 @@ class InputGuard:
         return changes
 
     def check(self, changes: Sequence[InputChange], *, probes: bool = False) -> str:
-        """Judge some changes, and accept them if they have no effect. This needs the weights."""
-        direct = [change for change in changes if change.is_direct]
-        if direct or ((changes or probes) and self._probe.differs()):
-            names = list(dict.fromkeys(change.name for change in direct or changes))
-            return f"changed {format_names(names) if names else 'the samples or the loss'}"
+        """Judge some changes, and accept those that members do not need. This needs the weights."""
+        if direct := [change for change in changes if change.is_direct]:
+            return _changed(change.name for change in direct)
+        if not (changes or probes):
+            return ""
+        self._unused |= {one.identity: (one, c.name) for c in changes for one in c.unnamed}
+        inputs = {change.path: change.name for change in changes if not change.unnamed}
+        remaining: set[Path] = set()
+
+        def observe() -> None:
+            if inputs:
+                remaining.update(change.path for change in self.inputs.changes(is_thorough=False))
+                remaining.update(one.path for one in changes if one.input.parts is None)
+
+        probe = self._probe.compute(observe, [place for place, _ in self._unused.values()])
+        if probe.used:
+            keys = {place.key for place in probe.used if isinstance(place.key, str)}
+            self._recipe.writes.names.attributes.update(keys)  # they are direct from now on
+            self._recipe.writes.names.constants.update(keys)
+            return _changed(self._unused[place.identity][1] for place in probe.used)
+        if names := [name for path, name in inputs.items() if path in remaining]:
+            return _changed(names)
+        if self._probe.differs(probe):
+            return _changed(change.name for change in changes)
+        self._ignored.update(inputs)
         for change in changes:
-            self._harmless[change.path] += 1
-            if self._harmless[change.path] >= _HARMLESS_CHANGES_MAX and change.key != "training":
-                self._ignored.add(change.path)
-            if change.key is MISSING and torch.is_tensor(change.input.value):
-                self.own_tensors.add(id(change.input.value))
-            self.inputs.accept(change)
+            if change.unnamed:
+                self._accept_unused(change)
         return ""
+
+    def are_overwritten(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether each step replaces these tensors without using them, as weight_norm does."""
+        written = {id(current_of(one)): one for one in self._recipe.writes.tensors}
+        if not all(id(one) in written for one in tensors):
+            return False
+        places = [Place(written[id(one)].holder, written[id(one)].path[-1]) for one in tensors]
+        probe = self._probe.compute(hides=places)
+        return not (probe.used or self._probe.differs(probe._replace(written=math.nan)))
+
+    def _accept_unused(self, change: InputChange) -> None:
+        if change.key is MISSING and torch.is_tensor(change.input.value):
+            self.own_tensors.add(id(change.input.value))
+        self.inputs.accept(change)
 
     def accept_state(self, step: int, loaded: Iterable[Tensor]) -> None:
         """Take the tensors that have come from the job as the expected ones."""
@@ -164,6 +217,11 @@ class InputGuard:
             if id(found.value) in known:
                 found.record()
         self._probe.record(step)
+
+
+def _changed(names: Iterable[str]) -> str:
+    distinct = list(dict.fromkeys(names))
+    return f"changed {format_names(distinct) if distinct else 'the samples or the loss'}"
 
 
 class OwnStepWatch:
@@ -184,7 +242,7 @@ class OwnStepWatch:
             self._guards = ScheduleGuard(recipe), inputs
         schedule, inputs = self._guards
         for change in inputs.changes(is_thorough=False):
-            is_relevant = change.is_direct and change.path not in self._ignored
+            is_relevant = not change.unnamed and change.path not in self._ignored
             inputs.accept(change, forever=not is_relevant)
             has_changed |= is_relevant
         if schedule.check():

@@ -336,7 +336,7 @@ class _TrainerAdapter:
                 samples = [recipe.dataset[number] for number in range(2)]
                 if self._measure_on(recipe.collate(samples)):
                     return
-        with uncompiled():
+        with recipe.dry_run(), uncompiled():
             self._measure_on(batch)
 
     def _measure_on(self, batch: Batch) -> bool:

@@ -13,8 +13,9 @@ from typing import Any, Final, NamedTuple
 from greedw_p2p.adapters.contents import digest_of
 from greedw_p2p.adapters.guards import InputGuard, ScheduleGuard
 from greedw_p2p.adapters.kept_states import KeptState
+from greedw_p2p.adapters.outcome_check import CHECK_INTERVAL, OutcomeCheck
 from greedw_p2p.adapters.outdated_state import GRADIENTS, OutdatedState, with_aliases
-from greedw_p2p.adapters.own_code import is_own_module, own_code
+from greedw_p2p.adapters.own_code import is_own_module, module_of
 from greedw_p2p.adapters.own_steps import StepBatches, compute_finite_gradient
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.script_job import ScriptJob
@@ -32,8 +33,8 @@ from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
 from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 
-_GRADIENT_NAMES: Final = frozenset({"grad", "grad_norm", "clip_grad_norm_"})
-"""Names that show that a script's own code may read gradients."""
+_PROBE_INTERVAL_FACTOR: Final = 100
+"""The probes between kept steps take at most a hundredth of the time."""
 
 
 class _Rollback(NamedTuple):
@@ -54,6 +55,13 @@ class Divergence(NamedTuple):
     """Whether a further job could not repeat it either."""
 
     needs_weights: bool = False
+    is_unverified: bool = False
+    """Whether the text instead says why greedw cannot verify the members' steps."""
+
+    @staticmethod
+    def unverified(reason: str) -> "Divergence":
+        """Return the lasting divergence for such a reason."""
+        return Divergence(reason, is_lasting=True, is_unverified=True)
 
 
 class JobFollower:
@@ -69,8 +77,9 @@ class JobFollower:
         """``on_use`` is called before an outdated value is used, and must bring it up to date."""
         self._recipe, self._job, self._on_use = recipe, job, on_use
         self.step = self.loaded_step = self._compared_step = recipe.settings.first_step
+        self._probed_step, self._next_probe_s = self.step, 0.0
         self.loaded_s = time.monotonic()
-        self._outdated: Final = OutdatedState(recipe.optimizer, self._use)
+        self._outdated: Final = OutdatedState(recipe.optimizer, self._use, self.forget_gradients)
         self._is_locked = False
         self._groups: list[list[dict[str, Any]]] = []
         """The optimizer's settings in each step since the loaded one."""
@@ -83,19 +92,16 @@ class JobFollower:
         """The step and the average of each update since the loaded step, except those at it."""
 
         self._updated: set[int] = set()
-        self._reads_gradients = any(_GRADIENT_NAMES.intersection(c.co_names) for c in own_code())
-        self._lacks_gradients = False
-        """Whether the newest backward pass belongs to a step whose state has been loaded."""
-
         self._needs_rollback = False
         self._rollback: _Rollback | None = None
-        """The state from which that step's gradients can be computed."""
+        """The state from which the gradients of the loaded step can be computed."""
 
         if self.step != job.settings.first_step:
             self._load(KeptState(recipe, job, self.step), is_restart=True)
         DEVICE_TURN.take()
         self._schedule: Final = ScheduleGuard(recipe)
         self._inputs: Final = InputGuard(recipe, self.step, ignored)
+        self._outcomes: Final = OutcomeCheck(recipe, job.settings)
         self._digests = self._state_digests()
         self._state = with_aliases(recipe.state_tensors())
 
@@ -119,16 +125,37 @@ class JobFollower:
         """
         if _has_own_hooks(self._recipe.optimizer):
             return Divergence("registered a hook on its optimizer", is_lasting=True)
+        if self._inputs.obstacle:
+            return Divergence.unverified(self._inputs.obstacle)
         if self._outdated.replaced_moments() is not None:
             return Divergence("replaced the optimizer's state")
         is_kept = not (self.is_outdated or self._is_locked or is_quick)
         text = self._schedule.check() or ("" if is_paused else self._check_averages())
+        if not text and self._schedule.has_other_hooks():
+            return Divergence("changed the hooks on its gradients", is_lasting=True)
         if not text and is_kept and (name := self._changed_state()):
             text = f"changed {name}"
         # A probe between the batches of a step would cost a further turn on the device.
         is_thorough = is_kept and not any(map(is_watched, self._recipe.trained))
         text = text or self._check_inputs(is_thorough=is_thorough, is_paused=is_paused)
+        if not text and is_kept and not is_paused:
+            with self._outdated.ignoring_gradients():
+                self._outcomes.prepare(self.step)
         return Divergence(text) if text else None
+
+    def compare_outcome(self) -> Divergence | None:
+        """Make the check by outcome if it is due, once the job has computed the next step."""
+        if not self._outcomes.is_pending(self.step):
+            return None
+        with self._unlocked(), self._outdated.ignoring_gradients():
+            text = self._outcomes.difference(self.step, self._job.values_of(self.step + 1))
+        if text and self._outcomes.verified_step < self.step:
+            print_warning(
+                f"the members have computed another training than the script since a step between "
+                f"{self._outcomes.verified_step:,} and {self.step:,}, so the result can differ "
+                "from that of python"
+            )
+        return Divergence.unverified(text) if text else None
 
     def _check_inputs(self, *, is_thorough: bool, is_paused: bool = False) -> str:
         def judged(changes: list[InputChange], *, probes: bool = False) -> str:
@@ -141,10 +168,16 @@ class JobFollower:
 
         if text := judged(self._inputs.changes(is_thorough=False)):
             return text
-        if (changes := self._inputs.thorough_changes(is_required=is_thorough)) is None:
+        started_s = time.monotonic()
+        is_due = self.step >= self._probed_step + CHECK_INTERVAL and started_s >= self._next_probe_s
+        probes = (is_thorough or is_due) and not is_paused
+        if (changes := self._inputs.thorough_changes(is_required=is_thorough or probes)) is None:
             return ""
-        text = judged(changes, probes=is_thorough and not is_paused)
-        first = self._compared_step if changes else self.loaded_step
+        text = judged(changes, probes=probes)
+        first = self._compared_step if changes else self._probed_step
+        if probes:
+            elapsed_s, self._probed_step = time.monotonic() - started_s, self.step
+            self._next_probe_s = started_s + _PROBE_INTERVAL_FACTOR * elapsed_s
         if text and first < self.step - bool(changes):
             print_warning(
                 f"between the steps {first:,} and {self.step:,} the script has {text}. The exact "
@@ -162,18 +195,18 @@ class JobFollower:
     def note_backward(self) -> None:
         """Note that the script would have gradients now."""
         self._outdated.watch_gradients(self._recipe.trained)
-        self._lacks_gradients, self._rollback = False, None
+        self._rollback = None
 
     def forget_gradients(self) -> None:
         """Stop watching the gradients."""
         self._outdated.watch_gradients(())
-        self._lacks_gradients, self._rollback = False, None
+        self._rollback = None
 
     def end_step(self) -> Divergence | None:
         """Count an optimizer step, and load its state if it is kept; raises GreedwError."""
         self.begin_update()
         self.step += 1
-        self._updated = set()
+        self._updated, self._outdated.are_gradients_applied = set(), True
         self._groups.append([_copy_group(group) for group in self._recipe.optimizer.param_groups])
         if text := self._schedule.check():
             return Divergence(text)
@@ -215,8 +248,7 @@ class JobFollower:
         return ""
 
     def _use(self, name: str) -> None:
-        if name == GRADIENTS and self._lacks_gradients and not self._recover_gradients():
-            return
+        self._needs_rollback = name == GRADIENTS and self._rollback is not None
         is_lasting = name == GRADIENTS or self.step == self.loaded_step
         self._on_use(Divergence(f"used {name}", is_lasting, needs_weights=True))
 
@@ -231,7 +263,15 @@ class JobFollower:
 
     def _changed_state(self) -> str:
         digests = self._state_digests()
-        return next((name for name, one in digests.items() if one != self._digests.get(name)), "")
+        if not (changed := [n for n, one in digests.items() if one != self._digests.get(n)]):
+            return ""
+        tensors = dict(self._recipe.state_tensors())
+        DEVICE_TURN.take()
+        with self._outdated.ignoring_gradients():
+            if not self._inputs.are_overwritten([tensors.get(name) for name in changed]):
+                return changed[0]
+        self._digests = self._state_digests()
+        return ""
 
     def unlock(self) -> None:
         """Allow any use of the state."""
@@ -271,8 +311,7 @@ class JobFollower:
             )
         if name := state.lost_tensor():
             return Divergence(f"written to {name} in its loss", is_lasting=True)
-        self._lacks_gradients = self._outdated.has_gradients
-        if self._lacks_gradients and self._reads_gradients:
+        if self._outdated.has_gradients:
             self._rollback = self._save_rollback()._replace(updates=[])
         loaded = self._load(state, skipped=self._inputs.own_tensors)
         with self._outdated.ignoring_gradients():
@@ -306,19 +345,6 @@ class JobFollower:
         return loaded
 
     # -- catching up ------------------------------------------------------------------------------
-
-    def _recover_gradients(self) -> bool:
-        """Return whether ``catch_up`` can compute the gradients of the loaded step; else warn."""
-        if self._rollback is not None:
-            self._needs_rollback = True
-            return True
-        self.forget_gradients()
-        self._reads_gradients = True
-        print_warning(
-            f"a library reads the gradients after step {self.step:,}, and finds none. Values that "
-            "it derives from them are wrong for this step"
-        )
-        return False
 
     def _save_rollback(self) -> _Rollback:
         tensors = [one.detach().to("cpu", copy=True) for _, one in self._recipe.state_tensors()]
@@ -406,8 +432,7 @@ def _digests_of(groups: dict[str, list[Any]]) -> dict[str, int]:
 def _has_own_hooks(optimizer: Any) -> bool:  # noqa: ANN401
     """Return whether code of the script would run in steps without gradients."""
     tables = optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks  # noqa: SLF001
-    hooks = (getattr(hook, "func", hook) for table in tables for hook in table.values())
-    return any(is_own_module(getattr(hook, "__module__", None)) for hook in hooks)
+    return any(is_own_module(module_of(hook)) for table in tables for hook in table.values())
 
 
 def _copy_group(group: dict[str, Any]) -> dict[str, Any]:

@@ -139,6 +139,7 @@ class _FitAdapter:
         self._recipe: Recipe | None = None
         self._no_loggers, self._has_begun = dummy_loggers(package), False
         self._batch_stamp: object = None
+        self._awaits_backward = False
         self._scaler: Any = None
         self._position, self._has_read_step = BatchPosition(0, 0), False
         self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
@@ -162,6 +163,8 @@ class _FitAdapter:
         if self._scaler is not None:  # the members scale the loss
             passive = {"scaler": None, "state_dict": self._scaler.state_dict}
             self.replacements.enter_context(assigned(trainer.precision_plugin, **passive))
+        for owner in (self._module, trainer.datamodule):
+            getattr(owner, "hparams", None)  # its first use, as for a checkpoint, creates it
         epoch = settings.steps_per_epoch
         self._recipe = Recipe(
             self._module,
@@ -220,6 +223,13 @@ class _FitAdapter:
                 loop, "on_advance_start", lambda: begin_epoch(loop.trainer.current_epoch)
             )
             self.replacements.enter_context(after_hooks)
+            after_backward = followed_by(self._trainer.strategy, "backward", self._after_backward)
+            self.replacements.enter_context(after_backward)
+
+    def _after_backward(self, *_: object, **__: object) -> None:
+        if self._awaits_backward and self.remote_training is not None:
+            self._awaits_backward = False
+            self.remote_training.diverge("omitted a backward pass")
 
     def _averaging_rules(self) -> dict[int, Callable[[int], bool]]:
         return {
@@ -289,14 +299,21 @@ class _FitAdapter:
         if remote_training.is_skipped:
             return None
 
-        def backward() -> None:
+        def backward(factor: float) -> None:
             with torch.enable_grad():
                 if (own := self._loss(batch, BatchPosition(step, index))) is not None:
-                    recipe.scaled(own / settings.accumulate).backward()
+                    recipe.scaled(own * factor).backward()
+
+        def skip_backward(gradient: Tensor) -> None:
+            factor, self._awaits_backward = float(gradient), False
+            if not math.isclose(factor, 1 / settings.accumulate, rel_tol=1e-6):
+                remote_training.diverge("scaled the loss in its backward pass")
+            remote_training.skip_backward(partial(backward, factor))
 
         mean = total * settings.accumulate / settings.batches_in(step)
         loss = torch.tensor(mean, device=self._module.device, requires_grad=True)
-        loss.register_hook(lambda _: remote_training.skip_backward(backward))  # pyright: ignore[reportUnknownLambdaType]
+        loss.register_hook(skip_backward)
+        self._awaits_backward = True
         return self._values.replay(loss, remote_training.values())
 
     def _scaled(self, output: object) -> object:

@@ -10,7 +10,7 @@ import os
 import sys
 import zlib
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, cast
@@ -19,6 +19,8 @@ import msgspec
 
 from greedw_p2p.adapters.failed_checks import overridable
 from greedw_p2p.adapters.first_step import check_first_step
+from greedw_p2p.adapters.gradient_access import refusing_gradients
+from greedw_p2p.adapters.outcome_check import CheckedOutcome, compute_outcome, is_checked
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
     Loss,
@@ -29,7 +31,13 @@ from greedw_p2p.adapters.recipe_summary import ScriptLaunch
 from greedw_p2p.adapters.script_device import naming_unsuitable_device
 from greedw_p2p.adapters.script_thread import ScriptThread
 from greedw_p2p.adapters.start_state import load_start, optimizer_state_of, set_optimizer_state
-from greedw_p2p.adapters.step_values import GRADIENT_NORM, PartValues, RowLayout, collecting
+from greedw_p2p.adapters.step_values import (
+    GRADIENT_NORM,
+    OUTCOME,
+    PartValues,
+    RowLayout,
+    collecting,
+)
 from greedw_p2p.adapters.value_trials import label_weight
 from greedw_p2p.adapters.weight_averages import AverageUpdates
 from greedw_p2p.description.program_settings import (
@@ -107,6 +115,8 @@ class ScriptProgram(Program):
         """The values of the newest call of the loss on each part, by its first position."""
 
         self._clipping: _Clipping | None = None
+        self._first_outcome: CheckedOutcome | None = None
+        self._outcome: CheckedOutcome | None = None
 
         return Functions(
             model=self._model,
@@ -164,13 +174,28 @@ class ScriptProgram(Program):
     def begin_values(self) -> None:
         """Discard the values of earlier calls of the loss."""
         self._parts.clear()
+        self._outcome = None
+
+    def checks_outcome(self, step: int) -> bool:
+        """Return whether the state after a number of steps is compared with the script's."""
+        summary = self._recipe_summary
+        return OUTCOME in summary.value_names and is_checked(summary.settings, step)
+
+    def add_outcome(self, step: int) -> None:
+        """Add the outcome of the current state to the values. The first one is computed once."""
+        if step != self.first_step:
+            self._outcome = compute_outcome(self._recipe, step)
+            return
+        self._outcome = self._first_outcome = self._first_outcome or compute_outcome(
+            self._recipe, step
+        )
 
     def loss_values(self) -> bytes:
         """Return the values of the calls of the loss since ``begin_values``."""
         if self._layout is None or not self._parts:
             return b""
         norm = None if self._clipping is None else self._clipping.norm_of(self._position.step)
-        return self._layout.encode(list(self._parts.values()), norm)
+        return self._layout.encode(list(self._parts.values()), norm, self._outcome or ())
 
     def optimizer_values(self) -> bytes:
         """Return the gradient norm of the newest step."""
@@ -319,7 +344,8 @@ class ScriptProgram(Program):
         recipe, position = self._recipe, self._position
         batch = recipe.prepare(batch, position)
         tokens = recipe.values.count_tokens(batch)  # the loss may remove the labels
-        with collecting() as values:
+        # A dry run must not fail, so that the script can take over at the step that needs them.
+        with collecting() as values, nullcontext() if self._is_dry_run else refusing_gradients():
             found: Any = recipe.loss(batch, position)
         if self._layout is not None and not self._is_dry_run:
             weight: Any = found[1] if is_pair(found) else len(self._part)

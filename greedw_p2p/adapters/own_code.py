@@ -31,6 +31,11 @@ def is_own_module(name: object) -> bool:
     return name == "__main__" or (isinstance(file, str) and _is_own_file(file))
 
 
+def module_of(function: object) -> str:
+    """Return the name of the module that defines a function, a partial one or a callable."""
+    return str(getattr(getattr(function, "func", function), "__module__", ""))
+
+
 @cache
 def _is_own_file(file: str) -> bool:
     # Resolving the paths of thousands of library modules would take seconds.

@@ -101,6 +101,9 @@ def step_losses(
         return _steps(recipe)
     if (restart := session.restart_checkpoint) is not None and restart.has(_OPTIMIZER):
         restore_optimizer_settings(recipe, restart.read(_OPTIMIZER))
+    with torch.random.fork_rng(devices=[]):
+        _draw_loader_seed()
+        recipe.initialize()
     session.watch_optimizer(optimizer)
     remote_training = session.follow(recipe)
     if remote_training is None:  # the member suspends this step, so no more of the script runs
@@ -134,12 +137,17 @@ def _steps(
             order = recipe.orders.draw_original(epoch)
         if loss is None:
             loss = compute_gradient(recipe, step, batches.of(step))
-        elif is_new_epoch:  # a loader draws a seed, and later random numbers depend on that
-            torch.empty((), dtype=torch.int64).random_()
+        elif is_new_epoch:
+            _draw_loader_seed()
         recipe.optimizer.step()
         recipe.optimizer.zero_grad()
         step_schedulers(recipe.schedulers, step + 1)
         yield step + 1, loss
+
+
+def _draw_loader_seed() -> None:
+    """Draw a seed as a loader does for each epoch, because later random numbers depend on that."""
+    torch.empty((), dtype=torch.int64).random_()
 
 
 def _resumed(

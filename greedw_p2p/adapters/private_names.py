@@ -187,6 +187,10 @@ def _autograd_rows() -> Iterator[PrivateName]:
     yield from _rows(_module("torch"), _READS, _RANKS, "_C._current_graph_task_id")
     yield from _rows(_module("torch"), _REPLACES, _SCRIPTS, "autograd._engine_run_backward")
     yield from _rows(_class("torch", "Tensor"), _READS, _SCRIPTS, "_base", "_version")
+    yield from _rows(
+        _class("torch", "Tensor"), _READS, _SCRIPTS,
+        "_backward_hooks", "_grad", "_post_accumulate_grad_hooks",
+    )
     yield from _rows(_class("torch", "UntypedStorage"), _READS, _SCRIPTS, "_cdata")
     yield from _rows(
         _class("torch", "autograd.Variable"), _READS, _SCRIPTS,

@@ -1,17 +1,20 @@
 """The description of a script's training that an adapter builds."""
 
+import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import starmap
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.debugging import without_breakpoints
+from greedw_p2p.adapters.first_call import FirstCall, FirstCallSetting
 from greedw_p2p.adapters.loader_layers import base_of
 from greedw_p2p.adapters.loaders import Loader, collate_of, dataset_of
 from greedw_p2p.adapters.loss_scale import LossScale
+from greedw_p2p.adapters.own_code import is_own_module, module_of
 from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.side_effects import preserved, seeded
 from greedw_p2p.adapters.step_inputs import COLLATE_ROOT, DATA_ROOT, MODEL_ROOT, StepInputs
@@ -29,6 +32,7 @@ from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.offloading import claim_device
 from greedw_p2p.pytorch.state.program_optimizer import averaging_obstacle
 from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
+from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 Optimizer = Any
 Scheduler = Any
@@ -119,6 +123,8 @@ class Recipe:
     is_movable: bool = False
     """Whether a member may move a model from the CPU to its own device."""
 
+    first_call: FirstCall = field(default_factory=FirstCall)
+
     def __post_init__(self) -> None:
         include_in_seeding(self.device)
         claim_device(self.device)
@@ -136,16 +142,99 @@ class Recipe:
         parameters = {id(one): one for one in (*self.model.parameters(), *self.optimized)}
         return self.loss_scale.apply(loss, parameters.values())
 
+    def initialize(self) -> None:
+        """Let the model initialize itself, unless it has. This precedes all other calls."""
+        if self.first_call.is_done:
+            return
+        setting = FirstCallSetting(
+            self._written_roots,
+            self.optimized,
+            self.device,
+            partial(self._first_batch_loss, torch.get_rng_state()),
+            partial(self.small_loss, 0),
+            partial(preserved, self.model, self.owners),
+        )
+        with self._seeded():
+            self.first_call.run(setting)
+
+    def _first_batch_loss(self, random_state: Tensor) -> float:
+        """Return the loss of the training's first batch, with the script's own random numbers."""
+        for has_graph in (False, True):  # the loss may differentiate the model itself
+            # The batch may be skipped, have a damaged sample, or not fit into memory.
+            with suppress(Exception), torch.set_grad_enabled(has_graph):
+                self.seed(0)
+                numbers = self.orders.at(0, range(self.orders.batch_size))
+                batch = self.collate([self.dataset[number] for number in numbers])
+                batch = self.prepare(batch, position := BatchPosition(0, 0))
+                torch.set_rng_state(random_state)
+                found: Any = self.loss(batch, position)
+                return float((found[0] if is_pair(found) else found).detach())
+        return float(self.small_loss(0).detach())
+
     @cached_property
     def writes(self) -> StepWrites:
         """What a step writes, and the names that its own code reads."""
-        roots = {name: root for name, root in self.roots.items() if name != DATA_ROOT}
+        self.initialize()
         with self._seeded(), preserved(self.model, self.owners):
-            return StepWrites(roots, self.optimized, self._observed_step)
+            return StepWrites(self._written_roots, self.optimized, self._observed_step)
 
-    def _observed_step(self) -> None:
+    @property
+    def _written_roots(self) -> dict[str, object]:
+        return {name: root for name, root in self.roots.items() if name != DATA_ROOT}
+
+    def _observed_step(self) -> float:
         self.orders.begin_copy()  # a sampler may read the script's variables too
-        self.small_loss(0)
+        loss = self.small_loss(0, is_mean=True)
+        with suppress(Exception):  # hooks may write too; other checks report an error
+            self._backward(loss, self.model, lambda _: None)
+        return float(loss.detach())
+
+    def gradient_norm(self, loss: Tensor) -> float:
+        """Return the norm of a loss's gradient, and leave the parameters' gradients unchanged."""
+        norms: list[Tensor] = []
+
+        def measure(gradient: Tensor) -> None:
+            values = gradient.coalesce().values() if gradient.is_sparse else gradient
+            dtype = torch.float32 if values.element_size() < 8 else None
+            norms.append(torch.linalg.vector_norm(values, dtype=dtype))
+
+        self._backward(loss, self.module, measure)
+        return math.hypot(*map(float, norms))
+
+    def _backward(self, loss: Tensor, module: Module, measure: Callable[[Tensor], None]) -> None:
+        """Pass each trained parameter's gradient on, and free it at once to save device memory."""
+
+        def pop(parameter: Tensor) -> None:
+            gradient, parameter.grad = parameter.grad, None
+            if gradient is not None:
+                measure(gradient)
+
+        parameters = {id(one): one for one in (*module.parameters(), *self.optimized)}
+        trained = set(map(id, self.optimized))
+        with ExitStack() as stack:
+            for key, parameter in parameters.items():
+                if parameter.requires_grad:
+                    stack.callback(setattr, parameter, "grad", parameter.grad)
+                    parameter.grad = None
+                    if key in trained:
+                        stack.enter_context(parameter.register_post_accumulate_grad_hook(pop))
+            if loss.requires_grad:
+                loss.backward()
+
+    def gradient_hooks(self) -> list[object]:
+        """Return the hooks on the gradients of the optimizer's parameters, except greedw's."""
+        with torch._C.DisableTorchFunction():  # noqa: SLF001 - the parameters may be watched
+            tables = [
+                table
+                for one in self.optimized
+                for table in (one._backward_hooks, one._post_accumulate_grad_hooks)  # noqa: SLF001
+                if table
+            ]
+        hooks = (hook for table in tables for hook in table.values())
+        return [hook for hook in hooks if module_of(hook).partition(".")[0] not in GREEDW_MODULES]
+
+    def _own_hooks(self) -> list[object]:
+        return [hook for hook in self.gradient_hooks() if is_own_module(module_of(hook))]
 
     @property
     def roots(self) -> dict[str, object]:
@@ -154,7 +243,8 @@ class Recipe:
         own = {DATA_ROOT: loader.dataset, MODEL_ROOT: self.model, COLLATE_ROOT: loader.collate_fn}
         averages = (average for _, average, _ in averages_of(self.optimized))
         rules = [(one.avg_fn, one.multi_avg_fn) for one in averages]
-        return {**own, **self.sources, "the weight averages": rules}
+        more = {"the weight averages": rules, "the gradient hooks": self._own_hooks()}
+        return {**own, **self.sources, **more}
 
     def state_tensors(self) -> list[tuple[str, Tensor]]:
         """Return the tensors that a step changes, with their names."""
@@ -381,6 +471,10 @@ class Recipe:
             plain, padded = (collate([data[0], *extra]) for extra in ([], [None]))
             if _count_nones(padded) == _count_nones(plain):
                 return "collate_fn drops samples that are None"
+        if self.first_call.has_written_statistics:
+            return "the model takes statistics from its first batch"
+        if self._own_hooks():
+            return "a hook of the script gets the gradient of a parameter"
         return self.find_obstacle()
 
     def local_sgd_obstacle(self) -> str:

@@ -3,7 +3,7 @@
 import math
 import os
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
@@ -12,15 +12,18 @@ import msgspec
 
 from greedw_p2p.adapters.failed_checks import CheckError, overridable
 from greedw_p2p.adapters.invocation import EntryPointKind, Invocation
+from greedw_p2p.adapters.noise import is_repeated
 from greedw_p2p.adapters.recipe import Optimizer, Recipe
 from greedw_p2p.adapters.side_effects import seeded
-from greedw_p2p.adapters.step_probe import NOISE_FACTOR, NOISE_SAMPLES, probe_step, spread_of
+from greedw_p2p.adapters.step_probe import probe_step
+from greedw_p2p.adapters.step_values import OUTCOME
 from greedw_p2p.adapters.weight_averages import AverageRule
 from greedw_p2p.analysis import fingerprint
 from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import is_list_or_tuple
+from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import projection
 from greedw_p2p.record import Record
 
@@ -29,9 +32,6 @@ _WEIGHTS_TOLERANCE: Final = 1e-3
 _NORM_TOLERANCE: Final = 0.05
 _LOSS_TOLERANCE: Final = 3e-3
 """Relative difference of a loss in bfloat16 between processes with unequal numbers of threads."""
-
-_NOISE_MAX: Final = 0.05
-"""A larger relative spread of a loss has another cause than the order of additions."""
 
 _DIFFERENCE_HINT: Final = (
     "the members run the script with the same arguments. Pass the environment variables that it "
@@ -71,7 +71,7 @@ class RecipeSummary(Record, frozen=True):
         """
         data, loss = recipe.dataset, recipe.first_probe.loss
         with overridable(print_warning if ignores_checks else None):
-            if not _is_repeated(recipe, recipe.probe, loss, _LOSS_TOLERANCE):
+            if not _is_repeatable(recipe):
                 raise CheckError(
                     "the loss of the same samples differs from one call to the next, with equal "
                     "seeds",
@@ -90,7 +90,7 @@ class RecipeSummary(Record, frozen=True):
             len(data),
             data_fingerprint,
             recipe.orders.seed,
-            recipe.values.names,
+            (*recipe.values.names, *(() if ignores_checks else (OUTCOME,))),
             tuple(recipe.average_rules),
             probe_step(recipe, 0).gradient if recipe.settings.first_step else math.nan,
             ignores_checks,
@@ -130,7 +130,7 @@ class RecipeSummary(Record, frozen=True):
         weights = projection(recipe.module.parameters())
         if not math.isclose(weights, self.weights, abs_tol=_WEIGHTS_TOLERANCE):
             raise _difference_error("its initial weights differ", CheckError)
-        if not _is_repeated(recipe, recipe.probe, self.loss, _LOSS_TOLERANCE):
+        if not is_repeated(recipe.device, recipe.probe, self.loss, _LOSS_TOLERANCE):
             text = f"the loss of a batch is {recipe.probe():.5g} instead of {self.loss:.5g}"
             raise _difference_error(text, CheckError)
 
@@ -138,25 +138,27 @@ class RecipeSummary(Record, frozen=True):
             return self.gradient if math.isnan(own := probe_step(recipe, 0).gradient) else own
 
         if not (
-            math.isnan(self.gradient) or _is_repeated(recipe, norm, self.gradient, _NORM_TOLERANCE)
+            math.isnan(self.gradient)
+            or is_repeated(recipe.device, norm, self.gradient, _NORM_TOLERANCE)
         ):
             text = f"a gradient has the norm {norm():.4g}, not {self.gradient:.4g}"
             raise _difference_error(text, CheckError)
 
 
-def _is_repeated(
-    recipe: Recipe, compute: Callable[[], float], expected: float, tolerance: float
-) -> bool:
-    """Return whether a value is the expected one, within a tolerance and a GPU's measured noise."""
-    values: list[float] = []
-    if recipe.device.type == "cpu":
-        return is_same_loss(compute(), expected, tolerance)
-    for _ in range(NOISE_SAMPLES):
-        values.append(compute())
-        noise = NOISE_FACTOR * spread_of(values)
-        if is_same_loss(values[-1], expected, tolerance + min(_NOISE_MAX, noise)):
-            return True
-    return False
+def _is_repeatable(recipe: Recipe) -> bool:
+    """Return whether the losses that the first checks have seen are still the same."""
+
+    def small_loss() -> float:
+        with recipe.dry_run(), uncompiled():
+            return float(recipe.small_loss(0, is_mean=True).detach())
+
+    # A script that resumes may load its weights after the first checks.
+    has_same_weights = not recipe.settings.first_step
+    return (
+        recipe.first_call.is_repeatable
+        and (not has_same_weights or is_repeated(recipe.device, small_loss, recipe.writes.loss))
+        and is_repeated(recipe.device, recipe.probe, recipe.first_probe.loss)
+    )
 
 
 class ScriptLaunch(Record, frozen=True):
@@ -232,11 +234,6 @@ def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
     """Return whether two sets of hyperparameters are equal within rounding."""
     pairs = zip(one, other, strict=False)
     return len(one) == len(other) and all(math.isclose(a, b, rel_tol=1e-6) for a, b in pairs)
-
-
-def is_same_loss(one: float, other: float, tolerance: float) -> bool:
-    """Return whether two losses are equal within a relative tolerance, or both undefined."""
-    return math.isclose(one, other, rel_tol=tolerance) or (math.isnan(one) and math.isnan(other))
 
 
 def with_kept_steps(settings: ScriptSettings, period: int) -> ScriptSettings:

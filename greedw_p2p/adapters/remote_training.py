@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.adapters.gradient_access import USES_GRADIENTS
 from greedw_p2p.adapters.guards import OwnStepWatch
 from greedw_p2p.adapters.job_follower import Divergence, JobFollower
 from greedw_p2p.adapters.loader_layers import base_of
@@ -34,6 +35,12 @@ from greedw_p2p.reduction.faults import NOT_FINITE
 
 _ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20
 """Upper bound on the sum of ``ZERO_LOSS`` over the samples of a step."""
+
+_OWN_FAILURES: Final = (
+    (NOT_FINITE, "reached a loss or a gradient that is not finite"),
+    (USES_GRADIENTS, "used the gradients inside its step"),
+)
+"""The causes of a job's failure after which the script continues, with their phrases."""
 
 _START_FACTOR: Final = 2
 """A further job must be expected to take over this many times the work that its start costs."""
@@ -160,9 +167,12 @@ class RemoteTraining:
         try:
             loss = self._job.loss_of(self.step + 1)
         except GreedwError as error:
-            if NOT_FINITE not in str(error):
+            if (text := next((t for c, t in _OWN_FAILURES if c in str(error)), None)) is None:
                 raise
-            self.diverge("reached a loss or a gradient that is not finite")
+            self.diverge(text)
+            return None
+        if divergence := self._follower.compare_outcome():
+            self._diverge(divergence)
             return None
         if index in {None, batches[-1]}:
             self._follower.begin_update()
@@ -298,6 +308,11 @@ class RemoteTraining:
             f"after step {self.step:,} the script has {why.text}, which the members do not repeat. "
             "It continues on this machine"
         )
+        if why.is_unverified:
+            text = (
+                f"greedw cannot verify the members' steps after step {self.step:,}, because "
+                f"{why.text}. The script continues on this machine"
+            )
         text += ", until a further job is worth its start" if may_return else ""
         if follower.is_outdated:
             text += (

@@ -26,7 +26,7 @@ class ScriptChanges:
         self._recipe: Final = recipe
         self._inputs: Final = StepInputs(recipe.roots, recipe.writes.names)
         self.ignored: Final = set[Path]()
-        """The paths of the inputs that have no effect, or that a step changes itself."""
+        """The paths of the inputs that a step changes itself."""
 
     def encode(self, recipe: Recipe) -> bytes:
         """Return the differences of ``recipe``, a later form of the first one.
@@ -38,20 +38,21 @@ class ScriptChanges:
             ProgramError: a value that the step reads cannot be sent.
         """
         sent_apart = {id(tensor) for _, tensor in recipe.state_tensors()}
-        changes = {
-            one.path: one for one in (*self._inputs.direct_numbers(), *self._inputs.changes())
-        }
+        changed = {one.path: one for one in self._inputs.changes()}
+        changes = {one.path: one for one in self._inputs.direct_numbers()} | changed
         edits: list[_Edit] = []
         for change in changes.values():
             if change.path in self.ignored or id(change.input.value) in sent_apart:
                 continue
+            # A member may lack an unnamed variable, or a number that the script has not changed.
+            is_required = change.path in changed and not change.unnamed
             try:
                 value = self._dump(change.value())
             except Exception as error:  # the value's own class decides what is raised
-                if change.is_direct:
+                if is_required:
                     raise ProgramError(f"{change.name} cannot be sent: {error}") from error
                 continue
-            edits.append((change.input.path, change.key, change.is_direct, value))
+            edits.append((change.input.path, change.key, is_required, value))
         try:
             orders = self._dump(recipe.orders.state())
         except Exception as error:
@@ -94,6 +95,7 @@ def apply_changes(recipe: Recipe, encoded: bytes) -> None:
         ProgramError: this process lacks a changed object.
     """
     edits, orders, flags, groups = pickle.loads(encoded)  # noqa: S301
+    recipe.initialize()  # the changes start from an initialized model
     roots = recipe.roots
     assignments: list[tuple[object, object, object]] = []
     for path, key, is_required, value in edits:  # all paths are those from before the changes

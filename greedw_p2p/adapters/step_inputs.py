@@ -1,9 +1,13 @@
 """Everything that a training step can read from the script's objects, and its changes.
 
 A search from the model, the data set and the loss records each object, container and array. A
-*direct* input is one whose name the step's own code reads, or a data set's array or long list. Any
-change of it counts as a change of the training. The other inputs are mostly those of libraries,
-such as a dropout rate or a trainer's counters, and only a probe can tell whether they matter.
+*direct* input is one whose name the step's own code reads, or a data set's array or long list. The
+other inputs are mostly those of libraries, such as a dropout rate. Any change of an input counts as
+a change of the training, except that of a framework's counter (``framework_counters.py``).
+
+The search also finds the script's *unnamed* variables: the attributes of its own objects that the
+step's code does not name, such as a list of validation losses, and everything inside them. They are
+inputs only if the step turns out to use them (``guards.py``).
 """
 
 import sys
@@ -11,6 +15,7 @@ from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import lru_cache
 from operator import is_
 from types import CellType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
@@ -29,7 +34,9 @@ from greedw_p2p.adapters.contents import (
     set_part,
     version_of,
 )
+from greedw_p2p.adapters.framework_counters import counters_of, is_private_to_trainer
 from greedw_p2p.adapters.own_code import ReadNames, is_own_module
+from greedw_p2p.adapters.placeholders import Place
 from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
@@ -57,8 +64,8 @@ _TINY_ELEMENTS_MAX: Final = 256
 _SMALL_BYTES_MAX: Final = 2**20
 """A smaller array is copied, so that a change can be undone, and is compared in every step."""
 
-_LIBRARY_DEPTH_MAX: Final = 3
-_OBJECTS_MAX: Final = 200_000
+_UNNAMED_DEPTH_MAX: Final = 3
+OBJECTS_MAX: Final = 200_000
 
 _UNSEARCHED: Final = frozenset({
     "Accelerator", "CallbackHandler", "DataLoader", "Generator", "Logger", "LRScheduler", "Metric",
@@ -66,6 +73,17 @@ _UNSEARCHED: Final = frozenset({
 })  # fmt: skip
 """Classes whose state is not an input of a step, or has its own guard."""
 
+_PASSIVE_CLASSES: Final = frozenset({
+    "ABC", "CheckpointHooks", "DataHooks", "Dataset", "Generic", "HyperparametersMixin",
+    "LightningDataModule", "LightningModule", "ModelHooks", "Module", "Namespace",
+    "SimpleNamespace", "_AttributeHolder", "_DeviceDtypeModuleMixin", "object",
+})  # fmt: skip
+"""Classes of libraries whose methods read none of the attributes that a script adds."""
+
+_NAMED_ONLY: Final = frozenset({"TrainerState", "_LoggerConnector"})
+"""Classes of frameworks whose attributes only the script's own code reads during a step."""
+
+_LOGGED_VALUES: Final = frozenset({"callback_metrics", "logged_metrics", "progress_bar_metrics"})
 _CLOCKS: Final = frozenset({"global_step", "epoch"})
 """The attributes of a ``TrainerState`` that members set themselves."""
 
@@ -88,6 +106,9 @@ class Input:
     is_used: bool = True
     """Whether it is direct, or a part of the model or of the data set. Another object, such as the
     held-out data, has no direct attributes."""
+
+    unnamed: Place | None = None
+    """The unnamed variable that holds it, unless it can be reached in another way."""
 
     parts: Mapping[Any, Any] | None = None
     """None for data: an array, or a long container."""
@@ -144,11 +165,20 @@ class InputChange(NamedTuple):
     input: Input
     key: Any
     is_direct: bool
+    unnamed: tuple[Place, ...] = ()
+    """The unnamed variables that hold all of the change, if there are such."""
 
     @property
     def path(self) -> Path:
         """The path of the changed value."""
         return self.input.path if self.key is MISSING else (*self.input.path, self.key)
+
+    @property
+    def place(self) -> Place:
+        """The place of the changed value."""
+        found = self.input
+        is_whole = self.key is MISSING
+        return Place(found.holder, found.path[-1]) if is_whole else Place(found.value, self.key)
 
     @property
     def name(self) -> str:
@@ -197,6 +227,9 @@ class StepInputs:
         """Search the inputs. Each function of the script that is found adds to ``names``."""
         self.roots, self._names = roots, names
         self.inputs: list[Input] = []
+        self.is_complete = True
+        """False if the search has ended after ``OBJECTS_MAX`` objects."""
+
         known = -1
         while known != len(names.functions):
             known = len(names.functions)
@@ -212,7 +245,8 @@ class StepInputs:
             if found.parts is not None:
                 changes += self._changed_parts(found, found.parts)
             elif found.has_changed(is_thorough=is_thorough):
-                changes.append(InputChange(found, MISSING, found.is_direct))
+                unnamed = () if found.unnamed is None else (found.unnamed,)
+                changes.append(InputChange(found, MISSING, found.is_direct, unnamed))
         return changes
 
     def direct_numbers(self) -> Iterator[InputChange]:
@@ -263,9 +297,20 @@ class StepInputs:
             if not _are_equal(before.get(key, MISSING), now.get(key, MISSING))
         ]
         direct = self._direct_keys(found, {**before, **now}) if keys else ()
-        if is_a(found.value, CONTAINERS):
-            return [InputChange(found, MISSING, any(key in direct for key in keys))] if keys else []
-        return [InputChange(found, key, key in direct) for key in keys]
+        counters = counters_of(_class_of(found.value))
+        places = {
+            key: None if key in direct else _unnamed_place(found, key)
+            for key in keys
+            if key in direct or key not in counters
+        }
+        if not is_a(found.value, CONTAINERS):
+            return [
+                InputChange(found, key, key in direct, () if place is None else (place,))
+                for key, place in places.items()
+            ]
+        unnamed = tuple(filter(None, places.values())) if all(places.values()) else ()
+        is_direct = any(key in direct for key in keys)
+        return [InputChange(found, MISSING, is_direct, unnamed)] if keys else []
 
     def _direct_keys(self, found: Input, parts: Mapping[Any, Any]) -> set[Any]:
         value, names = found.value, self._names
@@ -293,47 +338,58 @@ class StepInputs:
         for name in sorted(self._names.globals):
             pending.append((Input((name,), sys.modules.get(name), False), 0))  # noqa: FBT003
         seen: dict[int, Input] = {}
-        while pending and len(seen) < _OBJECTS_MAX:
+        while pending and len(seen) < OBJECTS_MAX:
             found, depth = pending.popleft()
             value, earlier = found.value, seen.get(id(found.value))
-            is_known = earlier is not None and (
-                (earlier.is_direct, earlier.is_used) >= (found.is_direct, found.is_used)
-            )
-            if is_known or not _is_searched(value):
+            is_known = earlier is not None and _relevance(earlier) >= _relevance(found)
+            if is_known or not _is_searched(value) or (_is_fit_loop(value) and not found.is_direct):
                 continue
-            if earlier is not None:  # the step's code reaches it by another path
-                earlier.is_direct, earlier.is_used, found = found.is_direct, True, earlier
+            is_new = earlier is None or (earlier.parts is None and not _is_compared(earlier))
+            if earlier is not None:  # the step reaches it by another path
+                earlier.is_direct |= found.is_direct
+                earlier.is_used |= found.is_used
+                earlier.unnamed, found = found.unnamed, earlier
             seen[id(value)] = found
             if is_a(value, ARRAYS) or _is_long(found):
-                if earlier is None and (found.is_direct or is_a(value, ARRAYS)):
+                if is_new and _is_compared(found):
                     yield found
                 continue
             parts = found.parts = parts_of(value)
             found.keys = self._compared_keys(found, parts)
-            direct = self._direct_keys(found, parts)
-            if earlier is None:
+            if is_new:
                 yield found
-            for key, part in parts.items():
-                is_direct = key in direct
-                is_central = is_direct or key in _MODULE_TABLES or _is_component(part)
-                if (found.keys is None or key in found.keys) and (
-                    is_central or depth < _LIBRARY_DEPTH_MAX
-                ):
-                    is_used = is_direct or (found.is_used and _is_part(found, key))
-                    child = Input((*found.path, key), part, is_direct, value, is_used)
-                    pending.append((child, 0 if is_central else depth + 1))
+            pending.extend(self._children(found, parts, depth))
             pending.extend((one, 0) for one in self._code_of(found))
+        self.is_complete = not pending
+
+    def _children(
+        self, found: Input, parts: Mapping[Any, Any], depth: int
+    ) -> Iterator[tuple[Input, int]]:
+        """Yield the parts that are searched, each with its depth below a module or a data set."""
+        direct, counters = self._direct_keys(found, parts), counters_of(_class_of(found.value))
+        for key, part in parts.items():
+            is_direct = key in direct
+            if is_a(part, SCALARS) or not (found.keys is None or key in found.keys):
+                continue
+            unnamed = None if is_direct else _unnamed_place(found, key)
+            is_central = unnamed is None or key in _MODULE_TABLES or _is_component(part)
+            if is_direct or (key not in counters and (is_central or depth < _UNNAMED_DEPTH_MAX)):
+                is_used = is_direct or (found.is_used and _is_part(found, key))
+                child = Input((*found.path, key), part, is_direct, found.value, is_used, unnamed)
+                yield child, 0 if is_central else depth + 1
 
     def _compared_keys(self, found: Input, parts: Mapping[Any, Any]) -> frozenset[Any] | None:
         value, names = found.value, self._names
-        is_state = type(value).__name__ == "TrainerState"
-        if not (is_state or is_a(value, ModuleType | type)):
+        is_of_framework = type(value).__name__ in _NAMED_ONLY or _is_fit_loop(value)
+        if not (is_of_framework or is_a(value, ModuleType | type)):
             return None
         named = {key for key, part in parts.items() if names.reads(key, part)}
         if is_a(value, ModuleType):
             read = names.globals.get(value.__name__, set())
             return frozenset(read | (named if found.is_direct else set()))
-        return frozenset(named - _CLOCKS if is_state else named)
+        if _is_fit_loop(value) and _LOGGED_VALUES & names.attributes:
+            named.add("_logger_connector")
+        return frozenset(named - _CLOCKS if is_of_framework else named)
 
     def _code_of(self, found: Input) -> Iterator[Input]:
         """Add a function's names, or yield the script's classes that define an object's methods."""
@@ -379,9 +435,51 @@ def _is_searched(value: Any) -> bool:  # noqa: ANN401
     if issubclass(kind, ModuleType | type):
         return is_own_module(value.__name__ if issubclass(kind, ModuleType) else value.__module__)
     package = str(kind.__module__).partition(".")[0]
-    is_fit_loop = "lightning" in package and kind.__name__ == "Trainer"
     is_excluded = any(base.__name__ in _UNSEARCHED for base in kind.__mro__)
-    return not (is_fit_loop or is_excluded or package in GREEDW_MODULES)
+    return not (is_excluded or package in GREEDW_MODULES)
+
+
+def _class_of(value: object) -> type:
+    return type(value)
+
+
+def _is_fit_loop(value: object) -> bool:
+    return any(
+        base.__name__ == "Trainer" and "lightning" in str(base.__module__).partition(".")[0]
+        for base in type(value).__mro__
+    )
+
+
+def _relevance(found: Input) -> tuple[bool, bool, bool]:
+    return found.is_direct, found.unnamed is None, found.is_used
+
+
+def _is_compared(data: Input) -> bool:
+    """Return whether an array or a long container is compared."""
+    return data.unnamed is None or is_a(data.value, ARRAYS)
+
+
+def _unnamed_place(owner: Input, key: object) -> Place | None:
+    """Return the unnamed variable that holds a part which is not direct."""
+    if owner.unnamed is not None:
+        return owner.unnamed
+    value = owner.value
+    if owner.path[-1] in _MODULE_TABLES:  # a module runs its hooks itself
+        is_own = _is_passive(_class_of(owner.holder)) and not owner.path[-1].endswith("_hooks")
+    elif is_a(value, dict):
+        is_own = owner.is_direct
+    else:
+        is_own = _is_passive(_class_of(value)) and key not in _MODULE_TABLES and key != "training"
+        is_own |= is_private_to_trainer(_class_of(value), key)
+    return Place(value, key) if is_own else None
+
+
+@lru_cache(1024)
+def _is_passive(kind: type) -> bool:
+    """Return whether only the script's own methods read the attributes of a class's objects."""
+    return all(
+        base.__name__ in _PASSIVE_CLASSES or is_own_module(base.__module__) for base in kind.__mro__
+    )
 
 
 def _is_long(found: Input) -> bool:

@@ -1,24 +1,21 @@
 """A seeded step on two samples, whose result shows whether the script has changed its training."""
 
 import math
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.contents import ARRAYS, SCALARS, digest_of, is_a
+from greedw_p2p.adapters.noise import NOISE_FACTOR, NOISE_SAMPLES, ROUNDING, spread_of
+from greedw_p2p.adapters.placeholders import Place, hidden
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.step_inputs import InputChange, StepInputs
 from greedw_p2p.description.program_settings import Precision
+from greedw_p2p.program_errors import is_out_of_memory
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
-from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, projection, torch
+from greedw_p2p.pytorch.tensors import flatten_arguments, projection, torch
 
 _SAMPLES_READ: Final = 16
-_TOLERANCE: Final = 1e-4
-NOISE_FACTOR: Final = 3
-"""A difference counts only above this multiple of the measured noise."""
-
-NOISE_SAMPLES: Final = 8
-"""Repetitions that measure the noise of a GPU, whose kernels may add in any order."""
 
 
 class StepOutcome(NamedTuple):
@@ -31,6 +28,12 @@ class StepOutcome(NamedTuple):
     loss: float
     gradient: float
     written: float
+    error: str = ""
+    used: Sequence[Place] = ()
+    """The hidden variables that the step has needed."""
+
+
+_COMPARED: Final = ("samples", "loss", "gradient", "written")
 
 
 def probe_step(
@@ -39,20 +42,25 @@ def probe_step(
     observe: Callable[[], None] = lambda: None,
     *,
     is_scaled: bool = False,
+    hides: Sequence[Place] = (),
 ) -> StepOutcome:
     """Compute a probe after ``step`` steps. ``observe`` is called before its effects are undone."""
     samples = loss = gradient = written = math.nan
-    step = min(step, recipe.settings.steps - 1)
+    step, error, used = min(step, recipe.settings.steps - 1), "", list[Place]()
     # If the script's next step fails too, it does so after the script has saved this one.
     with recipe.dry_run(), uncompiled(), torch.inference_mode(False), torch.enable_grad():  # noqa: FBT003
-        with suppress(Exception):
-            samples = _samples_digest(recipe)
-        with suppress(Exception):
-            value = recipe.small_loss(step, is_mean=is_scaled)
+        try:
+            with hidden(hides, used):
+                samples = _samples_digest(recipe)
+                value = recipe.small_loss(step, is_mean=is_scaled)
             loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
-            gradient = _gradient_norm(recipe, recipe.scaled(value) if is_scaled else value)
+            gradient = recipe.gradient_norm(recipe.scaled(value) if is_scaled else value)
+        except Exception as raised:  # noqa: BLE001 - the script's code decides what is raised
+            # A device that lacks the memory for a backward pass may still follow a job.
+            if math.isnan(loss) or not is_out_of_memory(raised):
+                error = f"{type(raised).__name__}: {raised}".partition("\n")[0]
         observe()
-    return StepOutcome(samples, loss, gradient, written)
+    return StepOutcome(samples, loss, gradient, written, error, used)
 
 
 def calibrate_loss_scale(recipe: Recipe, step: int) -> None:
@@ -66,57 +74,56 @@ class StepProbe:
 
     def __init__(self, recipe: Recipe, step: int) -> None:
         self._recipe, self._step = recipe, step
-        self._recorded = StepOutcome(*[math.nan] * len(StepOutcome._fields))
-        self._unsteady: set[int] = set()
-        self._spreads: Final = [0.0] * len(self._recorded)
+        self.recorded = StepOutcome(math.nan, math.nan, math.nan, math.nan)
+        self._unsteady: set[str] = set()
+        self._spreads: Final = dict.fromkeys(_COMPARED, 0.0)
         """The largest relative spread of each field so far. Rare roundings may not recur."""
 
     def calibrate(self, inputs: StepInputs) -> list[InputChange]:
         """Record the first probe, and return the inputs that it changes."""
         changes: list[InputChange] = []
-        self._recorded = probe_step(
+        self.recorded = probe_step(
             self._recipe, self._step, lambda: changes.extend(inputs.changes())
         )
-        self._unsteady = self._differences()  # such as samples from a generator without a seed
+        # Such as samples from a generator without a seed.
+        self._unsteady = self._differences(self.compute())
         return changes
 
     def record(self, step: int) -> None:
         """Record a probe at the current weights."""
-        self._step, self._recorded = step, probe_step(self._recipe, step)
+        self._step, self.recorded = step, probe_step(self._recipe, step)
 
-    def differs(self) -> bool:
-        """Return whether a probe gives another result now."""
-        return bool(self._differences())
+    def compute(
+        self, observe: Callable[[], None] = lambda: None, hides: Sequence[Place] = ()
+    ) -> StepOutcome:
+        """Compute a probe at the recorded step."""
+        return probe_step(self._recipe, self._step, observe, hides=hides)
 
-    def _differences(self) -> set[int]:
+    def differs(self, probe: StepOutcome) -> bool:
+        """Return whether a probe has failed, or has another result than the recorded one."""
+        return bool(probe.error or self._differences(probe))
+
+    def _differences(self, probe: StepOutcome) -> set[str]:
         """Return the steady fields that differ by more than the spread of repeated probes."""
-        fields = set(range(len(self._recorded))) - self._unsteady
-        probes: list[StepOutcome] = []
-        while fields and len(probes) < (1 if self._recipe.device.type == "cpu" else NOISE_SAMPLES):
-            probes.append(probe_step(self._recipe, self._step))
-            fields = {n for n in fields if self._is_different(n, [probe[n] for probe in probes])}
+        fields, probes = set(_COMPARED) - self._unsteady, [probe]
+        repetitions = 1 if self._recipe.device.type == "cpu" else NOISE_SAMPLES
+        while (fields := {name for name in fields if self._is_different(name, probes)}) and len(
+            probes
+        ) < repetitions:
+            probes.append(self.compute())
         return fields
 
-    def _is_different(self, field: int, values: list[float]) -> bool:
-        name, found, recorded = StepOutcome._fields[field], values[-1], self._recorded[field]
+    def _is_different(self, name: str, probes: list[StepOutcome]) -> bool:
+        values: list[float] = [getattr(probe, name) for probe in probes]
+        found, recorded = values[-1], getattr(self.recorded, name)
         if math.isnan(found + recorded):  # a backward pass may lack memory only at times
             return name == "loss" and math.isnan(found) != math.isnan(recorded)
         if name == "samples":
-            return found != recorded
+            return bool(found != recorded)
         if self._recipe.device.type != "cpu":
-            self._spreads[field] = max(self._spreads[field], spread_of(values))
-        tolerance = _TOLERANCE + NOISE_FACTOR * self._spreads[field]
+            self._spreads[name] = max(self._spreads[name], spread_of(values))
+        tolerance = ROUNDING + NOISE_FACTOR * self._spreads[name]
         return not math.isclose(found, recorded, rel_tol=tolerance)
-
-
-def spread_of(values: list[float]) -> float:
-    """Return the relative spread of repeated results, at least the rounding of half precision."""
-    if not all(map(math.isfinite, values)) or not (size := max(map(abs, values))):
-        return 0.0
-    # Short mantissas, such as that of 1.0, are exact constants.
-    bits = math.frexp(size)[0].as_integer_ratio()[0].bit_length()
-    rounding = 2.0**-8 if 2 < bits <= 8 else 2.0**-11 if 8 < bits <= 11 else 0.0
-    return max((max(values) - min(values)) / size, rounding)
 
 
 def _samples_digest(recipe: Recipe) -> float:
@@ -129,28 +136,3 @@ def _samples_digest(recipe: Recipe) -> float:
         with suppress(Exception):  # a damaged sample fails the step that reaches it
             leaves += flatten_arguments(recipe.collate([data[number]]))
     return float(digest_of([leaf for leaf in leaves if is_a(leaf, (*ARRAYS, *SCALARS))]) >> 12)
-
-
-def _gradient_norm(recipe: Recipe, loss: Tensor) -> float:
-    """Return the norm of a loss's gradient. Each part is freed at once, to save device memory."""
-    norms: list[Tensor] = []
-
-    def measure(parameter: Tensor) -> None:
-        gradient, parameter.grad = parameter.grad, None
-        values = gradient.coalesce().values() if gradient.is_sparse else gradient
-        norms.append(
-            torch.linalg.vector_norm(
-                values, dtype=torch.float32 if values.element_size() < 8 else None
-            )
-        )
-
-    with ExitStack() as stack:
-        for parameter in recipe.module.parameters():
-            if parameter.requires_grad:
-                stack.callback(setattr, parameter, "grad", parameter.grad)
-                parameter.grad = None
-        for parameter in recipe.trained:
-            if parameter.requires_grad:
-                stack.enter_context(parameter.register_post_accumulate_grad_hook(measure))
-        loss.backward()
-    return math.hypot(*map(float, norms))

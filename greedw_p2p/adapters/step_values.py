@@ -23,6 +23,12 @@ from greedw_p2p.reduction.parts import STEP_VALUES_MAX
 GRADIENT_NORM: Final = "gradient norm"
 """The name of a step's gradient norm before clipping, among the values that the job returns."""
 
+OUTCOME: Final = "outcome"
+"""The name that gives a row room for the check by outcome (``outcome_check.py``)."""
+
+OUTCOME_FIELDS: Final = ("checked loss", "checked norm", "checked tolerance")
+"""The names of that check's means over the members. In a row, their weight follows them."""
+
 _HAS_ROW: Final = "has row"
 _UNEXPECTED: Final = "unexpected"
 """The column that marks a value which no call before the submission has recorded."""
@@ -147,7 +153,7 @@ def numbers_of(value: Value) -> Any:  # noqa: ANN401
 
 def is_within_limit(columns: Sequence[ValueColumn], accumulate: int) -> bool:
     """Return whether a row has room for these columns."""
-    return RowLayout(names_of(columns), accumulate).width <= STEP_VALUES_MAX
+    return RowLayout((*names_of(columns), OUTCOME), accumulate).width <= STEP_VALUES_MAX
 
 
 def names_of(columns: Sequence[ValueColumn]) -> tuple[str, ...]:
@@ -159,7 +165,9 @@ class RowLayout:
     """Encodes and decodes the rows of one job."""
 
     def __init__(self, names: Sequence[str], accumulate: int) -> None:
-        columns = [ValueColumn.parse(name) for name in names if name != GRADIENT_NORM]
+        columns = [
+            ValueColumn.parse(name) for name in names if name not in {GRADIENT_NORM, OUTCOME}
+        ]
         self._columns: dict[str, tuple[ValueColumn, int]] = {}
         self._batch_width = 0
         for column in columns:
@@ -167,7 +175,8 @@ class RowLayout:
             self._batch_width += column.size + 1
         self._accumulate = accumulate
         self._unexpected: Final = _HEADER + accumulate * self._batch_width
-        self.width: Final = self._unexpected + 1
+        self._outcome: Final = self._unexpected + 1
+        self.width: Final = self._outcome + (len(OUTCOME_FIELDS) + 1) * (OUTCOME in names)
 
     @property
     def obstacle(self) -> str:
@@ -177,13 +186,20 @@ class RowLayout:
                 return f"the script uses {subject_of(column.key)}, which needs a whole batch"
         return ""
 
-    def encode(self, parts: Sequence[PartValues], previous_norm: Tensor | None) -> bytes:
+    def encode(
+        self,
+        parts: Sequence[PartValues],
+        previous_norm: Tensor | None,
+        outcome: Sequence[float] = (),
+    ) -> bytes:
         """Return the row of some parts of a step, which takes one copy from each device."""
         known = [v for p in parts for key, v in p.values.items() if key in self._columns]
         weights = [weight for part in parts for weight in (part.tokens, part.loss_weight)]
         on_host, row = _copy_to_host([*known, *weights, previous_norm]), np.zeros(self.width)
         if previous_norm is not None:
             row[_PREVIOUS_NORM:_OWN_NORM] = on_host(previous_norm)[0], 1
+        if outcome:
+            row[self._outcome :] = *outcome, 1
         for part in parts:
             row[_SAMPLES] += part.samples
             for key, value in part.values.items():
@@ -220,6 +236,9 @@ class RowLayout:
         values[_HAS_ROW] = 1
         if (norm := _mean_at(packed, _OWN_NORM)) is not None:
             values[GRADIENT_NORM] = norm
+        if (outcome := row[self._outcome :]) and outcome[-1]:
+            means = (total / outcome[-1] for total in outcome[:-1])
+            values.update(zip(OUTCOME_FIELDS, means, strict=True))
         for batch in range(self._accumulate):
             if row[self._unexpected]:
                 values[_lost_name(batch, _UNEXPECTED)] = 1

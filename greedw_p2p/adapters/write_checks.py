@@ -1,16 +1,21 @@
 """Refuses a script whose step writes something that the job cannot reproduce."""
 
 import dis
+from contextlib import suppress
 from types import CellType, FunctionType, ModuleType
 from typing import Final
 
-from greedw_p2p.adapters.contents import CONTAINERS, MISSING, digest_of, is_a
+from greedw_p2p.adapters.contents import CONTAINERS, digest_of, is_a
+from greedw_p2p.adapters.noise import is_repeated
 from greedw_p2p.adapters.own_code import own_code
+from greedw_p2p.adapters.placeholders import Place, hidden
 from greedw_p2p.adapters.recipe import NORMALIZATION_BUFFERS, Recipe
 from greedw_p2p.adapters.step_inputs import MODEL_ROOT, InputChange, name_of, resolve
 from greedw_p2p.adapters.step_writes import current_of
-from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.program_errors import ProgramError, format_names
+from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.model.replicated_slots import is_normalization
+from greedw_p2p.pytorch.tensors import flatten_arguments
 
 _ATTRIBUTE_READS: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
 _VARIABLE_READS: Final = frozenset({"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"})
@@ -19,8 +24,67 @@ _VARIABLE_READS: Final = frozenset({"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"})
 def check_step_writes(recipe: Recipe) -> None:
     """Raise ProgramError if the script would miss an effect of its steps."""
     _check_variables(recipe)
+    _check_repetition(recipe)
     if recipe.settings.accumulate > 1:
         _check_accumulated_tensors(recipe)
+
+
+def _check_repetition(recipe: Recipe) -> None:
+    """Refuse a loss that depends on its earlier calls, other than through replicated tensors."""
+    if not (variables := recipe.writes.unreplicated):
+        return
+
+    def loss() -> float:
+        with recipe.writes.undoing(only_tensors=True):
+            return float(recipe.small_loss(0, is_mean=True).detach())
+
+    def first_loss() -> float:
+        with recipe.dry_run():
+            return loss()
+
+    with uncompiled():
+        with recipe.dry_run():
+            loss()
+            second = loss()
+        if is_repeated(recipe.device, first_loss, second):
+            return
+    names = [one.name for one in variables if one.is_direct] or [one.name for one in variables]
+    raise ProgramError(
+        f"the loss changes {format_names(names)}, and then gives another result for the same "
+        "samples, but each machine would have its own copy of such a variable",
+        hint="keep such state in a buffer of the model: register_buffer(). Or run this script "
+        "with python",
+    )
+
+
+def carried_variable(recipe: Recipe) -> str:
+    """Return the name of a variable that each step changes and uses, or else "".
+
+    Its effect may begin late, as that of a memory bank which must fill up first.
+    """
+    if not (own := [one for one in recipe.writes.unreplicated if one.is_direct]):
+        return ""
+
+    def after_step(first: int) -> list[tuple[int, list[object]]]:
+        recipe.small_loss(0, first=first)
+        leaves = ([*flatten_arguments(one.value())] for one in own)
+        return [
+            (digest_of(values), [getattr(one, "shape", one) for one in values]) for values in leaves
+        ]
+
+    used: list[Place] = []
+    with recipe.dry_run(), uncompiled(), suppress(Exception):
+        states = zip(own, after_step(0), after_step(0), after_step(1), strict=True)
+        # A cache changes only with the shapes of a batch.
+        own = [
+            change
+            for change, first, again, other in states
+            if first[0] != again[0] or (again[0] != other[0] and again[1] == other[1])
+        ]
+        with hidden([one.place for one in own], used):
+            recipe.small_loss(0)
+    identities = {place.identity for place in used}
+    return next((one.name for one in own if one.place.identity in identities), "")
 
 
 def _check_accumulated_tensors(recipe: Recipe) -> None:
@@ -61,12 +125,10 @@ def _check_variables(recipe: Recipe) -> None:
     Tensors of a fixed shape return with the weights, and ``StepValues`` repeats what it records.
     """
     writes = recipe.writes
-    returned = {(id(one.holder), one.path[-1]) for one in writes.tensors}
-    returned |= {(holder, MISSING) for holder, _ in returned}
     written = [
         change
-        for change in writes.variables
-        if (id(change.input.value), change.key) not in returned and change.key != "training"
+        for change in writes.unreplicated
+        if change.key != "training"
         if not (
             recipe.repeats_lists
             and change.path[:-1] == (MODEL_ROOT,)

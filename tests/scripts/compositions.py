@@ -23,6 +23,10 @@ CHANGES = [
 """Features after which a further job takes over."""
 
 
+TIMED = ["ignored-label", "library-limit", "data-limit", "computed-name"]
+"""Changes ``NAME:FIRST:START:END``, which have an effect only between the last two steps."""
+
+
 def seeds(default):
     return range(*map(int, os.environ.get("GREEDW_SCRIPT_SEEDS", default).split(":")))
 
@@ -30,5 +34,8 @@ def seeds(default):
 def composition(seed):
     rng = random.Random(seed)  # noqa: S311
     features = [*rng.sample(DISTRIBUTED, 2), *rng.sample(CHANGES, 3)]
+    first = rng.randrange(1, 10)
+    start = first + rng.randrange(4)
+    features.append(f"{rng.choice(TIMED)}:{first}:{start}:{start + rng.choice([1, 2, 99])}")
     is_refused = {"accumulation", "average-in-step"} <= set(features)
     return features[1:] if is_refused else features

@@ -1,6 +1,7 @@
 """Fixtures that run the sample scripts with python and with greedw run."""
 
 import json
+import multiprocessing
 import random
 import re
 import shutil
@@ -49,6 +50,16 @@ def pair(_fork):
         cluster.start()
         cluster.form()
         yield cluster
+
+
+@pytest.fixture(scope="module")
+def call():
+    """Yield a function that calls another in a new process, whose state allows a fork."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(Path(__file__).parents[2])
+        pool = multiprocessing.get_context("spawn").Pool(1)
+    with pool:
+        yield lambda function, *args, **kwargs: pool.apply_async(function, args, kwargs).get(WAIT_S)
 
 
 @dataclass

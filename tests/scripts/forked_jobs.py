@@ -13,27 +13,39 @@ import runpy
 import sys
 import traceback
 import warnings
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import torch
 
 from greedw_p2p.adapters import job_follower, running
+from greedw_p2p.adapters.gradient_access import refusing_gradients
+from greedw_p2p.adapters.outcome_check import compute_outcome, is_checked
 from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipe import named_tensors, step_schedulers
+from greedw_p2p.adapters.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.remote_training import RemoteTraining
 from greedw_p2p.adapters.script_changes import ScriptChanges
 from greedw_p2p.adapters.session import ScriptSession
+from greedw_p2p.adapters.step_values import OUTCOME_FIELDS
 from greedw_p2p.adapters.weight_averages import AverageUpdates
 from greedw_p2p.adapters.write_checks import check_step_writes
+from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import ProgramError
 
 COMPOSED = Path(__file__).with_name("samples") / "composed.py"
 
 
 def train(recipe):
-    """Return the loss of each step, and the state after each kept one."""
-    settings, losses, states = recipe.settings, {}, {}
+    """Return each step's loss or fault, the kept states, and the checked outcomes."""
+    settings, losses, states, outcomes = recipe.settings, {}, {}, {}
+    own_loss, os.environ["GREEDW_MEMBER"] = recipe.loss, "1"
+
+    def loss(*arguments):
+        with refusing_gradients():
+            return own_loss(*arguments)
+
     recipe.optimizer._optimizer_step_post_hooks.clear()
     batches = StepBatches(recipe, recipe.orders.batches)
     averages = [
@@ -44,7 +56,17 @@ def train(recipe):
     ]
     for step in range(settings.first_step + 1, settings.steps + 1):
         recipe.zero_grad()
-        losses[step] = compute_gradient(recipe, step - 1, batches.of(step - 1))
+        if is_checked(settings, step - 1):
+            outcomes[step] = dict(
+                zip(OUTCOME_FIELDS, compute_outcome(recipe, step - 1), strict=True)
+            )
+        try:
+            losses[step] = compute_gradient(
+                replace(recipe, loss=loss), step - 1, batches.of(step - 1)
+            )
+        except ProgramError as error:
+            losses[step] = str(error)
+            break
         for average in averages:
             average.apply_pending()
         recipe.optimizer.step()
@@ -56,7 +78,7 @@ def train(recipe):
             tensors |= dict(recipe.module.named_buffers())
             parts = tensors, recipe.optimizer.state_dict(), [a.state_dict() for a in averages]
             states[step] = copy.deepcopy(parts)
-    return losses, states
+    return losses, states, outcomes
 
 
 def in_fork(function):
@@ -84,14 +106,16 @@ class ForkedJob:
 
     def __init__(self, recipe):
         self.settings, self.steps_read = recipe.settings, set()
-        self.losses, self.states = in_fork(partial(train, recipe))
+        self.losses, self.states, self.outcomes = in_fork(partial(train, recipe))
 
     def loss_of(self, step):
+        if isinstance(self.losses[step], str):
+            raise GreedwError(self.losses[step])
         self.steps_read.add(step)
         return self.losses[step]
 
-    def values_of(self, _step):
-        return {}
+    def values_of(self, step):
+        return self.outcomes.get(step, {})
 
     def restart_path(self, _step):
         return ""
@@ -129,6 +153,7 @@ class ForkedRun:
         return RemoteTraining(recipe, self, self.submit(recipe, b""), changes)
 
     def submit(self, recipe, _changes):
+        RecipeSummary.of(recipe)
         self.jobs.append(ForkedJob(recipe))
         return self.jobs[-1]
 
@@ -162,24 +187,30 @@ def run_script(arguments, *, has_jobs, script=COMPOSED):
     return printed, [job.steps_read for job in run.jobs]
 
 
-def run_in_fork(package, arguments, **options):
-    """Return the result of ``run_script``. The package is imported once, before the fork."""
+def _preload(package):
     warnings.simplefilter("ignore")
     for name in ("torch._dynamo", package):
         importlib.import_module(name)
     gc.freeze()  # the guards then search only the script's objects
+
+
+def run_in_fork(package, arguments, **options):
+    """Return the result of ``run_script``. The package is imported once, before the fork."""
+    _preload(package)
     return in_fork(partial(run_script, arguments, **options))
 
 
-def output_in_fork(script):
-    """Return a script's output, or the text of its refusal."""
+def printed_in_fork(package, script, *, has_jobs):
+    """Return a script's output or the text of its refusal, and the result of ``run_script``."""
 
-    def output():
+    def run():
+        os.chdir(script.parent)
         with contextlib.redirect_stdout(io.StringIO()) as printed:
             try:
-                run_script([], has_jobs=True, script=script)
+                result = run_script([], has_jobs=has_jobs, script=script)
             except ProgramError as error:
-                return str(error)
-        return printed.getvalue()
+                return str(error), [], []
+        return printed.getvalue(), *result
 
-    return in_fork(output)
+    _preload(package)
+    return in_fork(run)

@@ -4,18 +4,16 @@ Forks stand in for the cluster; each framework's own test module has cases on re
 ``GREEDW_SCRIPT_SEEDS=0:50`` tries more combinations.
 """
 
-import multiprocessing
 from importlib.util import find_spec
-from pathlib import Path
 
 import pytest
 
-from tests.scripts.compositions import CHANGES, composition, seeds
-from tests.scripts.conftest import WAIT_S, assert_same_files
+from tests.scripts.compositions import CHANGES, TIMED, composition, seeds
+from tests.scripts.conftest import assert_same_files
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from tests.scripts.forked_jobs import output_in_fork, run_in_fork  # noqa: E402
+from tests.scripts.forked_jobs import printed_in_fork, run_in_fork  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -24,16 +22,6 @@ PACKAGES = {
     "lightning": "lightning.pytorch",
     "trainer": "transformers.trainer",
 }
-
-
-@pytest.fixture(scope="module")
-def call():
-    """Yield a function that calls another in a new process, whose state allows a fork."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(Path(__file__).parents[2])
-        pool = multiprocessing.get_context("spawn").Pool(1)
-    with pool:
-        yield lambda function, *args, **kwargs: pool.apply_async(function, args, kwargs).get(WAIT_S)
 
 
 @pytest.fixture(params=PACKAGES)
@@ -79,6 +67,14 @@ def test_further_job_takes_over_after_a_change(compare, feature):
     assert "which the members do not repeat" in warnings[0]
     # One call does not show the interval of an average.
     assert (len(jobs), max(jobs[-1])) == (2 + (feature == "late-average"), 24)
+
+
+@pytest.mark.boundary
+@pytest.mark.parametrize("name", TIMED)
+def test_change_that_starts_idle_and_is_undone_before_a_kept_step_counts(compare, name):
+    warnings, jobs = compare("loop", f"{name}:7:10:11")
+    assert "after step 7 the script has changed" in warnings[0]
+    assert max(jobs[-1]) == 24
 
 
 def test_script_with_a_hook_on_its_optimizer_computes_all_steps_itself(compare):
@@ -138,7 +134,7 @@ def test_effect_of_a_step_returns_or_is_refused(call, tmp_path, statement, accum
     script = tmp_path / "script.py"
     script.write_text(UNRETURNED.format(statement=statement, accumulate=accumulate))
 
-    assert message in call(output_in_fork, script)
+    assert message in call(printed_in_fork, PACKAGES["loop"], script, has_jobs=True)[0]
 
 
 @pytest.mark.parametrize("seed", seeds("0:3"))

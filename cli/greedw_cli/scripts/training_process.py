@@ -111,7 +111,9 @@ class TrainingProcess:
             names = ", ".join(sorted(variables))
             print_stderr(f"note: the members also get variables that the command has set: {names}")
         has_trained = recipe.settings.first_step or self.has_begun
-        return call.submit(recipe, changes.encode(recipe) if has_trained else b"")
+        # A member may have drawn other random numbers before its lazy modules draw theirs.
+        needs_state = has_trained or recipe.first_call.has_lazy_parameters
+        return call.submit(recipe, changes.encode(recipe) if needs_state else b"")
 
     def _start_later_training(
         self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges

@@ -158,6 +158,26 @@ class FixedDraws:
             engine.run_backward(*arguments, allow_unreachable=True, accumulate_grad=True)
 
 
+def host_draws() -> AbstractContextManager[object]:
+    """Return a context in which all devices get the random numbers that the CPU would draw."""
+
+    def on_host(value: Any) -> Any:  # noqa: ANN401
+        if isinstance(value, torch.Generator) and value.device.type != "cpu":
+            return None
+        return value.detach().cpu() if isinstance(value, torch.Tensor) else value
+
+    def call(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
+        result = function(*args, **kwargs)
+        if getattr(function, "__name__", "") in _RANDOM_FUNCTIONS and not result.is_cpu:
+            options = {key: on_host(value) for key, value in kwargs.items()}
+            options |= {"device": "cpu"} if "device" in options else {}
+            result.detach().copy_(function(*map(on_host, args), **options))
+        return result
+
+    context: AbstractContextManager[object] = intercepting(call)
+    return context
+
+
 def uncompiled() -> AbstractContextManager[object]:
     """Return a context that disables ``torch.compile``, which would recompile per batch size."""
     is_used = "_dynamo" in vars(torch) and hasattr(torch.compiler, "set_stance")

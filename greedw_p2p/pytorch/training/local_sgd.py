@@ -89,15 +89,18 @@ class LocalSgdTorchReplica(LocalSgdReplica):
         return self.trainer.backend.is_device_lost()
 
     def _initialize_model(self) -> None:
+        self.trainer.is_agreed = True
         self.trainer.initialize()
 
     def _step(self, step: LocalStep) -> MetricSums:
         rate = peak_rate(self._spec) * step.rate_factor
         position = StepPosition(step.optimizer_steps, rate, step.job_step)
-        return self.trainer.train(step.inner_round, step.positions, position)
+        metrics = self.trainer.train(step.inner_round, step.positions, position)
+        self.trainer.is_agreed = False
+        return metrics
 
     def _write_parameters(self, vector: Floats) -> None:
-        source = torch.from_numpy(vector)
+        source, self.trainer.is_agreed = torch.from_numpy(vector), True
         self._state.assign(lambda first, part: part.copy_(source[first : first + len(part)]))
 
     def _read_parameters(self, vector: Floats) -> None:

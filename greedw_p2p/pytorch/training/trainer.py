@@ -26,6 +26,19 @@ class RecordingProgram(Protocol):
         """Discard the values of earlier calls of the loss."""
         ...
 
+    @property
+    def first_step(self) -> int:
+        """The number of steps before the initial state."""
+        ...
+
+    def checks_outcome(self, step: int) -> bool:
+        """Return whether the step after this many needs ``add_outcome``."""
+        ...
+
+    def add_outcome(self, step: int) -> None:
+        """Add a loss and a gradient norm of the agreed state after ``step`` steps to the values."""
+        ...
+
     def loss_values(self) -> bytes:
         """Return the values of the calls of the loss since ``begin_values``."""
         ...
@@ -52,6 +65,9 @@ class Trainer:
         self.is_intact = True
         """False once the program has changed the state in an unknown way."""
 
+        self.is_agreed = True
+        """False while the parameters include local steps of this machine."""
+
         self._spec = spec
         self._recording = program if isinstance(program, RecordingProgram) else None
         self._pieces: list[range] = []
@@ -63,6 +79,15 @@ class Trainer:
         self.state.restore_initial()
         self.optimizer.reset()
         self.is_intact = True
+        if self._recording is not None:  # here, the first outcome delays no timed step
+            self._add_outcome(self._recording, self._recording.first_step)
+
+    def _add_outcome(self, program: RecordingProgram, step: int) -> None:
+        if self.is_agreed and program.checks_outcome(step):
+            self.state.guard.check()
+            self.state.buffers.reset()
+            program.add_outcome(step)
+            self.state.guard.accept()  # the program has undone its writes
 
     def begin(self) -> None:
         """Discard the sums, for a new share."""
@@ -170,6 +195,8 @@ class Trainer:
 
         if self._recording is not None:
             self._recording.begin_values()
+            if positions and positions.start == self._spec.batch_range(round_number)[0]:
+                self._add_outcome(self._recording, round_number)
         try:
             losses = self.runner.run(round_number, positions, gradient)
         except ProgramError as error:

@@ -25,14 +25,15 @@ class Points(torch.utils.data.Dataset):
     def __init__(self, first, count):
         points = POINTS[first : first + count]
         self.samples = [{"x": x, "labels": int(x[0] * x[1] > 0)} for x in points]
-        self.shift, self.cache = 0.0, {}
+        self.shift, self.limit, self.cache = 0.0, 99, {}
 
     def __len__(self):
         return len(self.samples)
 
     def __getitem__(self, number):
         self.cache.setdefault(number, True)
-        return self.samples[number] | {"x": self.samples[number]["x"] + self.shift}
+        x = self.samples[number]["x"].clamp(max=self.limit)
+        return self.samples[number] | {"x": x + self.shift}
 
 
 class Network(nn.Module):
@@ -51,8 +52,10 @@ class Network(nn.Module):
         self.criterion, self.is_detached = nn.CrossEntropyLoss(), "flag" in FEATURES
         self.backbone.requires_grad_(not FEATURES & {"unfreezing", "new-group"})
         self.register_buffer("temperature", torch.ones(()))
+        self.limit, self.limit_1 = nn.Hardtanh(-99, 99), 99
 
     def forward(self, x, labels):
+        x = self.limit(x).clamp(max=getattr(self, f"limit_{x.ndim - 1}"))
         features = self.norm(self.backbone(x).tanh())
         logits = self.head(features.detach() if self.is_detached else features) / self.temperature
         loss = self.criterion(logits, labels) + penalty * logits.square().mean()
@@ -141,6 +144,8 @@ class Training:
             self.log.append(self.optimizer.state[self.network.head.bias]["exp_avg"][0].item())
         if "moments-replaced" in FEATURES and step == 4:
             self.optimizer.state = collections.defaultdict(dict)
+        for feature in sorted(one for one in FEATURES if ":" in one):
+            change_in_time(self, step, *feature.split(":"))
         if "average" in FEATURES or ("late-average" in FEATURES and step > 4 and step % 2):
             self.average.update_parameters(self.network)
         return "stop" in FEATURES and step == 11
@@ -185,6 +190,24 @@ CHANGES = {
     "one-label": lambda one: one.data.samples[37].update(labels=1 - one.data[37]["labels"]),
     "sampler": lambda one: one.sampler.weights[:24].fill_(5),
 }
+
+
+TIMED = {
+    "ignored-label": (lambda one: (one.network.criterion, "ignore_index"), -100, -1, 0),
+    "library-limit": (lambda one: (one.network.limit, "max_val"), 99, 90, 0.1),
+    "data-limit": (lambda one: (one.data, "limit"), 99, 90, 0.1),
+    "computed-name": (lambda one: (one.network, "limit_1"), 99, 90, 0.1),
+}
+"""Attributes with their initial value, one without an effect, and one with an effect."""
+
+
+def change_in_time(training, step, name, *steps):
+    """Change an attribute without an effect, then with one, and then undo the change."""
+    locate, initial, idle, effective = TIMED[name]
+    first, start, end = map(int, steps)
+    if first <= step <= end:
+        value = idle - step if step < start else effective if step < end else initial
+        setattr(*locate(training), value)
 
 
 def plain_loop(training):
