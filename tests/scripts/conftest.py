@@ -113,6 +113,12 @@ def assert_same_files(found, expected, tolerance=1e-5):
             torch.testing.assert_close(*tensors, atol=tolerance, rtol=0, msg=f"{name}: {{}}".format)
 
 
+def assert_stays_on_cluster(done):
+    """Check that a run has succeeded, and that its job has computed all steps."""
+    assert done.code == 0, done
+    assert "continues on this machine" not in done.err, done
+
+
 def assert_further_job_takes_over(run_command, cluster, framework, *features):
     """Compare a training that changes once with python. Each fold needs two jobs."""
     errors = compare_composed(run_command, cluster, framework, *features)

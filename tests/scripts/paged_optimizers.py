@@ -1,6 +1,6 @@
 """The paged optimizers of bitsandbytes on the test device, compared with python.
 
-It is no dependency of the tests: ``pip install bitsandbytes``, and run ``make paged``.
+Run ``make paged``.
 """
 
 import shutil

@@ -13,6 +13,7 @@ from tests.scripts.conftest import (
     assert_further_job_takes_over,
     assert_same_output,
     assert_same_values,
+    assert_stays_on_cluster,
     compare_composed,
 )
 
@@ -35,7 +36,7 @@ def test_fit_validates_logs_saves_and_resumes_as_it_does_alone(greedw, pair):
     command = "run", "--state-dir", pair.first.state_dir, "--together", "lightning_mlp.py"
     done = greedw(*command, "out", limit_s=WAIT_S)
 
-    assert done.code == 0, done
+    assert_stays_on_cluster(done)
     assert_same_output(done.out, reference.output())
     assert_same_values("out", "alone")
     assert "cannot return" not in done.err
@@ -51,7 +52,7 @@ def test_fit_validates_logs_saves_and_resumes_as_it_does_alone(greedw, pair):
     options = "--resume", "--class-weights"
     reference = Reference.start("lightning_mlp.py", "resumed-alone", *options)
     resumed = greedw(*command, "resumed", *options, limit_s=WAIT_S)
-    assert resumed.code == 0, resumed
+    assert_stays_on_cluster(resumed)
     assert "stay whole" not in resumed.err
     assert_same_output(resumed.out, reference.output())
     assert_same_values("resumed", "resumed-alone")

@@ -14,6 +14,7 @@ from tests.scripts.conftest import (
     assert_further_job_takes_over,
     assert_same_output,
     assert_same_values,
+    assert_stays_on_cluster,
     compare_composed,
 )
 
@@ -38,7 +39,7 @@ def test_trainer_logs_saves_stops_early_and_resumes_as_it_does_alone(greedw, pai
     command = "run", "--state-dir", pair.first.state_dir, "--together", "trainer_lm.py"
     done = greedw(*command, "out", limit_s=WAIT_S)
 
-    assert done.code == 0, done
+    assert_stays_on_cluster(done)
     expected = reference.output()
     assert_same_output(done.out, expected)
     assert_same_values("out", "alone")
@@ -49,7 +50,7 @@ def test_trainer_logs_saves_stops_early_and_resumes_as_it_does_alone(greedw, pai
 
     shutil.copytree("out/checkpoint-8", "resumed/checkpoint-8")
     resumed = greedw(*command, "resumed", "--resume", limit_s=WAIT_S)
-    assert resumed.code == 0, resumed
+    assert_stays_on_cluster(resumed)
     steps = [text[text.index("9 loss") : text.index("16 eval")] for text in (resumed.out, expected)]
     assert resumed.out.startswith("9 loss")
     assert_same_output(*steps)

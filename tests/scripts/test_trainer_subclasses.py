@@ -4,7 +4,13 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.scripts.conftest import WAIT_S, Reference, assert_same_output, assert_same_values
+from tests.scripts.conftest import (
+    WAIT_S,
+    Reference,
+    assert_same_output,
+    assert_same_values,
+    assert_stays_on_cluster,
+)
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
@@ -20,7 +26,7 @@ def compare(greedw, pair, options, *arguments):
     words = *options, "trainer_subclasses.py", "out", *arguments
     done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
 
-    assert done.code == 0, done
+    assert_stays_on_cluster(done)
     assert "cannot return" not in done.err
     assert_same_output(done.out, reference.output())
     assert_same_values("out", "alone")

@@ -1,0 +1,72 @@
+"""The checks that need real members: by outcome, for absent gradients, and of lazy modules."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.scripts.conftest import WAIT_S, Reference, assert_same_output
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project", "fork_scripts")]
+
+SCRIPT = """
+import os, greedw, torch
+from torch import nn
+torch.manual_seed(0)
+X = torch.randn(64, 4)
+data = torch.utils.data.TensorDataset(X, (X[:, 0] > 0).long())
+loader = torch.utils.data.DataLoader(data, 8, shuffle=True, generator=torch.Generator())
+model = nn.Sequential({first}, nn.Tanh(), nn.Linear(6, 2))
+def loss(model, batch):
+    value = nn.functional.cross_entropy(model(batch[0]), batch[1])
+    {statement}
+    return value
+optimizer = torch.optim.SGD(model.parameters(), 0.3)
+for step in greedw.train(model, loader, optimizer, loss, epochs=3, accumulate=2):
+    print(f"{{step.loss:.6f}}")
+"""
+
+
+@pytest.fixture
+def run(greedw, pair):
+    def run_script(options, statement="pass", first="nn.Linear(4, 6)", *, is_exact=True):
+        Path("script.py").write_text(SCRIPT.format(statement=statement, first=first))
+        words = "run", "--state-dir", pair.first.state_dir, *options, "script.py"
+        done = greedw(*words, limit_s=WAIT_S)
+        assert done.code == 0, done
+        if is_exact:
+            assert_same_output(done.out, Reference.start("script.py", "alone").output())
+        return done.err
+
+    return run_script
+
+
+@pytest.mark.boundary(cases=1)
+@pytest.mark.parametrize("options", [["--together"], ["--without", "b"], ["--local-steps", "2"]])
+def test_script_computes_its_own_steps_if_the_members_have_another_gradient(run, options):
+    errors = run(options, "if 'GREEDW_MEMBER' in os.environ: return 2 * value - value.detach()")
+
+    assert "after step 0, because the gradient norm of the same samples is" in errors
+
+
+@pytest.mark.parametrize("options", [["--together"], ["--without", "b"], ["--local-steps", "2"]])
+def test_later_check_compares_the_members_at_a_kept_step(run, options):
+    has_trained = "(model[2].bias - model[2].initial).abs().sum() > 0"
+    statement = f"value = value * (1 + ('GREEDW_MEMBER' in os.environ and {has_trained}))"
+    statement = f"vars(model[2]).setdefault('initial', model[2].bias.detach().clone()); {statement}"
+
+    errors = run(options, statement, is_exact=False)
+
+    assert "since a step between 0 and 4, so the result can differ" in errors
+
+
+def test_script_takes_over_when_its_loss_reads_a_gradient(run):
+    statement = (
+        "if (earlier := model[0].bias.grad) is not None: return value * (1 + earlier.norm())"
+    )
+
+    assert "has used the gradients inside its step" in run(["--together"], statement)
+
+
+def test_members_train_the_parameters_that_lazy_modules_have_drawn(run):
+    assert "warning" not in run(["--together"], first="nn.LazyLinear(6)")
