@@ -11,7 +11,7 @@ from typing import Final
 _SAVED_SETTINGS: Final = ("architectures", "auto_map", "dtype", "transformers_version")
 _GENERATION: Final = ("generation_config", "prepare_inputs_for_generation")
 
-_COUNTERS: Final = {
+_COUNTERS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "transformers": {
         "Trainer": (
             "current_flos", "eval_dataset", "gather_function", "model_preparation_time",
@@ -22,8 +22,9 @@ _COUNTERS: Final = {
         "PreTrainedConfig": _SAVED_SETTINGS,
         "PretrainedConfig": _SAVED_SETTINGS,
         "PreTrainedModel": ("_cache", "_compiled_call", "_last_compile_config", *_GENERATION),
-        "PreTrainedTokenizerBase": ("deprecation_warnings", "init_kwargs"),
+        "PreTrainedTokenizerBase": ("cache", "deprecation_warnings", "init_kwargs"),
     },
+    "pandas": {"*": ("_cache", "_item_cache")},
     "peft": {"*": _GENERATION},
     "sentence_transformers": {
         "*": (

@@ -12,9 +12,10 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from functools import partial
-from types import FrameType
-from typing import Any, Final
+from types import CodeType, FrameType
+from typing import Any, Final, NamedTuple
 
+from greedw_p2p.adapters.contents import is_a
 from greedw_p2p.adapters.own_code import is_own_module
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.tensors import Tensor, torch
@@ -49,22 +50,39 @@ class Accessor(Enum):
     """The script calls a library's ``zero_grad``."""
 
 
+class _Function(NamedTuple):
+    """The properties of a function on the stack."""
+
+    is_unrelated: bool
+    is_boundary: bool
+    """Whether it is greedw's or an optimizer's step, so that its callers do not matter."""
+
+    is_of_optimizer: bool
+    is_of_framework: bool
+    is_of_script: bool
+    """Whether it belongs to the script, or to a library that is no framework."""
+
+    is_reset: bool
+
+
+_FUNCTIONS: Final[dict[CodeType, _Function | None]] = {}
+"""None stands for the functions that watch the access. Each step makes thousands of accesses."""
+
+
 def current_accessor() -> Accessor:
     """Return the accessor for the calling listener."""
     is_reset = is_export = False
-    for frame in _callers():
-        module, code = str(frame.f_globals.get("__name__")), frame.f_code
-        package = module.partition(".")[0]
-        is_unrelated = module.startswith(_UNRELATED_READERS) and not module.endswith(".eval_frame")
-        if is_unrelated or code.co_qualname == "Module._apply":
+    callers = _callers()
+    for code, function in callers:
+        if function.is_unrelated:
             return Accessor.FRAMEWORK
-        is_of_optimizer = isinstance(frame.f_locals.get("self"), torch.optim.Optimizer)
-        if package in GREEDW_MODULES or (is_of_optimizer and code.co_name == "step"):
+        if function.is_boundary:
             break
-        is_export |= is_of_optimizer and code.co_name == "state_dict"
-        is_reset |= code.co_name == "zero_grad" and (is_of_optimizer or not is_own_module(module))
-        if not is_of_optimizer and (package not in _FRAMEWORKS or is_own_module(module)):
-            if _is_in_step(frame):  # a helper of the optimizer
+        is_export |= function.is_of_optimizer and code.co_name == "state_dict"
+        is_reset |= function.is_reset
+        if function.is_of_script:
+            outer = next((f for _, f in callers if f.is_boundary or f.is_of_framework), function)
+            if outer.is_boundary and outer.is_of_optimizer:  # a helper of the optimizer
                 break
             return Accessor.SCRIPT_RESET if is_reset else Accessor.SCRIPT
     if is_export:  # a framework that saves a checkpoint needs the values too
@@ -72,24 +90,33 @@ def current_accessor() -> Accessor:
     return Accessor.FRAMEWORK_RESET if is_reset else Accessor.FRAMEWORK
 
 
-def _callers() -> Iterator[FrameType]:
+def _callers() -> Iterator[tuple[CodeType, _Function]]:
     frame = inspect.currentframe()
     while frame is not None:
-        if frame.f_globals.get("__name__") not in _WATCHERS:
-            yield frame
+        if (code := frame.f_code) not in _FUNCTIONS:
+            _FUNCTIONS[code] = _function_of(frame)
+        if (function := _FUNCTIONS[code]) is not None:
+            yield code, function
         frame = frame.f_back
 
 
-def _is_in_step(frame: FrameType | None) -> bool:
-    """Return whether an optimizer's step has called a function, other than through a framework."""
-    while frame is not None:
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if isinstance(frame.f_locals.get("self"), torch.optim.Optimizer):
-            return frame.f_code.co_name == "step"
-        if package in GREEDW_MODULES or package in _FRAMEWORKS - {"torch"}:
-            return False
-        frame = frame.f_back
-    return False
+def _function_of(frame: FrameType) -> _Function | None:
+    module, code = str(frame.f_globals.get("__name__")), frame.f_code
+    if module in _WATCHERS:
+        return None
+    package, is_own = module.partition(".")[0], is_own_module(module)
+    is_of_optimizer = is_a(frame.f_locals.get("self"), torch.optim.Optimizer)
+    # The compiler's eval_frame also wraps an optimizer's methods.
+    is_compiler = module.startswith(_UNRELATED_READERS) and not module.endswith(".eval_frame")
+    is_known = package in _FRAMEWORKS and not is_own
+    return _Function(
+        is_unrelated=is_compiler or code.co_qualname == "Module._apply",
+        is_boundary=package in GREEDW_MODULES or (is_of_optimizer and code.co_name == "step"),
+        is_of_optimizer=is_of_optimizer,
+        is_of_framework=is_known and package not in {"contextlib", "torch"},
+        is_of_script=not (is_known or is_of_optimizer),
+        is_reset=code.co_name == "zero_grad" and (is_of_optimizer or not is_own),
+    )
 
 
 def listen(listener: Listener) -> None:

@@ -171,7 +171,7 @@ class InputGuard:
             return _changed(change.name for change in direct)
         if not (changes or probes):
             return ""
-        self._unused |= {one.identity: (one, c.name) for c in changes for one in c.unnamed}
+        self._unused.update((one.identity, (one, c.name)) for c in changes for one in c.unnamed)
         inputs = {change.path: change.name for change in changes if not change.unnamed}
         remaining: set[Path] = set()
 
@@ -197,7 +197,7 @@ class InputGuard:
         return ""
 
     def are_overwritten(self, tensors: Sequence[Tensor]) -> bool:
-        """Return whether each step replaces these tensors without using them, as weight_norm does."""
+        """Return whether each step replaces these tensors unread, as ``weight_norm`` does."""
         written = {id(current_of(one)): one for one in self._recipe.writes.tensors}
         if not all(id(one) in written for one in tensors):
             return False

@@ -76,7 +76,7 @@ class StepProbe:
         self._recipe, self._step = recipe, step
         self.recorded = StepOutcome(math.nan, math.nan, math.nan, math.nan)
         self._unsteady: set[str] = set()
-        self._spreads: Final = dict.fromkeys(_COMPARED, 0.0)
+        self._spreads: Final[dict[str, float]] = dict.fromkeys(_COMPARED, 0.0)
         """The largest relative spread of each field so far. Rare roundings may not recur."""
 
     def calibrate(self, inputs: StepInputs) -> list[InputChange]:

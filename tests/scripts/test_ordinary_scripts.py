@@ -8,7 +8,7 @@ from tests.scripts.conftest import SAMPLES
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from tests.scripts.forked_jobs import run_in_fork  # noqa: E402
+from tests.scripts.forked_jobs import run_in_fork
 
 pytestmark = [pytest.mark.slow, pytest.mark.boundary, pytest.mark.filterwarnings("ignore")]
 

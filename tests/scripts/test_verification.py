@@ -12,7 +12,7 @@ from tests.scripts.conftest import assert_same_output
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from tests.scripts.forked_jobs import printed_in_fork  # noqa: E402
+from tests.scripts.forked_jobs import printed_in_fork
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -158,6 +158,39 @@ def test_variables_that_the_step_does_not_use_may_change(compare):
             arguments.best.append(number)
     """
     assert compare(source) == ("", ALL_STEPS)
+
+
+@pytest.mark.boundary
+def test_script_may_look_at_the_table_that_its_data_set_reads(compare):
+    source = """
+        import pandas
+        class Rows(torch.utils.data.Dataset):
+            table = pandas.DataFrame({"x": list(X), "y": data.tensors[1].numpy(), "z": 0})
+            def __len__(self):
+                return len(self.table)
+            def __getitem__(self, number):
+                return self.table.x[number], self.table.iloc[number]["y"]
+        loader = torch.utils.data.DataLoader(Rows(), 8)
+        for number in steps():
+            Rows.table.describe(), Rows.table["z"].value_counts(), Rows.table.groupby("y").size()
+    """
+    assert compare(source, "pandas") == ("", ALL_STEPS)
+
+
+@pytest.mark.boundary
+def test_job_takes_the_steps_of_the_scripts_own_optimizer(compare):
+    methods = """
+    def configure_optimizers(self):
+        def update(parameter):
+            if parameter.grad is not None:
+                parameter.data -= 0.01 * parameter.grad.sign()
+        class Sign(torch.optim.Optimizer):
+            def step(self, closure=None):
+                closure and closure()
+                [update(one) for one in self.param_groups[0]["params"]]
+        return Sign(self.parameters(), {})
+    """
+    assert compare(LIGHTNING.format(methods), "lightning.pytorch") == ("", ALL_STEPS)
 
 
 UNVERIFIABLE = {
