@@ -5,8 +5,8 @@ Nothing here runs the script's code.
 
 import dataclasses
 import pickle
-from collections import deque
-from collections.abc import Mapping
+from collections import OrderedDict, deque
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import partial
@@ -74,6 +74,19 @@ def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401
         with suppress(AttributeError, ValueError):  # not assigned yet
             parts[name] = object.__getattribute__(value, name)
     return parts
+
+
+def table_reader(value: object) -> Callable[[Any], Mapping[Any, Any]] | None:
+    """Return a function that gives ``parts_of`` without a copy; None if the value has no table."""
+    kind = type(value)
+    if kind in {dict, OrderedDict, set}:
+        return _items_of
+    is_special = kind in _FIELDS or is_a(value, (*CONTAINERS, type, FunctionType))
+    return None if is_special or _slots_of(kind) else attributes_of
+
+
+def _items_of(value: Any) -> Any:  # noqa: ANN401
+    return dict.fromkeys(value) if type(value) is set else value
 
 
 _FIELDS: Final[dict[type, tuple[str, ...]]] = {

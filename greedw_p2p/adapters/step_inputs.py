@@ -12,7 +12,7 @@ inputs only if the step turns out to use them (``guards.py``).
 
 import sys
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
@@ -32,6 +32,7 @@ from greedw_p2p.adapters.contents import (
     parts_of,
     set_content,
     set_part,
+    table_reader,
     version_of,
 )
 from greedw_p2p.adapters.framework_counters import counters_of, is_private_to_trainer
@@ -116,6 +117,7 @@ class Input:
     keys: frozenset[Any] | None = None
     """The compared parts; None for all."""
 
+    read_table: Callable[[Any], Mapping[Any, Any]] | None = None
     content: Any = None
     digest: int = 0
     version: int = 0
@@ -127,6 +129,15 @@ class Input:
         self.version = version_of(value) if is_a(value, torch.Tensor) else 0
         is_copied = not is_a(value, torch.nn.Parameter) and not self._is_large_array()
         self.content = copy_content(value) if is_copied else None
+
+    def is_untouched(self, parts: Mapping[Any, Any]) -> bool:
+        """Return whether a quick test shows the recorded parts. Each step tests thousands."""
+        if (read := self.read_table) is None:
+            return False
+        now = read(self.value)
+        return len(now) == len(parts) and (
+            not now or (all(map(is_, now.values(), parts.values())) and all(map(is_, now, parts)))
+        )
 
     def has_changed(self, *, is_thorough: bool) -> bool:
         """Return whether data has changed. Unless ``is_thorough``, only a quick test is made."""
@@ -243,7 +254,8 @@ class StepInputs:
         changes: list[InputChange] = []
         for found in self.inputs:
             if found.parts is not None:
-                changes += self._changed_parts(found, found.parts)
+                if not found.is_untouched(found.parts):
+                    changes += self._changed_parts(found, found.parts)
             elif found.has_changed(is_thorough=is_thorough):
                 unnamed = () if found.unnamed is None else (found.unnamed,)
                 changes.append(InputChange(found, MISSING, found.is_direct, unnamed))
@@ -355,7 +367,7 @@ class StepInputs:
                     yield found
                 continue
             parts = found.parts = parts_of(value)
-            found.keys = self._compared_keys(found, parts)
+            found.keys, found.read_table = self._compared_keys(found, parts), table_reader(value)
             if is_new:
                 yield found
             pending.extend(self._children(found, parts, depth))
