@@ -81,7 +81,8 @@ class FirstCall:
 
         is_same = is_repeated(setting.device, repeat, loss)
         # An initialization that draws random numbers gives the later layers other ones.
-        if is_same or (variables and not torch.equal(draws, torch.get_rng_state())):
+        has_drawn = self.has_lazy_parameters or not torch.equal(draws, torch.get_rng_state())
+        if is_same or (variables and has_drawn):
             kept = {(id(holder), key) for holder, key, _ in variables}
             self.has_written_statistics = any(
                 tensor.is_floating_point() for tensor, _ in tensors

@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from greedw_p2p.adapters.contents import MISSING
+from greedw_p2p.adapters.contents import MISSING, SCALARS, is_a
 from greedw_p2p.adapters.placeholders import Place
 from greedw_p2p.adapters.recipe import (
     Optimizer,
@@ -53,6 +53,7 @@ class ScheduleGuard:
         self.trainable: Final = [(one, one.requires_grad) for one in self._parameters]
         self._optimized: Final = list(map(id, recipe.optimized))
         self._hooks: Final = recipe.gradient_hooks()
+        self._others = self._other_settings()
 
     def check(self) -> str:
         """Check the settings for the current step."""
@@ -62,7 +63,26 @@ class ScheduleGuard:
             return "changed the optimizer's parameters"
         if not self.is_planned(self._recipe.optimizer.param_groups):
             return "set the learning rate or another optimizer setting"
+        if self._other_settings() != self._others:
+            return "added, removed or changed an optimizer setting"
         return ""
+
+    def accept_other_settings(self) -> None:
+        """Accept the settings that the optimizer's step or a loaded state has added."""
+        self._others = self._other_settings()
+
+    def _other_settings(self) -> list[dict[str, object]]:
+        """Return the names of all settings, with the values that ``is_planned`` does not cover."""
+        pairs = zip(self._recipe.optimizer.param_groups, self._planned.param_groups, strict=False)
+        return [
+            {
+                name: one
+                if is_a(one, str) or (name not in planned and is_a(one, SCALARS))
+                else None
+                for name, one in group.items()
+            }
+            for group, planned in pairs
+        ]
 
     def has_other_hooks(self) -> bool:
         """Return whether the script has added or removed a hook on a parameter's gradient."""
@@ -253,5 +273,6 @@ class OwnStepWatch:
     def end_step(self, steps_done: int) -> None:
         """Note the end of an optimizer step."""
         if self._guards is not None:
+            self._guards[0].accept_other_settings()
             self._guards[0].advance(steps_done)
             self.step_s = time.monotonic() - self._began_s

@@ -226,6 +226,7 @@ class _TrainerAdapter:
             self._batch_factor,
             {"the trainer": trainer},
             is_ending=lambda: trainer.control.should_training_stop,
+            controls={"the trainer's control": trainer.control},
             values=self._values,
             owners=[trainer],
             script_schedulers=[trainer.lr_scheduler],

@@ -208,6 +208,7 @@ class JobFollower:
         self.step += 1
         self._updated, self._outdated.are_gradients_applied = set(), True
         self._groups.append([_copy_group(group) for group in self._recipe.optimizer.param_groups])
+        self._schedule.accept_other_settings()
         if text := self._schedule.check():
             return Divergence(text)
         self._schedule.advance(self.step)
@@ -314,6 +315,7 @@ class JobFollower:
         if self._outdated.has_gradients:
             self._rollback = self._save_rollback()._replace(updates=[])
         loaded = self._load(state, skipped=self._inputs.own_tensors)
+        self._schedule.accept_other_settings()
         with self._outdated.ignoring_gradients():
             self._inputs.accept_state(self.step, loaded)
         self._digests = self._state_digests()

@@ -46,6 +46,7 @@ from greedw_p2p.programs.program import Batch
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, torch
 
+_CALLBACK_CLASS: Final = "GreedwCallback"
 _UNSUPPORTED_CALLBACKS: Final = frozenset(
     {"BatchSizeFinder", "GradientAccumulationScheduler", "LearningRateFinder"}
 )
@@ -82,7 +83,7 @@ def install(session: ScriptSession, package: Package) -> None:
             with adapter.replacements:
                 fit(*call.args, **call.kwargs)
         finally:
-            trainer.callbacks.remove(adapter.callback)
+            trainer.callbacks = [one for one in trainer.callbacks if one is not adapter.callback]
             if adapter.remote_training is not None:
                 adapter.remote_training.finish()
             session.release()
@@ -112,6 +113,13 @@ def _check_supported(trainer: LightningTrainer, module: Module) -> None:
         raise ProgramError("clipping by value is not supported", hint="clip by norm")
 
 
+class _Callbacks(list[Any]):
+    """A trainer's callbacks. greedw's own runs first, but does not shift the others' indices."""
+
+    def __getitem__(self, index: Any) -> Any:  # noqa: ANN401
+        return [one for one in self if type(one).__name__ != _CALLBACK_CLASS][index]
+
+
 class _FitAdapter:
     """The replaced methods of one module and its trainer, and their recipe."""
 
@@ -132,7 +140,7 @@ class _FitAdapter:
             "on_train_epoch_end": self._save_if_requested,
             "on_exception": self._on_exception,
         }
-        self.callback: Final = type("GreedwCallback", (package.Callback,), hooks)()
+        self.callback: Final = type(_CALLBACK_CLASS, (package.Callback,), hooks)()
         self.replacements: Final = ExitStack()
         self.restarts: Final = FitRestarts(trainer, package, session.restart_checkpoint)
         self.remote_training: RemoteTraining | None = None
@@ -153,6 +161,7 @@ class _FitAdapter:
         trainer = self._trainer
         _check_supported(trainer, self._module)  # the module may have added callbacks
         self._session.libraries.check_objects(*trainer.callbacks)
+        trainer.callbacks = _Callbacks(trainer.callbacks)
         # Lightning turns SIGTERM into exit code 0, so a reboot would stop the job as if complete.
         if signal.getsignal(signal.SIGTERM) is not self._sigterm_handler:
             signal.signal(signal.SIGTERM, self._sigterm_handler or signal.SIG_DFL)
@@ -184,6 +193,7 @@ class _FitAdapter:
             {"the data module": trainer.datamodule},
             self._prepare,
             is_ending=lambda: trainer.should_stop and not (trainer.min_epochs or trainer.min_steps),
+            controls={"the trainer": trainer},
             framework_averages=self._averaging_rules,
             values=self._values,
             loss_scale=LossScale(self._scaler and self._scaler.state_dict().get("scale")),
@@ -421,7 +431,13 @@ class _FitAdapter:
             assert self._recipe is not None
             return step(trainer) // self._recipe.settings.steps_per_epoch
 
-        members = {"global_step": property(step), "current_epoch": property(epoch)}
+        def is_last_batch(_: object) -> bool:
+            assert self._recipe is not None
+            self._has_read_step = True
+            return self._position.batch == self._recipe.settings.batches - 1
+
+        clocks = {"global_step": step, "current_epoch": epoch, "is_last_batch": is_last_batch}
+        members = {name: property(read) for name, read in clocks.items()}
         return type(own_class.__name__, (own_class,), members)
 
 

@@ -10,7 +10,7 @@ import os
 import sys
 import zlib
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, cast
@@ -19,7 +19,7 @@ import msgspec
 
 from greedw_p2p.adapters.failed_checks import overridable
 from greedw_p2p.adapters.first_step import check_first_step
-from greedw_p2p.adapters.gradient_access import refusing_gradients
+from greedw_p2p.adapters.member_guard import MemberGuard
 from greedw_p2p.adapters.outcome_check import CheckedOutcome, compute_outcome, is_checked
 from greedw_p2p.adapters.recipe import (
     BatchPosition,
@@ -97,13 +97,14 @@ class ScriptProgram(Program):
             self._recipe_summary.check_structure(recipe)  # the start file can freeze parameters
             self._recipe_summary.check_hyperparameters(recipe)
             self.batch_size = recipe.orders.batch_size
+            self._guard = MemberGuard(recipe)
         settings = self._recipe_summary.settings
         self.first_step = settings.first_step
         self.own_precision = recipe.settings.precision
         self.initial_loss_scale = recipe.loss_scale.initial
         if not (recipe.is_movable and recipe.device.type == "cpu"):
             self.own_device = recipe.device
-        self._is_verified = False
+        self._is_verified = self._is_step = False
         self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
         self._is_dry_run = True
         """Whether the model is being examined, which needs a loss even for a skipped batch."""
@@ -169,12 +170,12 @@ class ScriptProgram(Program):
         """Return to the position before the first step."""
         super().reset()
         self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
-        self._is_dry_run = True
+        self._is_dry_run, self._is_step = True, False
 
     def begin_values(self) -> None:
         """Discard the values of earlier calls of the loss."""
         self._parts.clear()
-        self._outcome = None
+        self._outcome, self._is_step = None, True
 
     def checks_outcome(self, step: int) -> bool:
         """Return whether the state after a number of steps is compared with the script's."""
@@ -344,8 +345,7 @@ class ScriptProgram(Program):
         recipe, position = self._recipe, self._position
         batch = recipe.prepare(batch, position)
         tokens = recipe.values.count_tokens(batch)  # the loss may remove the labels
-        # A dry run must not fail, so that the script can take over at the step that needs them.
-        with collecting() as values, nullcontext() if self._is_dry_run else refusing_gradients():
+        with self._guard.watching(position.step if self._is_step else None), collecting() as values:
             found: Any = recipe.loss(batch, position)
         if self._layout is not None and not self._is_dry_run:
             weight: Any = found[1] if is_pair(found) else len(self._part)

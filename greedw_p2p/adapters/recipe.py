@@ -15,9 +15,16 @@ from greedw_p2p.adapters.loader_layers import base_of
 from greedw_p2p.adapters.loaders import Loader, collate_of, dataset_of
 from greedw_p2p.adapters.loss_scale import LossScale
 from greedw_p2p.adapters.own_code import is_own_module, module_of
+from greedw_p2p.adapters.own_variables import OwnVariables
 from greedw_p2p.adapters.sample_orders import SamplerOrders
-from greedw_p2p.adapters.side_effects import preserved, seeded
-from greedw_p2p.adapters.step_inputs import COLLATE_ROOT, DATA_ROOT, MODEL_ROOT, StepInputs
+from greedw_p2p.adapters.side_effects import preserved, saved_generators, seeded
+from greedw_p2p.adapters.step_inputs import (
+    COLLATE_ROOT,
+    DATA_ROOT,
+    MODEL_ROOT,
+    OPTIMIZER_ROOT,
+    StepInputs,
+)
 from greedw_p2p.adapters.step_values import StepValues
 from greedw_p2p.adapters.step_writes import StepWrites
 from greedw_p2p.adapters.weight_averages import AverageRule, averages_of
@@ -123,6 +130,9 @@ class Recipe:
     is_movable: bool = False
     """Whether a member may move a model from the CPU to its own device."""
 
+    controls: Mapping[str, object] = field(default_factory=dict[str, object])
+    """The framework's objects through which a step can stop the training, by their names."""
+
     first_call: FirstCall = field(default_factory=FirstCall)
 
     def __post_init__(self) -> None:
@@ -150,14 +160,14 @@ class Recipe:
             self._written_roots,
             self.optimized,
             self.device,
-            partial(self._first_batch_loss, torch.get_rng_state()),
+            partial(self._first_batch_loss, saved_generators()),
             partial(self.small_loss, 0),
             partial(preserved, self.model, self.owners),
         )
         with self._seeded():
             self.first_call.run(setting)
 
-    def _first_batch_loss(self, random_state: Tensor) -> float:
+    def _first_batch_loss(self, restore_generators: Callable[[], None]) -> float:
         """Return the loss of the training's first batch, with the script's own random numbers."""
         for has_graph in (False, True):  # the loss may differentiate the model itself
             # The batch may be skipped, have a damaged sample, or not fit into memory.
@@ -166,7 +176,7 @@ class Recipe:
                 numbers = self.orders.at(0, range(self.orders.batch_size))
                 batch = self.collate([self.dataset[number] for number in numbers])
                 batch = self.prepare(batch, position := BatchPosition(0, 0))
-                torch.set_rng_state(random_state)
+                restore_generators()
                 found: Any = self.loss(batch, position)
                 return float((found[0] if is_pair(found) else found).detach())
         return float(self.small_loss(0).detach())
@@ -177,6 +187,18 @@ class Recipe:
         self.initialize()
         with self._seeded(), preserved(self.model, self.owners):
             return StepWrites(self._written_roots, self.optimized, self._observed_step)
+
+    def own_variables(self) -> OwnVariables:
+        """Return a watch on the variables that the observed step has not written."""
+        state = [*self.optimized, *(tensor for _, tensor in self.state_tensors())]
+        groups = {f"parameter group {n}": g for n, g in enumerate(self.optimizer.param_groups, 1)}
+        return OwnVariables(self.roots, self.writes.names, state, {**self.controls, **groups})
+
+    @cached_property
+    def _undone_variables(self) -> OwnVariables:
+        variables = self.own_variables()
+        variables.ignore(self.writes.variables)
+        return variables
 
     @property
     def _written_roots(self) -> dict[str, object]:
@@ -244,7 +266,9 @@ class Recipe:
         averages = (average for _, average, _ in averages_of(self.optimized))
         rules = [(one.avg_fn, one.multi_avg_fn) for one in averages]
         more = {"the weight averages": rules, "the gradient hooks": self._own_hooks()}
-        return {**own, **self.sources, **more}
+        has_own_optimizer = is_own_module(self.optimizer.__class__.__module__)
+        optimizer = {OPTIMIZER_ROOT: self.optimizer} if has_own_optimizer else {}
+        return {**own, **self.sources, **more, **optimizer}
 
     def state_tensors(self) -> list[tuple[str, Tensor]]:
         """Return the tensors that a step changes, with their names."""
@@ -261,6 +285,7 @@ class Recipe:
             "trained",
             "module",
             "writes",
+            "_undone_variables",
             "first_probe",
             "generators",
             "dataset",
@@ -384,13 +409,18 @@ class Recipe:
     @contextmanager
     def dry_run(self) -> Generator[None]:
         """Return a seeded context for greedw's own calls of the loss, and undo their effects."""
+        self.initialize()
         with self._seeded(), self.undoing():
             yield
 
     @contextmanager
     def undoing(self) -> Generator[None]:
         """Return a context that undoes the effects of calls of the loss, but not its draws."""
-        with self.writes.undoing(), preserved(self.model, self.owners):
+        with (
+            self.writes.undoing(),
+            preserved(self.model, self.owners),
+            self._undone_variables.watching([]),
+        ):
             yield
 
     @contextmanager

@@ -6,9 +6,12 @@ script's own code computes the further steps from the exact state. Once its trai
 same for long enough, a further job takes it over, with the script's changes.
 """
 
+import inspect
 import math
+import re
 import shutil
 import time
+import traceback
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -21,6 +24,7 @@ from greedw_p2p.adapters.gradient_access import USES_GRADIENTS
 from greedw_p2p.adapters.guards import OwnStepWatch
 from greedw_p2p.adapters.job_follower import Divergence, JobFollower
 from greedw_p2p.adapters.loader_layers import base_of
+from greedw_p2p.adapters.own_variables import WRITES_VARIABLE
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.recipe_summary import with_kept_steps
 from greedw_p2p.adapters.restart import RestartCheckpoint
@@ -37,10 +41,13 @@ _ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20
 """Upper bound on the sum of ``ZERO_LOSS`` over the samples of a step."""
 
 _OWN_FAILURES: Final = (
-    (NOT_FINITE, "reached a loss or a gradient that is not finite"),
-    (USES_GRADIENTS, "used the gradients inside its step"),
+    (NOT_FINITE, "reached a loss or a gradient that is not finite", True),
+    (USES_GRADIENTS, "used the gradients inside its step", True),
+    (f"{WRITES_VARIABLE}(.*?);", r"changed \1 inside its step", False),
+    (r"loss\(\) writes to (.*?), although", r"changed \1 inside its step", True),
+    (r"loss\(\) unfreezes (.*?), which", r"unfrozen \1 inside its step", False),
 )
-"""The causes of a job's failure after which the script continues, with their phrases."""
+"""The patterns of a job's failures after which the script continues, and their ``Divergence``."""
 
 _START_FACTOR: Final = 2
 """A further job must be expected to take over this many times the work that its start costs."""
@@ -167,10 +174,11 @@ class RemoteTraining:
         try:
             loss = self._job.loss_of(self.step + 1)
         except GreedwError as error:
-            if (text := next((t for c, t in _OWN_FAILURES if c in str(error)), None)) is None:
-                raise
-            self.diverge(text)
-            return None
+            for pattern, text, is_lasting in _OWN_FAILURES:
+                if found := re.search(pattern, str(error)):
+                    self._diverge(Divergence(found.expand(text), is_lasting))
+                    return None
+            raise
         if divergence := self._follower.compare_outcome():
             self._diverge(divergence)
             return None
@@ -268,7 +276,7 @@ class RemoteTraining:
         self._job, self._watch = job, None
 
     def _after_step(self, *_: object) -> None:
-        if self._is_catching_up:
+        if self._is_catching_up or _is_inner_step(self._recipe.optimizer):
             return
         self.step += 1
         self._pending = []
@@ -375,3 +383,13 @@ class RemoteTraining:
             if is_regular and not all(map(self._recipe.settings.keeps, (last, last + period))):
                 rules.append(AverageRule(number, period, last % period))
         return rules
+
+
+def _is_inner_step(optimizer: object) -> bool:
+    """Return whether a hook belongs to ``super().step()``, for which PyTorch runs hooks too."""
+    wrappers = (
+        frame
+        for frame, _ in traceback.walk_stack(inspect.currentframe())
+        if frame.f_code.co_qualname == "Optimizer.profile_hook_step.<locals>.wrapper"
+    )
+    return sum(frame.f_locals.get("self") is optimizer for frame in wrappers) > 1

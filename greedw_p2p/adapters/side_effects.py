@@ -24,22 +24,32 @@ _TENSOR_ELEMENTS_MAX: Final = 2**22
 """A larger tensor is assumed to be data or a cache, and its values are not restored."""
 
 
+def saved_generators() -> Callable[[], None]:
+    """Return a function that restores the current states of the global generators."""
+    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
+    gpu_states: Any = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
+    modules = (torch, seeded_device_module())
+    states = [(module, module.get_rng_state()) for module in modules if module is not None]
+
+    def restore() -> None:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002
+        torch.cuda.set_rng_state_all(gpu_states)
+        for module, state in states:
+            module.set_rng_state(state)
+
+    return restore
+
+
 @contextmanager
 def seeded(seed: int) -> Generator[None]:
     """Seed the global generators, and restore their states afterward."""
-    states = random.getstate(), np.random.get_state()  # noqa: NPY002
-    devices = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else ()
-    other = seeded_device_module()
-    other_state = None if other is None else other.get_rng_state()
+    restore = saved_generators()
     try:
-        with torch.random.fork_rng(list(devices), device_type="cuda"):
-            seed_global_generators(seed)
-            yield
+        seed_global_generators(seed)
+        yield
     finally:
-        if other is not None:
-            other.set_rng_state(other_state)
-        random.setstate(states[0])
-        np.random.set_state(states[1])  # noqa: NPY002
+        restore()
 
 
 def generator_states() -> bytes:

@@ -10,14 +10,16 @@ step's code does not name, such as a list of validation losses, and everything i
 inputs only if the step turns out to use them (``guards.py``).
 """
 
+import inspect
 import sys
+from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from operator import is_
-from types import CellType, FunctionType, ModuleType
+from types import CellType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.contents import (
@@ -48,6 +50,7 @@ Path = tuple[Any, ...]
 DATA_ROOT: Final = "the data set"
 MODEL_ROOT: Final = "the model"
 COLLATE_ROOT: Final = "collate_fn"
+OPTIMIZER_ROOT: Final = "the optimizer"
 
 _SEARCHED_ITEMS_MAX: Final = 256
 """A longer container is data, and is compared as a whole."""
@@ -69,10 +72,15 @@ _UNNAMED_DEPTH_MAX: Final = 3
 OBJECTS_MAX: Final = 200_000
 
 _UNSEARCHED: Final = frozenset({
-    "Accelerator", "CallbackHandler", "DataLoader", "Generator", "Logger", "LRScheduler", "Metric",
-    "Optimizer", "Random", "RandomState", "Thread", "TrainerControl",
+    "accelerate.Accelerator", "lightning.Logger", "lightning_fabric.Logger", "logging.Logger",
+    "numpy.Generator", "numpy.RandomState", "random.Random", "threading.Thread", "torch.DataLoader",
+    "torch.Generator", "torch.LRScheduler", "torch.Optimizer", "torchmetrics.Metric",
+    "transformers.TrainerControl",
 })  # fmt: skip
-"""Classes whose state is not an input of a step, or has its own guard."""
+"""Classes whose state is not an input of a step, or has its own guard, with their packages."""
+
+_OPTIMIZER_STATE: Final = frozenset({"_opt_called", "_step_count", "param_groups", "state", "step"})
+"""The attributes of the script's own optimizer that a job replicates, or that schedulers set."""
 
 _PASSIVE_CLASSES: Final = frozenset({
     "ABC", "CheckpointHooks", "DataHooks", "Dataset", "Generic", "HyperparametersMixin",
@@ -81,8 +89,13 @@ _PASSIVE_CLASSES: Final = frozenset({
 })  # fmt: skip
 """Classes of libraries whose methods read none of the attributes that a script adds."""
 
-_NAMED_ONLY: Final = frozenset({"TrainerState", "_LoggerConnector"})
-"""Classes of frameworks whose attributes only the script's own code reads during a step."""
+_NAMED_ONLY: Final = frozenset({
+    "lightning.Trainer", "lightning.TrainerState", "lightning._LoggerConnector",
+    "pytorch_lightning.Trainer", "pytorch_lightning.TrainerState",
+    "pytorch_lightning._LoggerConnector", "transformers.CallbackHandler",
+    "transformers.TrainerState",
+})  # fmt: skip
+"""Classes of frameworks that only the script's own code reads during a step."""
 
 _LOGGED_VALUES: Final = frozenset({"callback_metrics", "logged_metrics", "progress_bar_metrics"})
 _CLOCKS: Final = frozenset({"global_step", "epoch"})
@@ -127,7 +140,7 @@ class Input:
         value = self.value
         self.digest = digest_of(value)
         self.version = version_of(value) if is_a(value, torch.Tensor) else 0
-        is_copied = not is_a(value, torch.nn.Parameter) and not self._is_large_array()
+        is_copied = not is_a(value, torch.nn.Parameter) and not self.is_large_array()
         self.content = copy_content(value) if is_copied else None
 
     def is_untouched(self, parts: Mapping[Any, Any]) -> bool:
@@ -157,13 +170,14 @@ class Input:
                 return True
             is_hashed = is_thorough
         else:
-            is_hashed = is_thorough or not self._is_large_array()
+            is_hashed = is_thorough or not self.is_large_array()
         if is_hashed and digest_of(value) != self.digest:
             return True
         self.version = version_of(value) if is_a(value, torch.Tensor) else 0
         return False
 
-    def _is_large_array(self) -> bool:
+    def is_large_array(self) -> bool:
+        """Return whether the value is an array that is neither copied nor hashed in each step."""
         value = self.value
         if is_a(value, torch.Tensor):
             return bool(value.numel() * value.element_size() > _SMALL_BYTES_MAX)
@@ -184,12 +198,15 @@ class InputChange(NamedTuple):
         """The path of the changed value."""
         return self.input.path if self.key is MISSING else (*self.input.path, self.key)
 
-    @property
-    def place(self) -> Place:
-        """The place of the changed value."""
+    def places(self) -> list[Place]:
+        """Return the places of the values that differ from the recorded ones."""
         found = self.input
-        is_whole = self.key is MISSING
-        return Place(found.holder, found.path[-1]) if is_whole else Place(found.value, self.key)
+        if self.key is not MISSING:
+            return [Place(found.value, self.key)]
+        if found.parts is None or not is_a(found.value, dict):
+            return [Place(found.holder, found.path[-1])]
+        now = parts_of(found.value).items()
+        return [Place(found.value, key) for key, one in now if one is not found.parts.get(key)]
 
     @property
     def name(self) -> str:
@@ -311,7 +328,8 @@ class StepInputs:
         direct = self._direct_keys(found, {**before, **now}) if keys else ()
         counters = counters_of(_class_of(found.value))
         places = {
-            key: None if key in direct else _unnamed_place(found, key)
+            # A placeholder would hide that a variable has been deleted.
+            key: _unnamed_place(found, key) if key in now and key not in direct else found.unnamed
             for key in keys
             if key in direct or key not in counters
         }
@@ -354,7 +372,7 @@ class StepInputs:
             found, depth = pending.popleft()
             value, earlier = found.value, seen.get(id(found.value))
             is_known = earlier is not None and _relevance(earlier) >= _relevance(found)
-            if is_known or not _is_searched(value) or (_is_fit_loop(value) and not found.is_direct):
+            if is_known or not _is_searched(found):
                 continue
             is_new = earlier is None or (earlier.parts is None and not _is_compared(earlier))
             if earlier is not None:  # the step reaches it by another path
@@ -392,14 +410,16 @@ class StepInputs:
 
     def _compared_keys(self, found: Input, parts: Mapping[Any, Any]) -> frozenset[Any] | None:
         value, names = found.value, self._names
-        is_of_framework = type(value).__name__ in _NAMED_ONLY or _is_fit_loop(value)
+        if is_a(value, torch.optim.Optimizer):
+            return frozenset(key for key in parts if not key.endswith("_hooks")) - _OPTIMIZER_STATE
+        is_of_framework = bool(_NAMED_ONLY & _library_classes(_class_of(value)))
         if not (is_of_framework or is_a(value, ModuleType | type)):
             return None
         named = {key for key, part in parts.items() if names.reads(key, part)}
         if is_a(value, ModuleType):
             read = names.globals.get(value.__name__, set())
             return frozenset(read | (named if found.is_direct else set()))
-        if _is_fit_loop(value) and _LOGGED_VALUES & names.attributes:
+        if is_of_framework and _LOGGED_VALUES & names.attributes:
             named.add("_logger_connector")
         return frozenset(named - _CLOCKS if is_of_framework else named)
 
@@ -413,7 +433,9 @@ class StepInputs:
             function = getattr(value, "fget", None) or getattr(value, "__func__", None)
             yield Input((*found.path, "__func__"), function, found.is_direct)
         else:
-            kind: type = value if is_a(value, type) else type(value)  # pyright: ignore[reportUnknownVariableType]
+            kind: type = value if is_a(value, type) else _class_of(value)
+            if found.path == (OPTIMIZER_ROOT,):  # no code of the loss names its step
+                yield Input((*found.path, "step"), inspect.unwrap(value.__class__.step), True)  # noqa: FBT003
             for index, base in enumerate(kind.__mro__):
                 if is_own_module(base.__module__):
                     yield Input((*found.path, ("__mro__", index)), base, True)  # noqa: FBT003
@@ -440,25 +462,43 @@ def name_of(path: Path) -> str:
     return f"{'.'.join(keys)} of {path[0]}" if keys else str(path[0])
 
 
-def _is_searched(value: Any) -> bool:  # noqa: ANN401
-    kind: type = type(value)  # pyright: ignore[reportUnknownVariableType]
+def is_own_input(found: Input) -> bool:
+    """Return whether the script's own code may write an input, and a library would not."""
+    value = found.value
+    if found.path[-1] in _MODULE_TABLES:
+        return found.path[-1] == "_buffers" and _is_own_object(found.holder)
+    if is_a(value, (*CONTAINERS, *ARRAYS, CellType)):
+        is_in_table = len(found.path) > 1 and found.path[-2] in _MODULE_TABLES
+        is_own = found.is_direct or found.unnamed is not None or _is_own_object(found.holder)
+        return is_own and not (is_in_table and is_a(value, torch.nn.Parameter))
+    return is_a(value, ModuleType | type) or _is_own_object(value)
+
+
+def _is_own_object(value: object) -> bool:
+    return is_own_module(type(value).__module__) or is_a(value, Namespace | SimpleNamespace)
+
+
+def _is_searched(found: Input) -> bool:
+    value, kind = found.value, _class_of(found.value)
     if issubclass(kind, SCALARS):
         return False
     if issubclass(kind, ModuleType | type):
         return is_own_module(value.__name__ if issubclass(kind, ModuleType) else value.__module__)
-    package = str(kind.__module__).partition(".")[0]
-    is_excluded = any(base.__name__ in _UNSEARCHED for base in kind.__mro__)
-    return not (is_excluded or package in GREEDW_MODULES)
+    classes = _library_classes(kind)
+    is_excluded = _UNSEARCHED & classes or (_NAMED_ONLY & classes and not found.is_direct)
+    is_of_greedw = str(kind.__module__).partition(".")[0] in GREEDW_MODULES
+    return found.path == (OPTIMIZER_ROOT,) or not (is_excluded or is_of_greedw)
 
 
 def _class_of(value: object) -> type:
     return type(value)
 
 
-def _is_fit_loop(value: object) -> bool:
-    return any(
-        base.__name__ == "Trainer" and "lightning" in str(base.__module__).partition(".")[0]
-        for base in type(value).__mro__
+@lru_cache(1024)
+def _library_classes(kind: type) -> frozenset[str]:
+    """Return the package and the name of a class and of its base classes."""
+    return frozenset(
+        f"{str(base.__module__).partition('.')[0]}.{base.__name__}" for base in kind.__mro__
     )
 
 

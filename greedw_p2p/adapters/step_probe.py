@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.contents import ARRAYS, SCALARS, digest_of, is_a
@@ -74,6 +74,7 @@ class StepProbe:
 
     def __init__(self, recipe: Recipe, step: int) -> None:
         self._recipe, self._step = recipe, step
+        self._groups = self._settings()
         self.recorded = StepOutcome(math.nan, math.nan, math.nan, math.nan)
         self._unsteady: set[str] = set()
         self._spreads: Final[dict[str, float]] = dict.fromkeys(_COMPARED, 0.0)
@@ -92,12 +93,24 @@ class StepProbe:
     def record(self, step: int) -> None:
         """Record a probe at the current weights."""
         self._step, self.recorded = step, probe_step(self._recipe, step)
+        self._groups = self._settings()
 
     def compute(
         self, observe: Callable[[], None] = lambda: None, hides: Sequence[Place] = ()
     ) -> StepOutcome:
         """Compute a probe at the recorded step."""
-        return probe_step(self._recipe, self._step, observe, hides=hides)
+        # The loss may read the learning rate, which has its own guard.
+        with ExitStack() as stack:
+            for group, recorded in zip(
+                self._recipe.optimizer.param_groups, self._groups, strict=False
+            ):
+                stack.callback(group.update, dict(group))
+                group.update({name: recorded[name] for name in recorded.keys() & group.keys()})
+            return probe_step(self._recipe, self._step, observe, hides=hides)
+
+    def _settings(self) -> list[dict[str, Any]]:
+        groups = self._recipe.optimizer.param_groups
+        return [{name: one for name, one in g.items() if is_a(one, SCALARS)} for g in groups]
 
     def differs(self, probe: StepOutcome) -> bool:
         """Return whether a probe has failed, or has another result than the recorded one."""

@@ -20,6 +20,7 @@ from greedw_p2p.adapters.step_inputs import Input, InputChange, StepInputs, assi
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, intercepting, torch
 
+STEP_METHODS: Final = ("training_step", "compute_loss")
 _TENSOR_TABLES: Final = ("_buffers", "_parameters")
 _BACKUP_ELEMENTS_MIN: Final = 2**24
 """The smallest tensors are backed up, up to this total or twice the trained parameters."""
@@ -117,7 +118,7 @@ class ObservedCall:
 def step_names() -> ReadNames:
     """Return the names that a step is known to read before it has been observed."""
     names = ReadNames()
-    names.methods.update(("training_step", "compute_loss"))
+    names.methods.update(STEP_METHODS)
     return names
 
 

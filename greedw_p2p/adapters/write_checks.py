@@ -5,13 +5,19 @@ from contextlib import suppress
 from types import CellType, FunctionType, ModuleType
 from typing import Final
 
-from greedw_p2p.adapters.contents import CONTAINERS, digest_of, is_a
+from greedw_p2p.adapters.contents import CONTAINERS, MISSING, SCALARS, digest_of, is_a
 from greedw_p2p.adapters.noise import is_repeated
 from greedw_p2p.adapters.own_code import own_code
 from greedw_p2p.adapters.placeholders import Place, hidden
 from greedw_p2p.adapters.recipe import NORMALIZATION_BUFFERS, Recipe
-from greedw_p2p.adapters.step_inputs import MODEL_ROOT, InputChange, name_of, resolve
-from greedw_p2p.adapters.step_writes import current_of
+from greedw_p2p.adapters.step_inputs import (
+    MODEL_ROOT,
+    OPTIMIZER_ROOT,
+    InputChange,
+    name_of,
+    resolve,
+)
+from greedw_p2p.adapters.step_writes import STEP_METHODS, current_of
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.model.replicated_slots import is_normalization
@@ -73,6 +79,7 @@ def carried_variable(recipe: Recipe) -> str:
         ]
 
     used: list[Place] = []
+    places: dict[object, tuple[Place, str]] = {}
     with recipe.dry_run(), uncompiled(), suppress(Exception):
         states = zip(own, after_step(0), after_step(0), after_step(1), strict=True)
         # A cache changes only with the shapes of a batch.
@@ -81,10 +88,38 @@ def carried_variable(recipe: Recipe) -> str:
             for change, first, again, other in states
             if first[0] != again[0] or (again[0] != other[0] and again[1] == other[1])
         ]
-        with hidden([one.place for one in own], used):
+        places = {place.identity: (place, one.name) for one in own for place in one.places()}
+        with hidden([place for place, _ in places.values()], used):
             recipe.small_loss(0)
-    identities = {place.identity for place in used}
-    return next((one.name for one in own if one.place.identity in identities), "")
+    return places[used[0].identity][1] if used else ""
+
+
+def step_dependent(recipe: Recipe) -> list[InputChange]:
+    """Return the numbers that each step writes, and that depend on the number of the step."""
+    written = [one for one in recipe.writes.unreplicated if one.key is not MISSING]
+    values: list[list[object]] = []
+    for step in (0, recipe.settings.steps - 1) if written and recipe.has_read_step() else ():
+        with recipe.dry_run(), uncompiled(), suppress(Exception):
+            recipe.small_loss(step)
+            values.append([one.value() for one in written])
+    changes = zip(written, *values, strict=True) if len(values) == 2 else ()
+    return [one for one, first, last in changes if is_a(last, SCALARS) and first != last]
+
+
+def is_temporary(recipe: Recipe, change: InputChange, step: int) -> bool:
+    """Return whether a step sets a variable before it reads it, and no other function reads it."""
+    if change.key is MISSING or change.path[0] in {OPTIMIZER_ROOT, *recipe.controls}:
+        return False
+    # An evaluation may call any function of the step except the outermost one.
+    readers = _readers().get(_variable_of(recipe, change), ())
+    if any(name.rpartition(".")[2] not in STEP_METHODS for _, name in readers):
+        return False
+    used: list[Place] = []
+    with recipe.dry_run(), uncompiled(), suppress(Exception), hidden(change.places(), used):
+        placeholder = change.value()
+        recipe.small_loss(step)
+        return not used and change.value() is not placeholder
+    return False
 
 
 def _check_accumulated_tensors(recipe: Recipe) -> None:
@@ -139,11 +174,9 @@ def _check_variables(recipe: Recipe) -> None:
         return
     step_code = {(code.co_filename, code.co_qualname) for code in writes.names.functions}
     readers = {
-        (instruction.argval, instruction.opname in _ATTRIBUTE_READS): code.co_qualname
-        for code in own_code()
-        if (code.co_filename, code.co_qualname) not in step_code and code.co_name != "__init__"
-        for instruction in dis.get_instructions(code)
-        if instruction.opname in _ATTRIBUTE_READS | _VARIABLE_READS
+        variable: others[-1][1]
+        for variable, functions in _readers().items()
+        if (others := [one for one in functions if one not in step_code])
     }
     if not (read := [one for one in written if _variable_of(recipe, one) in readers]):
         return
@@ -164,6 +197,17 @@ def _check_variables(recipe: Recipe) -> None:
             "on the members",
             hint="keep such values in a tensor of a fixed shape, or run this script with python",
         )
+
+
+def _readers() -> dict[tuple[object, bool], list[tuple[str, str]]]:
+    """Return the files and names of the script's functions that read each ``_variable_of``."""
+    readers: dict[tuple[object, bool], list[tuple[str, str]]] = {}
+    for code in own_code():
+        for instruction in dis.get_instructions(code) if code.co_name != "__init__" else ():
+            if instruction.opname in _ATTRIBUTE_READS | _VARIABLE_READS:
+                variable = instruction.argval, instruction.opname in _ATTRIBUTE_READS
+                readers.setdefault(variable, []).append((code.co_filename, code.co_qualname))
+    return readers
 
 
 def _variable_of(recipe: Recipe, change: InputChange) -> tuple[object, bool]:

@@ -20,7 +20,7 @@ from pathlib import Path
 import torch
 
 from greedw_p2p.adapters import job_follower, running
-from greedw_p2p.adapters.gradient_access import refusing_gradients
+from greedw_p2p.adapters.member_guard import MemberGuard
 from greedw_p2p.adapters.outcome_check import compute_outcome, is_checked
 from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipe import named_tensors, step_schedulers
@@ -42,9 +42,11 @@ def train(recipe):
     settings, losses, states, outcomes = recipe.settings, {}, {}, {}
     own_loss, os.environ["GREEDW_MEMBER"] = recipe.loss, "1"
 
-    def loss(*arguments):
-        with refusing_gradients():
-            return own_loss(*arguments)
+    guard = MemberGuard(recipe)
+
+    def loss(batch, position):
+        with guard.watching(position.step):
+            return own_loss(batch, position)
 
     recipe.optimizer._optimizer_step_post_hooks.clear()
     batches = StepBatches(recipe, recipe.orders.batches)
@@ -177,7 +179,7 @@ def run_script(arguments, *, has_jobs, script=COMPOSED):
     """Run the script. Return its warnings, and the steps that it has taken from each job."""
     sys.argv, run = ["composed.py", *map(str, arguments)], ForkedRun()
     torch.set_num_threads(1)
-    gc.collect = lambda: 0  # it would take most of the test's time
+    gc.collect = lambda *_: 0  # it would take most of the test's time
     if has_jobs:
         job_follower.KeptState = ForkedState
         running.install_adapters(ScriptSession(is_member=False, begin=run.begin))

@@ -1,0 +1,41 @@
+"""Fails a member's step if only the user's process can compute it correctly."""
+
+from collections.abc import Generator
+from contextlib import contextmanager, nullcontext
+from typing import Final
+
+from greedw_p2p.adapters.gradient_access import refusing_gradients
+from greedw_p2p.adapters.own_variables import WRITES_VARIABLE
+from greedw_p2p.adapters.recipe import Recipe
+from greedw_p2p.adapters.step_inputs import InputChange
+from greedw_p2p.adapters.write_checks import is_temporary, step_dependent
+from greedw_p2p.program_errors import ProgramError
+
+
+class MemberGuard:
+    """Watches the calls of the loss for absent gradients, and for writes to variables."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe: Final = recipe
+        self._variables: Final = recipe.own_variables()
+        # An evaluation may need a number that follows the step, such as a temperature.
+        watched = {one.path for one in step_dependent(recipe)}
+        self._variables.ignore(one for one in recipe.writes.variables if one.path not in watched)
+
+    @contextmanager
+    def watching(self, step: int | None) -> Generator[None]:
+        """Return the context of one call. None stands for a check, which must not fail.
+
+        Raises:
+            ProgramError: the script must compute this step itself.
+        """
+        writes: list[InputChange] = []
+        with (
+            self._variables.watching(writes),
+            nullcontext() if step is None else refusing_gradients(),
+        ):
+            yield
+        for change in writes if step is not None else ():
+            if not is_temporary(self._recipe, change, step or 0):
+                raise ProgramError(f"{WRITES_VARIABLE}{change.name};")
+            self._variables.ignore([change])
