@@ -191,7 +191,7 @@ class InputGuard:
             return _changed(change.name for change in direct)
         if not (changes or probes):
             return ""
-        self._unused.update((one.identity, (one, c.name)) for c in changes for one in c.unnamed)
+        unused = self._unused | {p.identity: (p, one.name) for one in changes for p in one.unnamed}
         inputs = {change.path: change.name for change in changes if not change.unnamed}
         remaining: set[Path] = set()
 
@@ -200,17 +200,18 @@ class InputGuard:
                 remaining.update(change.path for change in self.inputs.changes(is_thorough=False))
                 remaining.update(one.path for one in changes if one.input.parts is None)
 
-        probe = self._probe.compute(observe, [place for place, _ in self._unused.values()])
+        probe = self._probe.compute(observe, [place for place, _ in unused.values()])
         if probe.used:
             keys = {place.key for place in probe.used if isinstance(place.key, str)}
             self._recipe.writes.names.attributes.update(keys)  # they are direct from now on
             self._recipe.writes.names.constants.update(keys)
-            return _changed(self._unused[place.identity][1] for place in probe.used)
+            return _changed(unused[place.identity][1] for place in probe.used)
         if names := [name for path, name in inputs.items() if path in remaining]:
             return _changed(names)
         if self._probe.differs(probe):
             return _changed(change.name for change in changes)
         self._ignored.update(inputs)
+        self._unused.update(unused)
         for change in changes:
             if change.unnamed:
                 self._accept_unused(change)

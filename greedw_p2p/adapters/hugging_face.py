@@ -36,7 +36,6 @@ from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_mapping
-from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 
 Package = Any
@@ -330,14 +329,13 @@ class _TrainerAdapter:
         if recipe.orders.batch_size > 2:
             with (
                 recipe.dry_run(),
-                uncompiled(),
                 suppress(Exception),
             ):  # the loss may need more samples
                 recipe.seed(0)
                 samples = [recipe.dataset[number] for number in range(2)]
                 if self._measure_on(recipe.collate(samples)):
                     return
-        with recipe.dry_run(), uncompiled():
+        with recipe.dry_run():
             self._measure_on(batch)
 
     def _measure_on(self, batch: Batch) -> bool:

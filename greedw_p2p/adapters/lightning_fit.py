@@ -43,7 +43,6 @@ from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
-from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, torch
 
 _CALLBACK_CLASS: Final = "GreedwCallback"
@@ -394,7 +393,7 @@ class _FitAdapter:
 
     def _find_obstacle(self) -> str:
         assert self._recipe is not None
-        with self._recipe.dry_run(), uncompiled():
+        with self._recipe.dry_run():
             may_skip = may_return_none(partial(self._output, *next(self._recipe.dry_run_batches())))
         return "training_step may skip a batch by returning None" if may_skip else ""
 

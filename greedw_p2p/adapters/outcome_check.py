@@ -18,7 +18,7 @@ from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.step_values import OUTCOME_FIELDS
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, host_draws, uncompiled
+from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, host_draws
 from greedw_p2p.pytorch.tensors import torch
 
 CHECK_INTERVAL: Final = 200
@@ -61,7 +61,6 @@ def compute_outcome(recipe: Recipe, step: int, *, rerounds: bool = False) -> Che
     loss = norm = math.nan
     with (
         recipe.dry_run(),
-        uncompiled(),
         torch.inference_mode(False),  # noqa: FBT003
         torch.enable_grad(),
         suppress(Exception),

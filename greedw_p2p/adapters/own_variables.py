@@ -59,6 +59,11 @@ class OwnVariables:
             inputs.inputs.append(one)
         self._ignored: Final = set[object]()
 
+    @property
+    def tensors(self) -> list[Tensor]:
+        """The watched tensors."""
+        return [one.value for one in self._versions]
+
     def ignore(self, changes: Iterable[InputChange]) -> None:
         """Stop reporting the writes to some variables."""
         self._ignored.update(map(_identity, changes))

@@ -27,6 +27,7 @@ from greedw_p2p.adapters.step_inputs import (
 )
 from greedw_p2p.adapters.step_values import StepValues
 from greedw_p2p.adapters.step_writes import StepWrites
+from greedw_p2p.adapters.tensor_undo import undoing_tensor_writes
 from greedw_p2p.adapters.weight_averages import AverageRule, averages_of
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
@@ -266,9 +267,7 @@ class Recipe:
         averages = (average for _, average, _ in averages_of(self.optimized))
         rules = [(one.avg_fn, one.multi_avg_fn) for one in averages]
         more = {"the weight averages": rules, "the gradient hooks": self._own_hooks()}
-        has_own_optimizer = is_own_module(self.optimizer.__class__.__module__)
-        optimizer = {OPTIMIZER_ROOT: self.optimizer} if has_own_optimizer else {}
-        return {**own, **self.sources, **more, **optimizer}
+        return {**own, **self.sources, **more, OPTIMIZER_ROOT: self.optimizer}
 
     def state_tensors(self) -> list[tuple[str, Tensor]]:
         """Return the tensors that a step changes, with their names."""
@@ -377,7 +376,7 @@ class Recipe:
         """
 
         def compute() -> float:
-            with self.dry_run(), uncompiled():
+            with self.dry_run():
                 found = self._first_loss(self.dry_run_batches(step, data_seed, batched=batched))
                 observe()
             loss: Tensor = found[0] if is_pair(found) else found
@@ -410,8 +409,19 @@ class Recipe:
     def dry_run(self) -> Generator[None]:
         """Return a seeded context for greedw's own calls of the loss, and undo their effects."""
         self.initialize()
-        with self._seeded(), self.undoing():
+        with (
+            self._seeded(),
+            self.undoing(),
+            uncompiled(),
+            undoing_tensor_writes(self._existing_tensors),
+        ):
             yield
+
+    def _existing_tensors(self) -> list[Tensor]:
+        """Return the tensors whose writes ``undoing`` does not expect."""
+        expected = set(map(id, self.writes.current_tensors()))
+        known = (*self.module.parameters(), *self.module.buffers(), *self._undone_variables.tensors)
+        return [one for one in known if id(one) not in expected]
 
     @contextmanager
     def undoing(self) -> Generator[None]:

@@ -23,7 +23,6 @@ from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import is_list_or_tuple
-from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import projection
 from greedw_p2p.record import Record
 
@@ -149,7 +148,7 @@ def _is_repeatable(recipe: Recipe) -> bool:
     """Return whether the losses that the first checks have seen are still the same."""
 
     def small_loss() -> float:
-        with recipe.dry_run(), uncompiled():
+        with recipe.dry_run():
             return float(recipe.small_loss(0, is_mean=True).detach())
 
     # A script that resumes may load its weights after the first checks.

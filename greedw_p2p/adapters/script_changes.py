@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from greedw_p2p.adapters.contents import CONTAINERS, is_a
+from greedw_p2p.adapters.contents import ARRAYS, CONTAINERS, SCALARS, is_a
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.step_inputs import DATA_ROOT, Path, StepInputs, assign, resolve
 from greedw_p2p.program_errors import ProgramError
@@ -42,10 +42,13 @@ class ScriptChanges:
         changes = {one.path: one for one in self._inputs.direct_numbers()} | changed
         edits: list[_Edit] = []
         for change in changes.values():
-            if change.path in self.ignored or id(change.input.value) in sent_apart:
+            is_written = change.path in self.ignored
+            # A step may have written a value that the later steps only read.
+            is_plain = change.is_direct and is_a(change.value(), (*SCALARS, *ARRAYS))
+            if (is_written and not is_plain) or id(change.input.value) in sent_apart:
                 continue
             # A member may lack an unnamed variable, or a number that the script has not changed.
-            is_required = change.path in changed and not change.unnamed
+            is_required = change.path in changed and not (change.unnamed or is_written)
             try:
                 value = self._dump(change.value())
             except Exception as error:  # the value's own class decides what is raised

@@ -74,12 +74,14 @@ OBJECTS_MAX: Final = 200_000
 _UNSEARCHED: Final = frozenset({
     "accelerate.Accelerator", "lightning.Logger", "lightning_fabric.Logger", "logging.Logger",
     "numpy.Generator", "numpy.RandomState", "random.Random", "threading.Thread", "torch.DataLoader",
-    "torch.Generator", "torch.LRScheduler", "torch.Optimizer", "torchmetrics.Metric",
+    "torch.Generator", "torch.Optimizer", "torchmetrics.Metric",
     "transformers.TrainerControl",
 })  # fmt: skip
 """Classes whose state is not an input of a step, or has its own guard, with their packages."""
 
-_OPTIMIZER_STATE: Final = frozenset({"_opt_called", "_step_count", "param_groups", "state", "step"})
+_OPTIMIZER_STATE: Final = frozenset(
+    {"_opt_called", "_step_count", "defaults", "param_groups", "state", "step"}
+)
 """The attributes of the script's own optimizer that a job replicates, or that schedulers set."""
 
 _PASSIVE_CLASSES: Final = frozenset({
@@ -261,6 +263,8 @@ class StepInputs:
         known = -1
         while known != len(names.functions):
             known = len(names.functions)
+            if _LOGGED_VALUES & names.attributes:  # these are properties of Lightning's trainer
+                names.attributes.add("_logger_connector")
             self.inputs = list(self._search())
         for found in self.inputs if with_data else ():
             if found.parts is None:
@@ -372,7 +376,7 @@ class StepInputs:
             found, depth = pending.popleft()
             value, earlier = found.value, seen.get(id(found.value))
             is_known = earlier is not None and _relevance(earlier) >= _relevance(found)
-            if is_known or not _is_searched(found):
+            if is_known or not _is_searched(found, self.roots.get(OPTIMIZER_ROOT)):
                 continue
             is_new = earlier is None or (earlier.parts is None and not _is_compared(earlier))
             if earlier is not None:  # the step reaches it by another path
@@ -411,7 +415,8 @@ class StepInputs:
     def _compared_keys(self, found: Input, parts: Mapping[Any, Any]) -> frozenset[Any] | None:
         value, names = found.value, self._names
         if is_a(value, torch.optim.Optimizer):
-            return frozenset(key for key in parts if not key.endswith("_hooks")) - _OPTIMIZER_STATE
+            keys = {*parts, *names.attributes} - _OPTIMIZER_STATE
+            return frozenset(key for key in keys if not key.endswith("_hooks"))
         is_of_framework = bool(_NAMED_ONLY & _library_classes(_class_of(value)))
         if not (is_of_framework or is_a(value, ModuleType | type)):
             return None
@@ -419,8 +424,6 @@ class StepInputs:
         if is_a(value, ModuleType):
             read = names.globals.get(value.__name__, set())
             return frozenset(read | (named if found.is_direct else set()))
-        if is_of_framework and _LOGGED_VALUES & names.attributes:
-            named.add("_logger_connector")
         return frozenset(named - _CLOCKS if is_of_framework else named)
 
     def _code_of(self, found: Input) -> Iterator[Input]:
@@ -478,16 +481,21 @@ def _is_own_object(value: object) -> bool:
     return is_own_module(type(value).__module__) or is_a(value, Namespace | SimpleNamespace)
 
 
-def _is_searched(found: Input) -> bool:
+def _is_searched(found: Input, optimizer: object) -> bool:
     value, kind = found.value, _class_of(found.value)
     if issubclass(kind, SCALARS):
         return False
     if issubclass(kind, ModuleType | type):
         return is_own_module(value.__name__ if issubclass(kind, ModuleType) else value.__module__)
+    if found.path == (OPTIMIZER_ROOT,):
+        return is_own_module(kind.__module__)
     classes = _library_classes(kind)
+    if "torch.LRScheduler" in classes:  # members step only the schedulers of the optimizer
+        stepped = parts_of(value).get("optimizer")
+        return found.is_direct and optimizer not in {stepped, getattr(stepped, "optimizer", None)}
     is_excluded = _UNSEARCHED & classes or (_NAMED_ONLY & classes and not found.is_direct)
     is_of_greedw = str(kind.__module__).partition(".")[0] in GREEDW_MODULES
-    return found.path == (OPTIMIZER_ROOT,) or not (is_excluded or is_of_greedw)
+    return issubclass(kind, list) or not (is_excluded or is_of_greedw)
 
 
 def _class_of(value: object) -> type:

@@ -12,7 +12,6 @@ from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.step_inputs import InputChange, StepInputs
 from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.program_errors import is_out_of_memory
-from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import flatten_arguments, projection, torch
 
 _SAMPLES_READ: Final = 16
@@ -48,7 +47,7 @@ def probe_step(
     samples = loss = gradient = written = math.nan
     step, error, used = min(step, recipe.settings.steps - 1), "", list[Place]()
     # If the script's next step fails too, it does so after the script has saved this one.
-    with recipe.dry_run(), uncompiled(), torch.inference_mode(False), torch.enable_grad():  # noqa: FBT003
+    with recipe.dry_run(), torch.inference_mode(False), torch.enable_grad():  # noqa: FBT003
         try:
             with hidden(hides, used):
                 samples = _samples_digest(recipe)

@@ -5,7 +5,7 @@ from contextlib import suppress
 from types import CellType, FunctionType, ModuleType
 from typing import Final
 
-from greedw_p2p.adapters.contents import CONTAINERS, MISSING, SCALARS, digest_of, is_a
+from greedw_p2p.adapters.contents import ARRAYS, CONTAINERS, MISSING, SCALARS, digest_of, is_a
 from greedw_p2p.adapters.noise import is_repeated
 from greedw_p2p.adapters.own_code import own_code
 from greedw_p2p.adapters.placeholders import Place, hidden
@@ -80,7 +80,7 @@ def carried_variable(recipe: Recipe) -> str:
 
     used: list[Place] = []
     places: dict[object, tuple[Place, str]] = {}
-    with recipe.dry_run(), uncompiled(), suppress(Exception):
+    with recipe.dry_run(), suppress(Exception):
         states = zip(own, after_step(0), after_step(0), after_step(1), strict=True)
         # A cache changes only with the shapes of a batch.
         own = [
@@ -95,15 +95,16 @@ def carried_variable(recipe: Recipe) -> str:
 
 
 def step_dependent(recipe: Recipe) -> list[InputChange]:
-    """Return the numbers that each step writes, and that depend on the number of the step."""
+    """Return the numbers and arrays that a step sets, and that depend on its position."""
     written = [one for one in recipe.writes.unreplicated if one.key is not MISSING]
-    values: list[list[object]] = []
+    values, plain = list[list[int]](), set[object]()
     for step in (0, recipe.settings.steps - 1) if written and recipe.has_read_step() else ():
-        with recipe.dry_run(), uncompiled(), suppress(Exception):
+        with recipe.dry_run(), suppress(Exception):
             recipe.small_loss(step)
-            values.append([one.value() for one in written])
+            values.append([digest_of([one.value()]) for one in written])
+            plain |= {one.path for one in written if is_a(one.value(), (*SCALARS, *ARRAYS))}
     changes = zip(written, *values, strict=True) if len(values) == 2 else ()
-    return [one for one, first, last in changes if is_a(last, SCALARS) and first != last]
+    return [one for one, first, last in changes if first != last and one.path in plain]
 
 
 def is_temporary(recipe: Recipe, change: InputChange, step: int) -> bool:
@@ -115,7 +116,7 @@ def is_temporary(recipe: Recipe, change: InputChange, step: int) -> bool:
     if any(name.rpartition(".")[2] not in STEP_METHODS for _, name in readers):
         return False
     used: list[Place] = []
-    with recipe.dry_run(), uncompiled(), suppress(Exception), hidden(change.places(), used):
+    with recipe.dry_run(), suppress(Exception), hidden(change.places(), used):
         placeholder = change.value()
         recipe.small_loss(step)
         return not used and change.value() is not placeholder

@@ -15,22 +15,27 @@ from torch import nn
 torch.manual_seed(0)
 X = torch.randn(64, 4)
 data = torch.utils.data.TensorDataset(X, (X[:, 0] > 0).long())
-loader = torch.utils.data.DataLoader(data, 8, shuffle=True, generator=torch.Generator())
+loader = torch.utils.data.DataLoader(data, 8)
 model = nn.Sequential({first}, nn.Tanh(), nn.Linear(6, 2))
+seen, start = set(), model[-1].bias[0].item()
 def loss(model, batch):
     value = nn.functional.cross_entropy(model(batch[0]), batch[1])
     {statement}
     return value
 optimizer = torch.optim.SGD(model.parameters(), 0.3)
-for step in greedw.train(model, loader, optimizer, loss, epochs=3, accumulate=2):
+for step in greedw.train(model, loader, optimizer, loss, epochs=3, accumulate={accumulate}):
     print(f"{{step.loss:.6f}}")
 """
 
 
 @pytest.fixture
 def run(greedw, pair):
-    def run_script(options, statement="pass", first="nn.Linear(4, 6)", *, is_exact=True):
-        Path("script.py").write_text(SCRIPT.format(statement=statement, first=first))
+    def run_script(
+        options, statement="pass", first="nn.Linear(4, 6)", *, is_exact=True, accumulate=2
+    ):
+        Path("script.py").write_text(
+            SCRIPT.format(statement=statement, first=first, accumulate=accumulate)
+        )
         words = "run", "--state-dir", pair.first.state_dir, *options, "script.py"
         done = greedw(*words, limit_s=WAIT_S)
         assert done.code == 0, done
@@ -51,9 +56,7 @@ def test_script_computes_its_own_steps_if_the_members_have_another_gradient(run,
 
 @pytest.mark.parametrize("options", [["--together"], ["--without", "b"], ["--local-steps", "2"]])
 def test_later_check_compares_the_members_at_a_kept_step(run, options):
-    has_trained = "(model[2].bias - model[2].initial).abs().sum() > 0"
-    statement = f"value = value * (1 + ('GREEDW_MEMBER' in os.environ and {has_trained}))"
-    statement = f"vars(model[2]).setdefault('initial', model[2].bias.detach().clone()); {statement}"
+    statement = "value *= 1 + ('GREEDW_MEMBER' in os.environ and model[-1].bias[0] != start)"
 
     errors = run(options, statement, is_exact=False)
 
@@ -66,6 +69,20 @@ def test_script_takes_over_when_its_loss_reads_a_gradient(run):
     )
 
     assert "has used the gradients inside its step" in run(["--together"], statement)
+
+
+@pytest.mark.parametrize("write", ["seen.add(1)", "frozen.bias.data.add_(1)"])
+def test_script_takes_over_when_its_loss_first_writes(run, write):
+    first = "(frozen := nn.Linear(4, 6).requires_grad_(False))"
+    statement = f"if X[61, 0] in batch[0]: {write}"
+
+    assert "inside its step" in run(["--together", "--micro-batch", "8"], statement, first)
+
+
+def test_members_start_the_observers_of_quantization_from_a_whole_batch(run):
+    first = "nn.Linear(4, 6), torch.ao.quantization.FakeQuantize()"
+
+    assert "warning" not in run(["--together"], first=first, accumulate=1)
 
 
 def test_members_train_the_parameters_that_lazy_modules_have_drawn(run):

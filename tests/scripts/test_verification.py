@@ -124,6 +124,30 @@ CHANGES = {
         for number in steps():
             settings["limit-0"] = {1: 9, 2: 8, 3: 0.1}.get(number, 10)
     """,
+    "class with the name of a library's": """
+        class Generator(nn.Module):
+            def forward(self, x):
+                return x.clamp(max=self.max)
+        model[1] = Generator()
+        model[1].max = 10
+        for number in steps():
+            model[1].max = {1: 9, 2: 8, 3: 0.1}.get(number, 10)
+    """,
+    "presence of an attribute": """
+        class Gate(nn.Module):
+            def forward(self, x):
+                return x * 0.1 if "".join(["o", "n"]) in vars(self) else x
+        model[1] = Gate()
+        for number in steps():
+            vars(model[1]).update(on=True) if number % 5 == 1 else vars(model[1]).pop("on", 0)
+    """,
+    "scheduler of another optimizer": """
+        weight = torch.optim.lr_scheduler.StepLR(torch.optim.SGD([torch.zeros(1)], 1), 3)
+        def loss(model, batch, plain=loss):
+            return weight.get_last_lr()[0] * plain(model, batch)
+        for number in steps():
+            weight.step()
+    """,
     "variable of a gradient hook": """
         limit = 10
         model[0].weight.register_hook(lambda gradient: gradient.clamp(max=limit))
@@ -349,6 +373,113 @@ def test_step_that_reads_the_logged_values_gets_the_current_ones(compare):
     warnings, _ = compare(LIGHTNING.format(methods), "lightning.pytorch")
 
     assert "after step 4 the script has changed" in warnings
+
+
+OPTIMIZER = """
+class Limited(torch.optim.SGD):
+    limit = 10
+    def step(self):
+        nn.utils.clip_grad_norm_(self.param_groups[0]["params"], {limit})
+        {statement}
+        super().step()
+optimizer = Limited(model.parameters(), 0.3)
+sgd = lambda: optimizer
+for number in steps():
+    if number == 6:
+        {change}
+"""
+
+
+@pytest.mark.boundary
+@pytest.mark.parametrize(
+    ("limit", "statement", "change", "steps"),
+    [
+        ("10", "pass", "pass", 12),
+        ("self.limit", "pass", "optimizer.limit = 0.01", 6),
+        ("self.param_groups[0].get('c', 10)", "pass", "optimizer.param_groups[0]['c'] = 0.01", 6),
+        ("self.limit", "if model[0].bias.grad is not None: self.limit /= 3", "pass", 1),
+    ],
+)
+def test_own_optimizer_is_a_part_of_the_step(compare, limit, statement, change, steps):
+    _, jobs = compare(OPTIMIZER.format(limit=limit, statement=statement, change=change))
+
+    assert jobs[0] == set(range(1, steps + 1))
+
+
+LATE_WRITES = {
+    "should_stop": "if self.global_step == 6: self.trainer.should_stop = True",
+    "best": "if self.global_step >= 6: self.best = min(self.best, value.item())",
+    "parameter group 1": "if self.global_step == 6: self.optimizers().param_groups[0]['lr'] = 0.01",
+    "table": "if self.global_step >= 6: self.table[0] += value.detach()",
+}
+
+
+@pytest.mark.boundary
+@pytest.mark.parametrize("name", LATE_WRITES)
+def test_script_computes_the_step_that_first_writes_a_variable(compare, name):
+    methods = f"""
+    def setup(self, stage):
+        self.best, self.table = 9.0, torch.zeros(2)
+    def training_step(self, batch):
+        value = loss(self.net, batch)
+        {LATE_WRITES[name]}
+        return value
+    def on_train_end(self):
+        print(f"{{self.best:.6f}} {{self.table[0]:.6f}}")
+    """
+    warnings, _ = compare(LIGHTNING.format(methods), "lightning.pytorch")
+
+    assert f"after step 6 the script has changed {name}" in warnings
+
+
+@pytest.mark.boundary
+def test_step_may_set_a_variable_that_only_it_reads(compare):
+    methods = """
+    def training_step(self, batch):
+        self.weight = 1 + self.global_step / 10 + self.trainer.is_last_batch
+        return self.weight * loss(self.net, batch)
+    """
+    assert compare(LIGHTNING.format(methods), "lightning.pytorch") == ("", ALL_STEPS)
+
+
+@pytest.mark.boundary
+def test_step_gets_the_current_attributes_of_a_callback(compare):
+    methods = """
+    def configure_callbacks(self):
+        class Annealing(pl.Callback):
+            weight = 1
+            def on_train_batch_end(self, trainer, *_):
+                self.weight = 1 + (trainer.global_step % 4 == 2)
+        return Annealing()
+    def training_step(self, batch):
+        return self.trainer.callbacks[0].weight * loss(self.net, batch)
+    """
+    warnings, _ = compare(LIGHTNING.format(methods), "lightning.pytorch")
+
+    assert "the script has changed" in warnings
+
+
+@pytest.mark.boundary
+def test_checks_of_later_steps_leave_a_frozen_teacher_unchanged(compare):
+    methods = """
+    def setup(self, stage):
+        self.teacher = nn.Linear(4, 6).requires_grad_(False)
+    def training_step(self, batch):
+        if self.current_epoch == 2:
+            self.teacher.weight.data.lerp_(self.net[0].weight.detach(), 0.5)
+        return loss(self.net, batch)
+    def on_train_epoch_end(self):
+        if self.current_epoch < 2:
+            print(f"{self.teacher.weight.sum():.6f}")
+    """
+    compare(LIGHTNING.format(methods), "lightning.pytorch")
+
+
+@pytest.mark.boundary
+def test_lazy_modules_draw_with_the_seed_of_a_lightning_script(compare):
+    source = INITIALIZATIONS["lazy modules"].strip() + LIGHTNING.format("    pass")
+
+    assert compare(source, "lightning.pytorch") == ("", ALL_STEPS)
 
 
 INITIALIZATIONS = {

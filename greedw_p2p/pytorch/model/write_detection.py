@@ -153,7 +153,9 @@ def detect_writes(
         }
         return None if not mismatched and _is_close(loss, first_loss) else mismatched
 
-    initialized = (changed & written) - evolving if math.isfinite(first_loss) else set[TensorSlot]()
+    # A script's model has already initialized itself, from a whole batch.
+    may_initialize = program.creates_models and math.isfinite(first_loss)
+    initialized = (changed & written) - evolving if may_initialize else set[TensorSlot]()
     mismatched = mismatches(initialized)
     if mismatched is not None and initialized and mismatches(set()) is None:
         initialized, mismatched = set[TensorSlot](), None
