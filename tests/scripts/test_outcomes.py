@@ -22,7 +22,7 @@ def loss(model, batch):
     value = nn.functional.cross_entropy(model(batch[0]), batch[1])
     {statement}
     return value
-optimizer = torch.optim.SGD(model.parameters(), 0.3)
+optimizer = torch.optim.SGD(model.parameters(), 0.3, momentum=0.5)
 for step in greedw.train(model, loader, optimizer, loss, epochs=3, accumulate={accumulate}):
     print(f"{{step.loss:.6f}}")
 """
@@ -74,7 +74,7 @@ def test_script_takes_over_when_its_loss_reads_a_gradient(run):
 @pytest.mark.parametrize("write", ["seen.add(1)", "frozen.bias.data.add_(1)"])
 def test_script_takes_over_when_its_loss_first_writes(run, write):
     first = "(frozen := nn.Linear(4, 6).requires_grad_(False))"
-    statement = f"if X[61, 0] in batch[0]: {write}"
+    statement = f"if optimizer.state and X[61, 0] in batch[0]: {write}"
 
     assert "inside its step" in run(["--together", "--micro-batch", "8"], statement, first)
 
