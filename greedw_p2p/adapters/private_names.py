@@ -270,6 +270,8 @@ def _distributed_rows() -> Iterator[PrivateName]:
     yield from _rows(
         torch, _REPLACES, _RANKS, f"{c10d}._world.pg_backend_config", f"{c10d}._world.pg_map"
     )
+    yield from _rows(torch, _REPLACES, _RANKS, f"{c10d}._set_pg_timeout", before="2.14")
+    yield from _rows(_package("torch"), _READS, _RANKS, "_dynamo")
     yield from _rows(
         _class("torch", "distributed.ProcessGroup"), _REPLACES, _RANKS,
         "_allgather_base", "_device_types", "_get_backend_name", "_has_hooks",

@@ -29,7 +29,6 @@ REFUSALS = {
     "TCPStore": "does not support a TCPStore",
     "send": "does not support send",
     "recv": "does not support recv",
-    "all_to_all": "does not support all_to_all",
     "subgroup": "does not support all_reduce(sum) in a group of only the ranks [0, 1]",
     "short list": "needs a list of 3 tensors",
     "short tensor": "needs a tensor of 3 times 3 float32 values",
@@ -80,3 +79,10 @@ def test_device_tensors_equal_cpu_tensors_and_a_disagreement_is_named(run):
     # The call, whether the script's thread makes it, and the earlier copies in each direction.
     order = [["record", True, 0, 0], ["wait", False, 0, 0], ["synchronize", False, 1, 1]]
     assert recorded("streams") == [order, order]
+
+
+def test_all_to_all_and_differentiable_collectives_equal_a_computation_in_one_process(run):
+    done = run("--ranks", 3, "exchanges.py")
+
+    assert done.code == 0, done
+    assert recorded("exchanges") == [0, 1, 2]

@@ -62,7 +62,6 @@ def refusals():
         "TCPStore": error_of(dist.TCPStore, "127.0.0.1", 29500, 1, is_master=True),
         "send": error_of(dist.send, values, other),
         "recv": error_of(dist.recv, values),
-        "all_to_all": error_of(dist.all_to_all_single, values, values),
         "subgroup": error_of(dist.all_reduce, values, group=dist.new_group([0, 1])),
         "short list": error_of(dist.all_gather, [values], values),
         "short tensor": error_of(dist.all_gather_into_tensor, values, values),

@@ -15,6 +15,7 @@ from typing import Any, Final, NoReturn
 
 from greedw_daemon.ranks.distributed.channel import (
     DEFAULT_TIMEOUT_S,
+    CollectiveWork,
     SumChannel,
     UnsupportedCallError,
     torch,
@@ -22,6 +23,7 @@ from greedw_daemon.ranks.distributed.channel import (
 from greedw_daemon.ranks.distributed.collectives import Collective
 from greedw_daemon.ranks.distributed.group import DaemonGroup
 from greedw_daemon.ranks.distributed.guards import TrainingGuard
+from greedw_p2p.import_hooks import after_import
 
 _NAME: Final = "greedw"
 _C10D: Final = torch.distributed.distributed_c10d
@@ -36,6 +38,9 @@ def replace_backends(channel: SumChannel, guard: TrainingGuard) -> None:
     _wrap("init_process_group", backend.initialize)
     _wrap("_new_process_group_helper", backend.create_group)
     _wrap("destroy_process_group", backend.destroy)
+    if not hasattr(_C10D, "set_timeout"):  # that function of PyTorch 2.14 calls the group
+        _wrap("_set_pg_timeout", _set_timeout)
+    after_import("torch._dynamo", _exclude_from_compilation)  # importing it here would take seconds
     _refuse_rendezvous()
     if not _C10D.is_nccl_available():  # PyTorch logs the version with each error of such a group
         torch.cuda.nccl.version = lambda: (0, 0, 0)
@@ -55,6 +60,26 @@ def _wrap(name: str, wrapper: Callable[[_Function, dict[str, Any]], object]) -> 
     for module in _C10D, torch.distributed, torch.distributed.device_mesh:
         if getattr(module, name, None) is original:
             setattr(module, name, call)
+
+
+def _set_timeout(original: _Function, arguments: dict[str, Any]) -> None:
+    """PyTorch would look for the group's gloo or NCCL object."""
+    if isinstance(group := arguments.get("group") or _C10D.group.WORLD, DaemonGroup):
+        group.set_timeout(arguments["timeout"])
+    else:
+        original(**arguments)
+
+
+def _exclude_from_compilation(_compiler: object) -> None:
+    """Keep ``torch.compile`` from tracing the methods that stand in for C++ code.
+
+    It compiles every Python function that runs below a compiled call, also if C++ calls it, as
+    DDP's forward pass does with collectives and their handles.
+    """
+    for owner in DaemonGroup, CollectiveWork:
+        for name, method in tuple(vars(owner).items()):
+            if inspect.isfunction(method):
+                setattr(owner, name, torch.compiler.disable(method))
 
 
 class _Backend:

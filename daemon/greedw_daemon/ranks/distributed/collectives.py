@@ -6,13 +6,14 @@ the order of the ranks. Tensors pass through the shared memory in pieces, so a c
 copied once in each direction and needs no other memory.
 
 After the loss of a rank, float sums are scaled up to the world size, and rank 0's values replace
-the lost ones elsewhere.
+the lost ones in gathers. A collective that moves a lost rank's data to given ranks fails.
 """
 
 import ctypes
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from functools import reduce
+from itertools import product
 from typing import Final
 
 from greedw_daemon.ranks.distributed.channel import DEFAULT_TIMEOUT_S, SumChannel, Tensor, torch
@@ -76,10 +77,7 @@ class Collective:
         with _flat_outputs(targets) as outputs:
             for start, values in self._reduced(_flat(source), op, kind):
                 for output in outputs:
-                    low, high = max(start, offset), min(start + len(values), offset + len(output))
-                    if low < high:
-                        part = values[low - start : high - start]
-                        _copy(output[low - offset : high - offset], part)
+                    _copy_overlap(output, offset, values, start)
 
     def broadcast(self, tensor: Tensor, root: int) -> None:
         """Copy the root's tensor to the other ranks."""
@@ -109,6 +107,45 @@ class Collective:
             for start, rows in self._gathered(source):
                 for output, row in zip(outputs, rows, strict=False):
                     _copy(output[start : start + len(row)], row)
+
+    def all_to_all(self, sources: Sequence[Tensor], targets: Sequence[Tensor]) -> None:
+        """Send one source to each rank, and receive one target from each. Sizes may differ.
+
+        A sum reaches all ranks, so each one gathers all others' sources and keeps its own parts.
+        """
+        counts = self._agreed_counts(sources, targets)
+        for at, row in enumerate(counts):
+            row[at] = 0  # a rank's part for itself is not sent
+        sent = sources[0].new_zeros(max(map(sum, counts)))
+        parts = sent[: sum(counts[self._rank])].split(counts[self._rank])
+        for at, (part, source) in enumerate(zip(parts, sources, strict=True)):
+            if at != self._rank:
+                _copy(part, _flat(source))
+        kept = _flat(sources[self._rank]).clone()  # the targets may overlap the sources
+        with _flat_outputs(targets) as outputs:
+            _copy(outputs[self._rank], kept)
+            for start, rows in self._gathered(sent):
+                for at, row in enumerate(rows):
+                    self._require(at)
+                    if at != self._rank:
+                        _copy_overlap(outputs[at], sum(counts[at][: self._rank]), row, start)
+
+    def _agreed_counts(
+        self, sources: Sequence[Tensor], targets: Sequence[Tensor]
+    ) -> list[list[int]]:
+        """Return the number of values by sender and receiver. All ranks raise if they disagree."""
+        sizes = [[one.numel() for one in parts] for parts in (sources, targets)]
+        own = torch.tensor(sizes, dtype=torch.int64, device="cpu")
+        self.gather(own, [every := own.new_empty(self._size, *own.shape)])
+        sent: list[list[int]] = every[:, 0].tolist()
+        for sender, receiver in product(range(self._size), repeat=2):
+            self._require(max(sender, receiver))
+            if (count := sent[sender][receiver]) != (expected := int(every[receiver, 1, sender])):
+                raise ValueError(
+                    f"in {self._label}, rank {sender} sends {count:,} values to rank {receiver}, "
+                    f"which expects {expected:,}. Make their split sizes agree"
+                )
+        return sent
 
     def _reduced(self, source: Tensor, op: str, kind: SumKind) -> _Pieces:
         if op in {"sum", "avg"} and source.is_floating_point() and source.itemsize <= 4:
@@ -207,6 +244,15 @@ def _flat_outputs(tensors: Sequence[Tensor]) -> Generator[list[Tensor]]:
     for tensor, values in zip(tensors, flat, strict=True):
         if not tensor.is_contiguous():
             tensor.copy_(values.view(tensor.shape))
+
+
+def _copy_overlap(target: Tensor, target_start: int, source: Tensor, source_start: int) -> None:
+    """Copy the values that two parts of one vector have in common."""
+    low = max(target_start, source_start)
+    high = min(target_start + len(target), source_start + len(source))
+    if low < high:
+        part = source[low - source_start : high - source_start]
+        _copy(target[low - target_start : high - target_start], part)
 
 
 def _copy(target: Tensor, source: Tensor) -> None:

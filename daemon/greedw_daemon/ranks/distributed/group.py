@@ -7,7 +7,6 @@ The methods' names and arguments are PyTorch's, and some names differ between it
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from greedw_daemon.ranks.distributed.channel import (
@@ -82,9 +81,7 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         return gpus if gpus and self._backend == "nccl" else [torch.device("cpu"), *gpus]
 
     def barrier(self, opts: Any = None, timeout: timedelta | None = None) -> CollectiveWork:
-        if own := opts if isinstance(opts, timedelta) else timeout:
-            opts = SimpleNamespace(timeout=own)
-        return self._start("barrier", Collective.barrier, [], [], opts)
+        return self._start("barrier", Collective.barrier, [], [], timeout or opts)
 
     def monitored_barrier(self, timeout: timedelta | None = None, *_: object, **__: object) -> None:
         self.barrier(timeout).wait()
@@ -178,7 +175,27 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         offsets = [self._rank * one.numel() for one in outputs]
         return self._reduce_scatter(outputs, inputs, offsets, opts)
 
+    def alltoall(self, outputs: _Tensors, inputs: _Tensors, opts: Any = None) -> CollectiveWork:
+        if not len(outputs) == len(inputs) == len(self._ranks):
+            raise ValueError(
+                f"all_to_all needs two lists of {len(self._ranks)} tensors, but got "
+                f"{len(outputs)} outputs and {len(inputs)} inputs"
+            )
+        return self._all_to_all(outputs, _aliases(outputs), _aliases(inputs), opts)
+
+    def all_to_all_single(
+        self,
+        output: Tensor,
+        whole: Tensor,
+        output_sizes: Sequence[int],
+        input_sizes: Sequence[int],
+        opts: Any = None,
+    ) -> CollectiveWork:
+        targets, sources = self._split(output, output_sizes), self._split(whole, input_sizes)
+        return self._all_to_all([output], targets, sources, opts)
+
     name = _get_backend_name
+    alltoall_base = all_to_all_single
     allreduce_coalesced = allreduce
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
@@ -187,7 +204,6 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
 
     send = _unsupported("send and isend")
     recv = recv_anysource = _unsupported("recv and irecv")
-    alltoall = alltoall_base = all_to_all_single = _unsupported("all_to_all")
     _start_coalescing = _unsupported("batch_isend_irecv and other batches for one device")
 
     def _gather(self, name: str, outputs: _Lists, inputs: _Tensors, opts: Any) -> CollectiveWork:
@@ -213,6 +229,32 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
 
         return self._start(f"reduce_scatter({op})", run, outputs, inputs, opts)
 
+    def _all_to_all(
+        self, outputs: _Tensors, targets: _Tensors, sources: _Tensors, opts: Any
+    ) -> CollectiveWork:
+        if len({one.dtype for one in (*targets, *sources)}) > 1:
+            raise ValueError(
+                f"all_to_all needs tensors of one dtype, but got inputs of {_describe(sources)}, "
+                f"and outputs of {_describe(targets)}"
+            )
+
+        def run(collective: Collective) -> None:
+            collective.all_to_all(sources, targets)
+
+        content = f"{sources[0].dtype} values".removeprefix("torch.")
+        return self._start("all_to_all", run, outputs, sources, opts, content=content)
+
+    def _split(self, whole: Tensor, sizes: Sequence[int]) -> _Tensors:
+        """Divide a tensor's rows among the ranks, equally if there are no sizes."""
+        count, rows = len(self._ranks), len(whole)
+        parts = list(sizes) or [rows // count] * count
+        if len(parts) != count or sum(parts) != rows or min(parts) < 0:
+            raise ValueError(
+                f"all_to_all_single cannot divide {rows:,} rows among {count} ranks "
+                + (f"with the split sizes {parts}" if sizes else "equally. Give the split sizes")
+            )
+        return list(_aliases([whole])[0].split(parts))
+
     def _start(
         self,
         name: str,
@@ -220,8 +262,10 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         outputs: _Tensors,
         inputs: _Tensors,
         opts: Any,
+        *,
+        content: str = "",
     ) -> CollectiveWork:
-        """Queue a collective. The sizes and dtypes of ``inputs`` must be equal on all ranks."""
+        """Queue a collective. Ranks must agree on ``content``, by default the inputs' sizes."""
         if len(self._ranks) not in {1, self._channel.settings.world_size}:
             raise UnsupportedCallError(f"{name} in a group of only the ranks {list(self._ranks)}")
         if any(one.is_meta for one in inputs):
@@ -232,9 +276,9 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         if self._description != "default_pg":
             label += f" in group {self._name}"
         if inputs:
-            label += f" of {_describe(inputs)}"
-        own_timeout = getattr(opts, "timeout", self._timeout)  # negative if it is not set
-        timeout = own_timeout if own_timeout > timedelta() else self._timeout
+            label += f" of {content or _describe(inputs)}"
+        own_timeout = opts if isinstance(opts, timedelta) else getattr(opts, "timeout", timedelta())
+        timeout = own_timeout if own_timeout > timedelta() else self._timeout  # unset is negative
         collective = Collective(self._channel, label, timeout.total_seconds(), self._ranks)
         return self._channel.submit(lambda: run(collective), outputs, inputs)
 

@@ -146,7 +146,7 @@ class _Fastest:
             if model.process_group.size() > 1 and not model._comm_hooks:
                 exchange = _ModelExchange(model, self._channel)
                 # DDP's own method would make the hook a part of every copy of the model.
-                hook = _ModelExchange.exchange
+                hook = torch.compiler.disable(_ModelExchange.exchange)
                 torch.distributed._register_comm_hook(model.reducer, exchange, hook)
                 self._exchanges[model] = exchange
 
