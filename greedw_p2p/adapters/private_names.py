@@ -343,6 +343,10 @@ def _lightning_rows(module: str, fit: RunKind) -> Iterator[PrivateName]:
         _module(f"{module}.trainer.connectors.accelerator_connector"), _REPLACES, _RANKS,
         "_AcceleratorConnector",
     )
+    yield from _rows(
+        _module(f"{module}.trainer.connectors.data_connector"), _REPLACES, _RANKS,
+        "_DataConnector.prepare_data",
+    )
 
 
 def _fabric_rows(module: str) -> Iterator[PrivateName]:

@@ -30,6 +30,7 @@ OUTCOMES = {
     "launcher_as_library": ["started"],
     "failure_under_a_launcher": ["exit 7"],
     "lost_with_ddp": ["?6.0, 3.0, 8.0?", "raised: rank 1 on b is lost, * broadcast(src=1) *"],
+    "lost_before_all_to_all": ["raised: rank 1 on b is lost, * all_to_all of float32 values"],
     "lost_without_ddp": [LOST + "the script has no DistributedDataParallel model*"],
     "lost_with_zero": [LOST + "it held a shard*"],
     "lost_before_reduce_scatter": [LOST + "it held a shard*"],

@@ -30,6 +30,7 @@ class RankSettings(_Message, frozen=True):
         restarts: the number of earlier starts of this run.
         may_lose_ranks: whether the run continues without a dead rank.
         device: the daemon's setting, such as ``auto`` or ``cpu``. At most one GPU is visible.
+        is_cpu_only: whether the rank certainly has no GPU.
     """
 
     state_dir: bytes
@@ -42,6 +43,7 @@ class RankSettings(_Message, frozen=True):
     is_fastest: bool = False
     device: str = "auto"
     threads: int = 1
+    is_cpu_only: bool = False
 
     @property
     def world_size(self) -> int:

@@ -1,15 +1,19 @@
-"""The machine's NVIDIA GPUs, found without loading CUDA."""
+"""The machine's GPUs, found without loading CUDA. Only those of NVIDIA are counted."""
 
 import subprocess
 from collections.abc import Mapping
 from functools import cache
 from itertools import takewhile
+from pathlib import Path
 from typing import Final
 
 GPUS_VARIABLE: Final = "CUDA_VISIBLE_DEVICES"
 
 ALL_GPUS: Final = frozenset({"auto", "cuda"})
 """The values of the setting ``device`` that use every visible GPU."""
+
+_DEVICE_FILES: Final = ("nvidia*", "nvhost*", "kfd", "dxg", "dri/renderD*", "accel*", "davinci*")
+"""The files in /dev of NVIDIA, Jetson, AMD, WSL, Intel and other accelerators."""
 
 _QUERY: Final = ("nvidia-smi", "--query-gpu=uuid", "--format=csv,noheader")
 _QUERY_TIMEOUT_S: Final = 60.0
@@ -30,6 +34,13 @@ def installed_gpus() -> int:
     except (OSError, subprocess.TimeoutExpired):
         return 0
     return sum(line.startswith(b"GPU-") for line in result.stdout.splitlines())
+
+
+def is_cpu_only(device: str, device_files: Path = Path("/dev")) -> bool:
+    """Return whether a process with this setting ``device`` certainly finds no GPU of any make."""
+    if device != "auto":
+        return device == "cpu"
+    return not (installed_gpus() or any(any(device_files.glob(one)) for one in _DEVICE_FILES))
 
 
 def visible_gpus(environment: Mapping[str, str]) -> list[str]:

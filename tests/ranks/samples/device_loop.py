@@ -42,6 +42,7 @@ def results(device):
         dist.reduce_scatter_tensor(own := whole.new_empty(6), whole)
         dist.all_gather_into_tensor(whole, own)
         dist.broadcast(own, 1)
+        dist.all_to_all_single(own, own.flip(0))
         yield from (whole, own)
     model = DistributedDataParallel(network(torch.nn.BatchNorm1d(24)).to(device))
     for _ in range(3):

@@ -162,6 +162,12 @@ def lost_with_ddp():
     dist.broadcast(total, 1)
 
 
+def lost_before_all_to_all():
+    DistributedDataParallel(network())
+    Mirror.lost = (1,)
+    dist.all_to_all_single(torch.ones(2), torch.ones(2))
+
+
 def lost_without_ddp():
     Mirror.lost = (1,)
     dist.barrier()

@@ -58,6 +58,12 @@ class Collective:
         if self._size == self._channel.settings.world_size:
             self._channel.sum(SumKind.BITS, 0, self._label, self._timeout_s)
 
+    def gather_counts(self, count: int) -> list[int]:
+        """Return one integer of each rank."""
+        counts = torch.empty(self._size, dtype=torch.int64, device="cpu")
+        self.gather(counts.new_tensor(count), [counts])
+        return list(counts.tolist())
+
     def all_reduce(self, tensor: Tensor, op: str, kind: SumKind = SumKind.FLOAT32) -> None:
         """Reduce a tensor in place. ``op`` is in ``REDUCTIONS``; ``kind`` applies to float sums."""
         if tensor.is_sparse:
@@ -165,9 +171,8 @@ class Collective:
 
     def _sum_sparse(self, tensor: Tensor, op: str) -> None:
         own = tensor.detach().coalesce()
-        counts = torch.empty(self._size, dtype=torch.int64, device="cpu")
-        self.gather(counts.new_tensor(len(own.values())), [counts])
-        length = int(counts.max())
+        counts = self.gather_counts(len(own.values()))
+        length = max(counts)
 
         def gathered(rows: Tensor) -> Tensor:
             padded = rows.new_zeros(self._size, length, *rows.shape[1:])

@@ -11,13 +11,19 @@ from typing import Any, NoReturn
 
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.distributed.frameworks import adapt_frameworks
-from greedw_daemon.ranks.distributed.launch_commands import PYTHON, parse_launcher
-from greedw_daemon.ranks.distributed.variables import rank_variables
+from greedw_daemon.ranks.distributed.launch_commands import (
+    LOCAL_RANK_OPTION,
+    PYTHON,
+    parse_launcher,
+)
+from greedw_daemon.ranks.distributed.repeated_work import WriteRecorder
+from greedw_daemon.ranks.distributed.variables import local_rank, rank_variables
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_p2p.adapters.library_checks import LibraryCheck
 from greedw_p2p.adapters.private_names import RunKind
 from greedw_p2p.errors import Exit
 from greedw_p2p.import_hooks import after_import
+from greedw_p2p.interception import interceptor
 from greedw_p2p.program_errors import ProgramError
 
 
@@ -40,13 +46,18 @@ def install(
         from greedw_daemon.ranks.distributed import backend, channel, guards  # noqa: PLC0415
 
         sums = channel.SumChannel(settings, before_collective, after_collective)
-        backend.replace_backends(sums, guards.TrainingGuard(sums, libraries))
+        backend.replace_backends(sums, guards.TrainingGuard(sums, libraries, writes))
         if is_fastest:
             from greedw_daemon.ranks.fastest import ddp_hook  # noqa: PLC0415
 
             ddp_hook.install(sums)
 
     _replace_launcher(settings, accelerate_defaults)
+    own_option = f"--local-rank={local_rank(settings)}"
+    sys.argv[:] = [own_option if word == LOCAL_RANK_OPTION else word for word in sys.argv]
+    writes = WriteRecorder(settings)
+    if settings.world_size > 1 and not local_rank(settings):
+        interceptor.add(writes)
     is_fastest = settings.is_fastest and settings.world_size > 1
     kind = RunKind.RANKS | RunKind.FASTEST_RANKS if is_fastest else RunKind.RANKS
     libraries = LibraryCheck(kind, settings.machines[settings.rank], refuse)
@@ -55,7 +66,7 @@ def install(
     after_import("torch", adapt_torch)
     after_import("torch.distributed.launcher.api", partial(_replace_agent, settings))
     after_import("torch.distributed.checkpoint.state_dict_saver", _save_synchronously)
-    adapt_frameworks(settings.world_size, notify, libraries, accelerate_defaults)
+    adapt_frameworks(settings, notify, libraries, accelerate_defaults)
 
 
 def _replace_launcher(settings: RankSettings, accelerate_defaults: str) -> None:
@@ -93,7 +104,9 @@ def _replace_agent(settings: RankSettings, api: Any) -> None:
         os.environ.update(rank_variables(settings))
         if not isinstance(entry, str):
             return {settings.rank: entry(*arguments)}
-        words = [str(word).replace("${local_rank}", "0") for word in arguments]
+        words = [
+            str(word).replace("${local_rank}", str(local_rank(settings))) for word in arguments
+        ]
         if status := subprocess.call([entry, *words]):  # noqa: S603
             # The launcher's traceback would displace the script's from the rank's last output.
             sys.exit(128 - status if status < 0 else status)

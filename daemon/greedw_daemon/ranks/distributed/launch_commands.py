@@ -11,6 +11,9 @@ from typing import Any, Final, NamedTuple
 
 PYTHON: Final = "python"
 
+LOCAL_RANK_OPTION: Final = "--local-rank=0"
+"""The legacy launcher's argument. All ranks get one command, so each corrects the number."""
+
 _LEGACY: Final = "torch.distributed.launch"
 _TORCHRUN: Final = ("torchrun", "torch.distributed.run", _LEGACY)
 _ACCELERATE: Final = ("accelerate", "accelerate.commands.accelerate_cli")
@@ -194,7 +197,7 @@ def _parse_torchrun(launcher: str, words: list[str]) -> Launch:
         if value := os.environ.get(f"PET_{name.upper()}"):
             options.setdefault(name, value)
     if launcher == _LEGACY and "use_env" not in options:
-        script.insert(1, "--local-rank=0")
+        script.insert(1, LOCAL_RANK_OPTION)
     notes, ranks = list(_notes(options)), 0
     if bounds := re.fullmatch(r"(\d+):(\d+)", options.get("nnodes", "")):
         options["nnodes"] = bounds[2]

@@ -16,7 +16,7 @@ from greedw_daemon.ranks.hosting.socket_server import Client
 from greedw_daemon.ranks.hosting.summation import Summation, load_kernels
 from greedw_daemon.store.local import remove_tree
 from greedw_daemon.system.clock import monotonic_us
-from greedw_daemon.system.gpus import isolate_gpu
+from greedw_daemon.system.gpus import is_cpu_only, isolate_gpu
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_daemon.worker.duty_cycle import PAUSED_PERCENT, SLEEP_US_MAX
@@ -198,6 +198,7 @@ class HostedLaunch:
                 is_fastest=options.is_fastest,
                 device=isolate_gpu(context.worker_resources.device, os.environ)[0],
                 threads=threads,
+                is_cpu_only=is_cpu_only(context.worker_resources.device),
             )
             if rank:
                 self._tasks.start(self._run(settings), f"rank {rank}")
