@@ -69,14 +69,15 @@ def test_ranks_without_gpus_have_the_local_ranks_of_one_machine(run, launcher):
     assert "LOCAL_RANK" not in done.err
 
 
-def test_random_split_on_each_rank_with_a_gpu_ends_the_run(run):
-    done = run("gpu", "local_rank_split.py")
+@pytest.mark.parametrize("options", [(), ("--without-barrier",)])
+def test_random_split_on_each_rank_with_a_gpu_ends_the_run(run, options):
+    done = run("gpu", "local_rank_split.py", *options)
 
     assert done.code != 0
     text = " ".join(done.err.split())
     assert "rank 1 on b: it has repeated work of rank 0 with another result" in text, done
     assert "project/data/train is a mixture" in text
-    assert not os.path.exists("split.json")
+    assert not os.path.exists("predictions")
 
 
 def test_seeded_split_and_divided_work_continue_on_ranks_with_gpus(run):

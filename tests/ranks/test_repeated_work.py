@@ -18,7 +18,7 @@ def names(numbers):
 
 
 def split(seed, count, first_part):
-    order = random.Random(seed).sample(range(count), count)
+    order = random.Random(seed).sample(range(count), count)  # noqa: S311
     return {"train": names(order[:first_part]), "val": names(order[first_part:])}
 
 

@@ -1,6 +1,6 @@
 """Detects separate copies, repeated work, and state that cannot survive the loss of a rank.
 
-The guard only observes: a collective of its own would break scripts in which one rank takes extra
+The guard adds no collective to a step: that would break scripts in which one rank takes extra
 optimizer steps. Ranks count as training together after any collective that could carry gradients
 or weights. That is one in a backward pass, or one that is too large for a metric. Broadcasts count
 only after the first step, because separate copies may start from the same weights.
@@ -181,6 +181,8 @@ class TrainingGuard:
             self._has_ddp = True
             construct(model, *args, **kwargs)
             libraries.check_objects(model)
+            if kwargs.get("init_sync", True):  # the constructor has already waited for all ranks
+                model.process_group.barrier().wait()  # a script may have no barrier of its own
             self._models.add(model)
             self._replicated_memory.update(map(_memory_of, model.parameters()))
 

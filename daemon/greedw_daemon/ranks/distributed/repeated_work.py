@@ -13,7 +13,8 @@ fill one directory, and a padded batch even makes them repeat some files. The ru
 - The run ends if the rank has added many files to a directory, and repeated even more there.
 - Many added files with fewer repetitions cause a warning.
 
-Only the writes of the process that calls the barrier count.
+``init_process_group`` and DDP's constructor count as barriers. The writes of other processes, such
+as a shell command, are not recorded.
 """
 
 import os
