@@ -494,8 +494,9 @@ def _is_searched(found: Input, optimizer: object) -> bool:
         stepped = parts_of(value).get("optimizer")
         return found.is_direct and optimizer not in {stepped, getattr(stepped, "optimizer", None)}
     is_excluded = _UNSEARCHED & classes or (_NAMED_ONLY & classes and not found.is_direct)
-    is_of_greedw = str(kind.__module__).partition(".")[0] in GREEDW_MODULES
-    return issubclass(kind, list) or not (is_excluded or is_of_greedw)
+    module = str(kind.__module__)
+    is_tool = module.partition(".")[0] in GREEDW_MODULES or module.startswith("torch._dynamo")
+    return not is_excluded and (not is_tool or issubclass(kind, list | torch.nn.Module))
 
 
 def _class_of(value: object) -> type:

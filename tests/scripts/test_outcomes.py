@@ -1,5 +1,6 @@
 """The checks that need real members: by outcome, for absent gradients, and of lazy modules."""
 
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -83,6 +84,17 @@ def test_members_start_the_observers_of_quantization_from_a_whole_batch(run):
     first = "nn.Linear(4, 6), torch.ao.quantization.FakeQuantize()"
 
     assert "warning" not in run(["--together"], first=first, accumulate=1)
+
+
+@pytest.mark.skipif(not find_spec("bitsandbytes"), reason="pip install bitsandbytes")
+@pytest.mark.parametrize(
+    "layer", ["Linear8bitLt(64, 64, has_fp16_weights=False)", "LinearNF4(64, 64)"]
+)
+def test_checks_leave_quantized_layers_intact_on_members(run, layer):
+    frozen = f"__import__('bitsandbytes').nn.{layer}.requires_grad_(False).to('cpu')"
+    first = f"nn.Linear(4, 64), {frozen}, nn.Linear(64, 6)"
+
+    assert "warning" not in run(["--together", "--micro-batch", "8"], first=first)
 
 
 def test_members_train_the_parameters_that_lazy_modules_have_drawn(run):
