@@ -97,7 +97,6 @@ newest:
 pretrained:
 	$(PYTHON) -m pytest -s tests/scripts/pretrained_devices.py
 
-# It needs bitsandbytes.
 paged:
 	$(PYTHON) -m pytest tests/scripts/paged_optimizers.py
 

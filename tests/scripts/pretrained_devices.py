@@ -30,7 +30,7 @@ def test_fine_tune_has_pythons_losses_and_memory(machines, script, precision, to
     done = machines.run("gpu", script, "out", "pretrained", "lora", precision)
 
     print(f"peak memory relative to python: {machines.peak_bytes('gpu') / alone_bytes:.3f}")  # noqa: T201
-    assert "do not repeat" not in done.err
+    assert "continues on this machine" not in done.err
     assert_same_log("out", "alone", tolerance)
     assert machines.peak_bytes("gpu") <= 1.15 * alone_bytes
 

@@ -51,7 +51,7 @@ def test_lightning_changes_saves_and_resumes_an_lstm_in_float16(machines, script
 def test_parts_of_a_batch_add_up_although_the_script_asks_for_cuda_graphs(machines, script):
     machines.python(script, "alone", "cuda-graphs")
     done = machines.run("gpu", "--micro-batch=2", script, "out", "cuda-graphs")
-    assert "do not repeat" not in done.err
+    assert "continues on this machine" not in done.err
     assert_same_log("out", "alone", 1e-3)
 
 

@@ -45,7 +45,7 @@ def compare_on_all(machines, submitter, script, directory, precision, *options):
     done = machines.run(submitter, "--together", script, directory, precision, *options)
     assert "Machines: cpu, gpu, other-cpu and other-gpu. Mode: all-reduce" in done.err
     assert "stay whole" not in done.err
-    assert "do not repeat" not in done.err
+    assert "continues on this machine" not in done.err
     assert_same_log(directory, "alone", TOLERANCES[precision])
 
 
@@ -98,7 +98,7 @@ def test_both_gpus_of_a_machine_train_like_one_under_python(greedw, script, tmp_
 
         assert "the script sees one of 2 GPUs" in done.err
         assert "Machines: two-gpus and two-gpus:gpu1. Mode: all-reduce" in done.err
-        assert "do not repeat" not in done.err
+        assert "continues on this machine" not in done.err
         assert all(member["sent_bytes"] for member in daemon.status()["members"])
         assert re.search(r'shares="\S+ [1-9]\d*, \S+ [1-9]\d*"', daemon.log_tail(1000))
         for directory in (daemon.state_dir, secondary_directory(daemon.state_dir, 1)):
@@ -111,7 +111,7 @@ def test_script_and_worker_together_need_little_more_memory_than_python(machines
     alone_bytes = machines.python(script, "alone", "wide", *options)
     done = machines.run("gpu", "--together", *ONLY_GPUS, script, "out", "wide", *options)
 
-    assert "do not repeat" not in done.err
+    assert "continues on this machine" not in done.err
     assert_same_log("out", "alone", 0.03)
     machines.assert_memory_like_python("gpu", alone_bytes)
 
@@ -120,7 +120,7 @@ def test_members_use_the_compiled_model_and_the_scripts_device(machines, script)
     """The script asserts that its loss gets the compiled model."""
     others = "--without", "other-cpu", "--without", "other-gpu"
     done = machines.run("cpu", *others, script, "out", "compile", "dropout", "use-cpu")
-    assert "do not repeat" not in done.err
+    assert "continues on this machine" not in done.err
     assert "gpu has a GPU, but the script chooses the CPU" in done.err
 
 

@@ -106,6 +106,7 @@ def test_laptop_runs_a_gated_script_on_the_desktop_only(cluster, laptop, hub, ex
     assert done.code == 0, done
     assert_same_output(done.out, expected)
     assert "Machines: desk. Mode: single-node." in done.err, done
+    assert "continues on this machine" not in done.err, done
     assert "logged in with ****" in cluster.daemons["desk"].log_path.read_text()
     assert_no_token(cluster, done, laptop("jobs", "--json"), laptop("bugreport", "-o", "r.zip"))
     with zipfile.ZipFile("r.zip") as report:
@@ -129,6 +130,7 @@ def test_desktop_trains_without_the_submitter_and_an_unsuitable_member(cluster, 
     assert_same_output(done.out, expected)
     assert "netbook is left out: the device cannot run the script: it has no bfloat16" in done.err
     assert "Machines: desk. Mode: single-node." in done.err, done
+    assert "continues on this machine" not in done.err, done
     cluster.wait_for(lambda: cluster.first.call("status")["quorum"] == 2, WAIT_S, "three votes")
 
 
