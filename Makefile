@@ -83,7 +83,7 @@ fuzz:
 # device needs a newer PyTorch.
 oldest:
 	$(PYTHON) -m uv run --isolated --no-project --with-editable '.[test]' --with torch==2.6.0 \
-		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate --with trl \
+		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate --with trl --with lmdb \
 		python -m pytest -m "slow or not slow" tests/scripts tests/ranks --ignore-glob '*/test_device*' \
 		-k 'not test_device_tensors'
 

@@ -27,6 +27,7 @@ _PROGRAM_USES: Final = {"rm": Use.REMOVE, "mkdir": Use.MAKE_DIRECTORY}
 _UNCERTAIN: Final = re.compile(r"[$`{\n]")
 _FRAGMENT: Final = re.compile(r"[\w./@+-]+")
 _BEFORE_OUTPUT: Final = re.compile(r"""(>|\btee( -a)?|\bcp( \S+)+)[\s"']*\Z""")
+_BEFORE_APPENDED: Final = re.compile(r"""(>>|\btee -a)[\s"']*\Z""")
 
 
 def rewrite_command(policy: FilePolicy, command: Any, directory: str, *, is_shell: bool) -> Any:  # noqa: ANN401
@@ -71,7 +72,8 @@ class _Rewriter:
             return word
         before = match.string[: match.start()]
         if first in {"cp", "tee"} or _BEFORE_OUTPUT.search(before):
-            found = self._policy.locate_operand(operand._replace(use=Use.UPDATE)) or ""
+            use = Use.APPEND if _BEFORE_APPENDED.search(before) else Use.UPDATE
+            found = self._policy.locate_operand(operand._replace(use=use)) or ""
         is_whole = before[-1:] in " ='\"<>"
         if os.path.isabs(word) and is_whole and _FRAGMENT.fullmatch(found):
             return found + os.sep * word.endswith(os.sep)

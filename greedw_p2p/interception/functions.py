@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p.interception import libraries
 from greedw_p2p.interception.policy import PathArgument, Use
 
 _READ: Final = os.O_RDONLY
@@ -32,11 +33,15 @@ class PathParameter(NamedTuple):
 
 
 class FileFunction(NamedTuple):
-    """A row of the table. ``attribute`` is the function's dotted name in its module."""
+    """A row of the table. ``attribute`` is the function's dotted name in its module.
+
+    A function with an ``adapter`` has no ``paths``, because that finds them.
+    """
 
     module: str
     attribute: str
     paths: tuple[PathParameter, ...] = ()
+    adapter: libraries.Adapter | None = None
 
     @property
     def name(self) -> str:
@@ -64,6 +69,10 @@ def _native(
     return FileFunction(module, attribute, (PathParameter(position, keyword, flags=flags),))
 
 
+def _adapted(module: str, attribute: str, adapter: libraries.Adapter) -> FileFunction:
+    return FileFunction(module, attribute, adapter=adapter)
+
+
 _SOURCE: Final = PathParameter(0, "src", Use.MOVE, follows=False, dir_fd="src_dir_fd")
 _TARGET: Final = PathParameter(1, "dst", Use.UPDATE, follows=False, dir_fd="dst_dir_fd")
 
@@ -88,9 +97,17 @@ TABLE: Final = (
     _native("cv2", "imwrite", 0, "filename", _WRITE),
     _native("h5py", "File.__init__", 1, "name"),
     _native("huggingface_hub.file_download", "xet_get", 0, "incomplete_path", _UPDATE),
+    _adapted("lmdb", "Environment", libraries.open_lmdb),
+    _adapted("lmdb", "open", libraries.open_lmdb),
     _native("pyarrow", "memory_map", 0, "path"),
+    _native("pyarrow", "OSFile", 0, "path"),
+    _native("pyarrow", "output_stream", 0, "source", _WRITE),
     _native("pyarrow", "input_stream", 0, "source", _READ),
+    _native("pyarrow.csv", "open_csv", 0, "input_file", _READ),
     _native("pyarrow.csv", "read_csv", 0, "input_file", _READ),
+    _native("pyarrow.csv", "write_csv", 1, "output_file", _WRITE),
+    _adapted("pyarrow.dataset", "dataset", libraries.arrow_reader(0, "source", 3)),
+    _adapted("pyarrow.dataset", "write_dataset", libraries.write_arrow_dataset),
     _native("pyarrow.feather", "read_table", 0, "source", _READ),
     _native("pyarrow.feather", "write_feather", 1, "dest", _WRITE),
     _native("pyarrow.ipc", "RecordBatchFileReader.__init__", 1, "source", _READ),
@@ -98,27 +115,37 @@ TABLE: Final = (
     _native("pyarrow.ipc", "RecordBatchStreamReader.__init__", 1, "source", _READ),
     _native("pyarrow.ipc", "RecordBatchStreamWriter.__init__", 1, "sink", _WRITE),
     _native("pyarrow.json", "read_json", 0, "input_file", _READ),
+    _adapted(
+        "pyarrow.parquet", "ParquetDataset.__init__", libraries.arrow_reader(1, "path_or_paths", 2)
+    ),
     _native("pyarrow.parquet", "ParquetFile.__init__", 1, "source", _READ),
     _native("pyarrow.parquet", "ParquetWriter.__init__", 1, "where", _WRITE),
-    _native("pyarrow.parquet", "read_table", 0, "source", _READ),
+    _native("pyarrow.parquet", "read_metadata", 0, "where", _READ),
+    _native("pyarrow.parquet", "read_schema", 0, "where", _READ),
     _native("pyarrow.parquet", "write_table", 1, "where", _WRITE),
     _native("safetensors", "safe_open", 0, "filename", _READ),
     _native("safetensors", "serialize_file", 1, "filename", _WRITE),
     _native("sentencepiece", "SentencePieceProcessor.LoadFromFile", 1, "arg", _READ),
     _native("soundfile", "SoundFile.__init__", 1, "file"),
-    _native("sqlite3", "connect", 0, "database", _UPDATE),
-    _native("sqlite3", "dbapi2.connect", 0, "database", _UPDATE),
+    _adapted("sqlite3", "connect", libraries.connect_sqlite),
+    _adapted("sqlite3", "dbapi2.connect", libraries.connect_sqlite),
     _native("tokenizers", "Tokenizer.from_file", 0, "path", _READ),
     _native("tokenizers", "Tokenizer.save", 1, "path", _WRITE),
     _native("torch", "jit.load", 0, "f", _READ),
     _native("torch", "jit.ScriptModule.save", 1, "f", _WRITE),
     _native("torch", "jit.RecursiveScriptModule.save", 1, "f", _WRITE),
     _native("torch", "serialization._open_zipfile_writer", 0, "name_or_buffer", _WRITE),
-    _native("torch", "UntypedStorage.from_file", 0, "filename", _READ),
+    _adapted("torch", "from_file", libraries.map_torch_file),
+    _adapted("torch", "UntypedStorage.from_file", libraries.map_torch_file),
     _native("torchvision.io.image", "read_file", 0, "path", _READ),
 )
 
 IMPORT: Final = "import"
+DATA_FUNCTIONS: Final = frozenset(
+    function.name for function in TABLE if function.adapter and function.module != "sqlite3"
+)
+"""The native functions whose files a job sends. SQLite usually holds the logs of earlier runs."""
+
 ALL_FUNCTIONS: Final = frozenset({IMPORT, *(function.name for function in TABLE)})
 
 
@@ -136,19 +163,19 @@ def path_argument(
     if not isinstance(given, str | bytes | os.PathLike):
         return None
     path = os.fsdecode(given)  # pyright: ignore[reportUnknownArgumentType]
-    is_url = not function.is_builtin and (path.startswith((":memory:", "file:")) or "://" in path)
-    if not path or is_url:
+    is_url = not function.is_builtin and "://" in path
+    if not path or is_url or not libraries.is_local_file_system(options.get("filesystem")):
         return None
     if use is None and function.is_builtin:
         if not isinstance(flags := argument_at(args, options, 1, "flags"), int):
             return None
-        use = _use_of(flags, argument_at(args, options, 2, "mode"))
+        use = _use_of(flags)
     elif use is None:
         if flags is None:
             mode = str(argument_at(args, options, parameter.position + 1, "mode"))
             flags = next((one for start, one in _MODES.items() if mode.startswith(start)), _READ)
         use = _use_of(flags)
-    elif use is Use.MAKE_DIRECTORY and _is_in_mkdtemp():
+    elif use is Use.MAKE_DIRECTORY and _is_in_tempfile():
         use = Use.MAKE_TEMPORARY
     follows = options.get("follow_symlinks", parameter.follows)
     return PathArgument(path, use, function.name, flags, follows, dir_fd)
@@ -161,17 +188,18 @@ def argument_at(
     return args[position] if position < len(args) else options.get(keyword)
 
 
-def _use_of(flags: int, mode: int | None = None) -> Use:
+def _use_of(flags: int) -> Use:
     if flags & os.O_DIRECTORY:
         return Use.TEST
-    if flags & os.O_EXCL and mode == 0o600:  # as in tempfile
-        return Use.MAKE_TEMPORARY
-    if flags & os.O_TRUNC and not flags & os.O_EXCL:
+    if flags & os.O_EXCL and flags & os.O_CREAT:
+        return Use.MAKE_TEMPORARY if _is_in_tempfile() else Use.CREATE
+    if flags & os.O_TRUNC:
         return Use.REPLACE
     if flags & os.O_APPEND:
         return Use.APPEND
     return Use.UPDATE if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT) else Use.READ
 
 
-def _is_in_mkdtemp() -> bool:
-    return any(frame.f_code.co_name == "mkdtemp" for frame, _ in traceback.walk_stack(None))
+def _is_in_tempfile() -> bool:
+    frames = traceback.walk_stack(None)
+    return any(frame.f_globals.get("__name__") == "tempfile" for frame, _ in frames)

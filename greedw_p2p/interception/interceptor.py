@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial, reduce, update_wrapper, wraps
 from importlib.machinery import ModuleSpec, PathFinder
+from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NamedTuple
@@ -29,6 +30,7 @@ from greedw_p2p.interception.functions import (
     argument_at,
     path_argument,
 )
+from greedw_p2p.interception.libraries import NativeCall
 from greedw_p2p.interception.listings import as_listing
 from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
 
@@ -146,12 +148,62 @@ def _wrap(function: FileFunction, owner: object, attribute: str) -> None:
 def _wrapper(function: FileFunction, original: Callable[..., Any]) -> Callable[..., Any]:
     if function.is_builtin:
         return _BuiltinWrapper(function, original)
+    if isinstance(original, type):
+        return _ClassWrapper(function, original)
 
     @wraps(original, updated=())
     def call(*args: Any, **options: Any) -> Any:
         return _call(_policies_for(function.name), function, original, list(args), options)
 
     return call
+
+
+class _ClassWrapper:
+    """Replaces a native class, whose constructor cannot be replaced. Instances keep their class."""
+
+    def __init__(self, function: FileFunction, original: type) -> None:
+        self._function, self.__wrapped__ = function, original
+
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        function = self._function
+        return _call(_policies_for(function.name), function, self.__wrapped__, list(args), options)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "__wrapped__"), name)
+
+    def __instancecheck__(self, instance: object) -> bool:
+        return isinstance(instance, self.__wrapped__)
+
+    def __subclasscheck__(self, subclass: type) -> bool:
+        return issubclass(subclass, self.__wrapped__)
+
+    def __mro_entries__(self, _bases: object) -> tuple[type]:
+        return (self.__wrapped__,)
+
+    def __or__(self, other: Any) -> Any:
+        return self.__wrapped__ | other
+
+    def __ror__(self, other: Any) -> Any:
+        return other | self.__wrapped__
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pkgutil.resolve_name, (self._function.name,)
+
+
+class _Chain(NamedTuple):
+    """The policies of an adapter's call."""
+
+    policies: Sequence[FilePolicy]
+    function: str
+
+    def __call__(self, path: str, use: Use, flags: int | None = None) -> str:
+        proceed: Callable[..., str] = attrgetter("path")
+        for policy in reversed(self.policies):
+            proceed = partial(policy.call, proceed)
+        return proceed(PathArgument(path, use, self.function, flags))
+
+    def protects(self, path: str) -> bool:
+        return any(policy.protects(path) for policy in self.policies)
 
 
 class _BuiltinWrapper:
@@ -211,6 +263,8 @@ def _call(
     options: dict[str, Any],
 ) -> Any:
     """Call a function with the paths that a chain of policies gives it."""
+    if chain and function.adapter:
+        return function.adapter(_Chain(chain, function.name), NativeCall(original, args, options))
     if chain and not function.paths:
         _rewrite_command(chain, function, args, options)
     if not chain or not function.paths:

@@ -29,7 +29,8 @@ _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 class Overlay:
     """A view in which every change outside some directories is private.
 
-    ``resolve``, ``to_read`` and ``to_open`` take any path. The other methods take resolved paths.
+    ``resolve``, ``to_read``, ``to_read_all`` and ``to_open`` take any path. The other methods take
+    resolved paths.
     """
 
     _repeats_creations = True
@@ -117,6 +118,22 @@ class Overlay:
             if not (follows and _link_target(location)):
                 return location
         return self.location(self.resolve(given, follows=follows or not name))
+
+    def to_read_all(self, given: str) -> str:
+        """Return the path for native code that may search a directory, and reads its files."""
+        if not self.is_used or self.entries(path := self.resolve(given)) is None:
+            return self.to_read(given)
+        # Neither the real directory nor the private one has all entries.
+        self._link_entries(path, view := f"{self._directory}/views/{os.urandom(8).hex()}{path}")
+        return view
+
+    def _link_entries(self, path: str, view: str) -> None:
+        _make_directories(view)
+        for name in self._names(path):
+            if self.entries(child := join(path, name)) is None:
+                posix.symlink(self.location(self.resolve(child)), join(view, name))
+            else:
+                self._link_entries(child, join(view, name))
 
     def to_open(self, given: str, flags: int) -> str:
         """Return the path that ``open`` must use with some flags."""

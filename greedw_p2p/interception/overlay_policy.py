@@ -130,7 +130,9 @@ class _OverlayPolicy(FilePolicy):
         overlay = self.overlay
         if argument.use is Use.NAME or not (path := self._path(argument)):
             return argument.path
-        if argument.flags is not None:
+        if argument.use is Use.READ and argument.function != "os.open":
+            location = overlay.to_read_all(path)
+        elif argument.flags is not None:
             location = overlay.to_open(path, argument.flags)
         elif argument.use in {Use.TEST, Use.LIST}:
             location = overlay.to_read(path, follows=argument.follows)
@@ -144,6 +146,9 @@ class _OverlayPolicy(FilePolicy):
             kind = stat.S_IFREG if argument.function == "os.link" else stat.S_IFLNK
             location = overlay.to_create(self._entry(argument), kind)
         return argument.path if location == path else location
+
+    def protects(self, path: str) -> bool:
+        return self.overlay.protects(self.overlay.resolve(path))
 
     def call(self, proceed: Callable[..., Any], *arguments: PathArgument) -> Any:
         first, function = arguments[0], arguments[0].function

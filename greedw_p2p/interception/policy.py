@@ -49,8 +49,11 @@ class Use(IntEnum):
 
     APPEND = 9
     REPLACE = 10
-    MAKE_DIRECTORY = 11
-    MAKE_TEMPORARY = 12
+    CREATE = 11
+    """Creates a file, and fails if it exists."""
+
+    MAKE_DIRECTORY = 12
+    MAKE_TEMPORARY = 13
 
 
 class PathArgument(NamedTuple):
@@ -112,6 +115,11 @@ class FilePolicy:
     def locate(self, argument: PathArgument) -> str:
         """Return the path that a function must use instead of an argument's; may raise OSError."""
         return argument.path
+
+    def protects(self, path: str) -> bool:
+        """Return whether code without an interceptor must not write to a path."""
+        del path
+        return False
 
     def call(self, proceed: Callable[..., Any], *arguments: PathArgument) -> Any:  # noqa: ANN401
         """Return a call's result. ``proceed`` passes paths to the later policies and the function.

@@ -1,17 +1,20 @@
 """The policy that reports the paths of a process's operations, and changes none.
 
 Audit events report opened files and listed directories, also those of ``io.FileIO`` and imports.
-Only ``os.stat`` and ``os.readlink``, which raise no event, need wrappers. Neither covers native
-code, such as Arrow and safetensors, or other processes.
+Only ``os.stat``, ``os.readlink`` and the ``DATA_FUNCTIONS``, which raise no event, need
+wrappers. Neither covers other native code, such as safetensors, or other processes.
 """
 
 import os
+import posix
 import sys
 from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
 from greedw_p2p.interception import interceptor
+from greedw_p2p.interception.functions import DATA_FUNCTIONS
+from greedw_p2p.interception.interceptor import call_after
 from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
 
 _EVENTS: Final = {
@@ -28,7 +31,7 @@ class PathWatcher(FilePolicy):
     """Calls a function before each operation, with the use TEST, LIST, READ or UPDATE."""
 
     stage = PolicyStage.RECORDING
-    functions = frozenset({"os.stat", "os.readlink"})
+    functions = frozenset({"os.stat", "os.readlink", *DATA_FUNCTIONS})
 
     def __init__(self, report: Callable[[PathArgument], None]) -> None:
         self._report = report
@@ -36,7 +39,16 @@ class PathWatcher(FilePolicy):
 
     def locate(self, argument: PathArgument) -> str:
         """Report an argument."""
-        self._report(argument)
+        use = argument.use
+        if argument.function in DATA_FUNCTIONS and use is not Use.TEST:
+            is_directory = call_after(self.stage, posix.access, f"{argument.path}/", os.F_OK)
+            # Scripts also open a database with its default, writable mode only to read it.
+            exists = call_after(self.stage, posix.access, argument.path, os.F_OK)
+            if is_directory:
+                use = Use.LIST if use is Use.READ else Use.UPDATE
+            elif exists:
+                use = Use.READ
+        self._report(argument._replace(use=use))
         return argument.path
 
 

@@ -1,7 +1,7 @@
 """Heuristic detection of files that hold credentials.
 
-A false positive withholds a file of a data set, so only small files with a text format are judged
-by the words in their name or by their content. ``tokenizer.json`` and ``key.jpg`` are data.
+A false positive withholds a file of a data set, so only small text files are judged by the words in
+their name or by their content. ``tokenizer.json`` and ``key.jpg`` are data.
 """
 
 import os
@@ -15,7 +15,10 @@ _TEXT_BYTES_MAX: Final = 64 * KIB
 _TEXT_SUFFIXES: Final = frozenset(
     {"", ".cfg", ".conf", ".csv", ".ini", ".json", ".py", ".sh", ".toml", ".txt", ".yaml", ".yml"}
 )
-_CONFIGURATION_SUFFIXES: Final = (".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml", "config.json")
+"""A file with any other suffix is text if it has content without a zero byte."""
+
+_DATA_SUFFIXES: Final = frozenset({"", ".csv", ".json", ".jsonl", ".py", ".sh", ".tsv", ".txt"})
+"""Samples and source often assign a value to a word such as ``key``, which is no credential."""
 
 _PATH: Final = re.compile(
     r"""(^|/)(
@@ -117,12 +120,19 @@ def is_credential(path: str, name: str, nbytes: int) -> bool:
     if nbytes > _TEXT_BYTES_MAX:
         return False
     parts = [os.path.splitext(os.path.basename(one)) for one in names]
-    stems = [stem for stem, suffix in parts if suffix.lower() in _TEXT_SUFFIXES]
-    if not stems:
-        return False
-    if any(map(_TEXT_STEM.search, stems)):
+    named = [suffix.lower() for stem, suffix in parts if _TEXT_STEM.search(stem)]
+    if _TEXT_SUFFIXES.intersection(named):
         return True
     with open(path, "rb", buffering=0) as file:
         content = file.read(_TEXT_BYTES_MAX)
-    is_configuration = name.lower().endswith(_CONFIGURATION_SUFFIXES)
-    return bool(_TEXT_CONTENT.search(content)) or (is_configuration and _assigns_key(name, content))
+    suffix = parts[0][1].lower()
+    if suffix not in _TEXT_SUFFIXES and not _is_text(content):
+        return False
+    if named or _has_token(content):
+        return True
+    is_configuration = suffix not in _DATA_SUFFIXES or name.lower().endswith("config.json")
+    return is_configuration and _assigns_key(name, content)
+
+
+def _is_text(content: bytes) -> bool:
+    return bool(content) and b"\0" not in content

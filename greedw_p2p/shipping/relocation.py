@@ -3,8 +3,8 @@
 - Directory listings have the original's order, which otherwise depends on the file system.
 - On a machine without the original, absolute paths of the project lead to the copy. Those in
   arguments, variables, source and configuration are replaced as text, so they also work in native
-  code. Others are redirected in Python's file functions. A file that only the original has causes
-  an error there, because it must not look absent.
+  code. Others are redirected in the intercepted functions. A file that only the original has
+  causes an error there, because it must not look absent.
 - Packages that the submitting machine has installed from a path or URL come from the copy.
 """
 
@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from greedw_p2p.interception import interceptor
-from greedw_p2p.interception.functions import IMPORT, TABLE
+from greedw_p2p.interception.functions import DATA_FUNCTIONS, IMPORT, TABLE
 from greedw_p2p.interception.listings import name_of
 from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
 from greedw_p2p.program_errors import ProgramError
@@ -38,7 +38,7 @@ from greedw_p2p.shipping.file_layout import (
 
 _LISTINGS: Final = frozenset({"os.listdir", "os.scandir"})
 _LOOKUPS: Final = frozenset({"io.open", "os.open", "os.stat"})
-_FILE_FUNCTIONS: Final = frozenset(one.name for one in TABLE if one.is_builtin and one.paths)
+_FILE_FUNCTIONS: Final = frozenset(one.name for one in TABLE if one.paths or one.adapter)
 
 
 def _positions(keys: bytes) -> dict[bytes, int]:
@@ -94,6 +94,9 @@ class _Copy(FilePolicy):
             entries = proceed(located := first.at(self.locate(first)))
             key = self._sort_key(located.path if first.dir_fd is None else first.dir_fd)
             return entries if key is None else sorted(entries, key=key)
+        if first.use is Use.READ and first.function in DATA_FUNCTIONS:
+            is_directory = _exists(self.locate(first) + os.sep)
+            self._check_sent(first.path, is_listed=is_directory)  # Arrow would find no rows
         try:
             result = super().call(proceed, *arguments)
         except FileNotFoundError:

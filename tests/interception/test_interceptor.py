@@ -165,7 +165,7 @@ def test_native_library_and_import_get_the_located_path():
     sqlite3.connect(":memory:").close()
     sqlite3.connect(database=Path("old")).close()
 
-    assert policy.seen == [("old", Use.UPDATE)]
+    assert policy.seen == [("old", Use.UPDATE), ("old-wal", Use.TEST)]
     assert posix.access("new", os.F_OK)
     assert importlib.import_module("old").VALUE == 1
     del sys.modules["old"]

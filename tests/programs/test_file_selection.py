@@ -172,6 +172,13 @@ def test_hidden_files_credentials_and_environments_are_sent_only_if_with_names_t
         ("config.yaml", "hub: hf_" + "a" * 34, True),
         ("deploy", "-----BEGIN OPENSSH PRIVATE " + "KEY-----", True),
         ("passwords.csv", "a" * 100_000, False),
+        ("notes.ipynb", "login('hf_" + "a" * 34, True),
+        ("train.log", "Authorization: ghp_" + "a" * 36, True),
+        ("api_key.md", "abc", True),
+        ("app.properties", "password=abc123def456", True),
+        ("README.md", "export HF_TOKEN=hf_" + "x" * 34, False),
+        ("samples.jsonl", '{"secret": "abc123def456"}', False),
+        ("secret.bin", "\0hf_" + "a" * 34, False),
     ],
     ids=lambda value: str(value)[:24],
 )  # fmt: skip

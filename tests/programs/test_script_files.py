@@ -6,11 +6,13 @@ import os
 import runpy
 import shutil
 import site
+import subprocess
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
@@ -245,6 +247,35 @@ sample = spelled[:3], computed[0], os.path.abspath("d/1"), __file__
     create(project, {"a.json": f'"{project}/d/2"', "list.csv": f"{project}/e/5", "e/5": "5"})
     files = send(project, "train.py", f"--data={project}/d/1", copy_name=copy_name)
     assert "d/7" not in names_of(files)
+
+
+NATIVE_DATA = """
+import lmdb, pyarrow as pa, pyarrow.dataset as ds, pyarrow.parquet as pq, torch
+root = Path({root})
+def keys(name, **options):
+    with lmdb.open(str(root / name), **options) as store:
+        return [key for key, _ in store.begin().cursor()]
+if sys.argv[1:] == ["create"]:
+    for name in ("set", "parquet", "late"):
+        pq.write_to_dataset(pa.table({{"a": [1, 2], "b": [3, 4]}}), root / name, ["b"])
+    for name in ("store", "writable"):
+        with lmdb.open(str(root / name)) as store, store.begin(write=True) as writer:
+            writer.put(b"key", b"")
+    (root / "values.bin").write_bytes(b"1234")
+result = [ds.dataset(root / "set").count_rows(), len(pq.read_table(root / "parquet"))]
+result += keys("store", readonly=True), keys("writable")
+result += torch.from_file(str(root / "values.bin"), size=4, dtype=torch.uint8).tolist()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
+@pytest.mark.parametrize("root", ["'.'", "Path.home(), 'p'"], ids=["relative", "absolute"])
+def test_native_data_sets_are_sent(home, root):
+    project = create(home / "p", {"train.py": NATIVE_DATA.format(root=root)})
+    subprocess.run([sys.executable, "train.py", "create"], cwd=project, check=True)
+    tops = {name.partition("/")[0] for name in names_of(send(project))}
+    assert tops == {"train.py", "set", "parquet", "store", "writable", "values.bin"}
 
 
 @pytest.mark.slow

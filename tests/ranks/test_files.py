@@ -26,7 +26,7 @@ from greedw_cli.scripts.rank_program import credentials_note, pack_command, rank
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.files import records
-from greedw_daemon.ranks.files.server import OriginServer
+from greedw_daemon.ranks.files.server import OriginServer, _outputs_of
 from greedw_daemon.ranks.files.transfers import Content, Origin
 from greedw_daemon.runs.directory import RunRecord
 from greedw_p2p.disk_limit import publish_limit
@@ -41,13 +41,13 @@ import gc, glob, os, shutil, subprocess, sys, time
 from pathlib import Path
 from greedw_daemon.ranks.connection import RankConnection
 
-(hook,) = (one for one in gc.get_objects() if type(one).__name__ == "_RankProcess")
+(hook,) = (one for one in gc.get_objects() if type(one).__name__ == "DiskClient")
 rank, daemon = int(os.environ["RANK"]), RankConnection(hook._settings.rank)
 
 def barrier(value=None):
-    hook._before_collective()
+    hook.before_collective()
     values = daemon.ask_origin([b"gather", repr(value).encode()])
-    hook._collectives.end()
+    hook.after_collective()
     assert len(set(values)) == 1, values
 
 def traffic():
@@ -147,6 +147,7 @@ def run(user, tmp_path_factory):
         files |= {n: Path(program.layout.path_of(n)).read_bytes() for n in program.data.sizes}
         bundle.write(bundle.Bundle("", files), directory)
         publish_limit(state, free)
+        _outputs_of.cache_clear()  # each run has its own supervisor
         for rank in range(ranks):
             (state / str(rank)).mkdir()
         daemons, processes = Daemons(state, OriginServer(program.layout, state / "0"), ranks), []
@@ -263,7 +264,7 @@ WRITING = """
         write("notes.txt", sys.argv[1])
         with open("data/large", "r+") as file:
             file.write("changed")
-        os.system("echo >> data/long")
+        os.system("echo > data/long")
         shutil.rmtree("old")
         assert not os.path.exists("old")
     barrier()
@@ -461,7 +462,7 @@ def test_no_process_outlives_a_killed_daemon(run):
         if rank:
             child = subprocess.Popen(["sleep", "100"], start_new_session=True)
             write("pids", f"{os.getppid()} {os.getpid()} {child.pid}")
-            hook._before_collective()
+            hook.before_collective()
             os.kill(int(os.environ["DAEMON"]), 9)
             child.wait()
     """
@@ -543,7 +544,7 @@ def test_server_validates_requests(user, tmp_path, monkeypatch):
         *(msgspec.msgpack.encode(records.ReadChunk(p, 0)) for p in paths),
     ):
         assert unpack(server.handle(1, payload), records.OriginReply).errno == errno.EINVAL
-    origin.call(records.Remove(os.path.abspath(b"public")))
+    origin.call(records.Remove(os.path.abspath(b"public"), 0))
     assert origin.call(records.ReadChunk(os.path.abspath(b"public"), 0)).data == b"text"
     publish_limit(tmp_path, 2**60)
     with pytest.raises(OSError, match="free-disk"):

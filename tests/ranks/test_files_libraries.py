@@ -7,7 +7,7 @@ from importlib.util import find_spec
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.ranks.test_files import HIDING
+from tests.ranks.test_files import HIDING, run, user, write  # noqa: F401
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
@@ -75,3 +75,68 @@ def test_ranks_load_and_replace_checkpoints_after_a_restart(greedw, tmp_path, mo
     assert result.code == 0, result.err
     assert len(os.listdir(tmp_path / "out")) == 9
     assert set(os.listdir(tmp_path / "out/shards")) == {".metadata", "__0_0.distcp", "__1_0.distcp"}
+
+
+NATIVE = """
+    import lmdb, pyarrow as pa, pyarrow.dataset as ds, pyarrow.parquet as pq, sqlite3, torch
+
+    def put(path, **options):
+        with lmdb.open(path, map_size=2**20, **options) as store, store.begin(write=True) as writer:
+            writer.put(b"%d" % rank, b"")
+
+    def keys(path, **options):
+        with lmdb.open(path, **options) as store:
+            return [int(key) for key, _ in store.begin().cursor()]
+
+    assert keys(sys.argv[1], readonly=True) == keys("sent") == [7]
+    table = pa.table({"a": [rank] * 3, "part": [0, 1, 1]})
+    for out in ("out", sys.argv[2], UNNAMED):
+        for writer in range(2):
+            top = f"{out}/{writer}"
+            if rank == 0:
+                os.makedirs(out, exist_ok=True)
+            barrier()
+            if rank == writer:
+                os.mkdir(top)
+                ds.write_dataset(table, top + "/set", format="parquet", partitioning=["part"], partitioning_flavor="hive")
+                put(top + "/store"), put(top + "/file.mdb", subdir=False)
+                mapped = torch.from_file(top + "/values", shared=True, size=4)
+                base = sqlite3.connect(top + "/base.db")
+                base.execute("pragma journal_mode = wal"), base.execute("create table a (b)")
+            for step in range(2):
+                if rank == writer:
+                    mapped[:] = step
+                barrier()
+                assert torch.from_file(top + "/values", size=4).tolist() == [step] * 4
+                barrier()
+            assert ds.dataset(top + "/set").count_rows() == 3
+            assert sorted(pq.ParquetDataset(top + "/set").read()["part"].to_pylist()) == [0, 1, 1]
+            assert len(pq.read_table(glob.glob(top + "/set/*/*"), partitioning=None)) == 3
+            assert keys(top + "/store", readonly=True) == [writer]
+            assert keys(top + "/file.mdb", subdir=False) == [writer]
+            reader = sqlite3.connect(f"file:{top}/base.db?mode=ro", uri=True)
+            assert reader.execute("select * from a").fetchall() == []
+            reader.close()
+        barrier()
+        name = f"{rank}-{{i}}.parquet"
+        ds.write_dataset(table, out + "/both", format="parquet", basename_template=name, existing_data_behavior="overwrite_or_ignore")
+        barrier()
+        assert ds.dataset(out + "/both").count_rows() == 6
+    if rank:
+        assert "--with .private" in error_of(ds.dataset, ".private")
+    barrier()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
+def test_native_data_sets_are_shared_at_any_path(run, user):  # noqa: F811
+    import lmdb  # noqa: PLC0415
+
+    with lmdb.open("sent", map_size=2**20) as store, store.begin(write=True) as writer:
+        writer.put(b"7", b"")
+    write(".private/part-0.parquet", "old")
+    source = NATIVE.replace("UNNAMED", repr(str(user / "unnamed")))
+    result = run(source, "train.py", os.path.abspath("sent"), str(user / "named"))
+    assert result.notes == []
+    assert [".private" in one.text for one in result.messages] == [True]

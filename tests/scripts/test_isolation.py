@@ -5,6 +5,7 @@ import subprocess
 import sys
 import textwrap
 import time
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -157,6 +158,48 @@ def test_member_reads_back_what_libraries_and_commands_write(run, out):
     while temporary.parent.exists():
         assert time.monotonic() < deadline
         time.sleep(0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
+def test_member_reads_and_writes_native_data_sets_without_changing_them(run, out):
+    create = """
+        import sys, lmdb, pyarrow as pa, pyarrow.dataset as ds, pyarrow.parquet as pq, torch
+        from pathlib import Path
+        out, table = Path(sys.argv[1]), pa.table({"a": [1, 2], "part": [0, 1]})
+
+        def put(path, key, **options):
+            with lmdb.open(str(path), **options) as store, store.begin(write=True) as writer:
+                writer.put(key, b"")
+
+        def keys(path, **options):
+            with lmdb.Environment(str(path), readonly=True, **options) as store:
+                assert isinstance(store, lmdb.Environment)
+                return [key for key, _ in store.begin().cursor()]
+    """
+    earlier = """
+        ds.write_dataset(table, out / "set", format="parquet", partitioning=["part"])
+        put(out / "store", b"old"), put(out / "file.mdb", b"old", subdir=False)
+    """
+    code = """
+        assert keys(out / "store") == keys(out / "file.mdb", subdir=False) == [b"old"]
+        put(out / "store", b"new"), put(out / "new", b"new")
+        assert keys(out / "store") == [b"new", b"old"] and keys(out / "new") == [b"new"]
+        pq.write_table(table.drop(["part"]), out / "set/0/more.parquet")
+        (out / "set/1/part-0.parquet").unlink()
+        assert ds.dataset(out / "set").count_rows() == len(pq.read_table(out / "set")) == 3
+        pq.write_to_dataset(table, out / "written", ["part"])
+        assert pq.ParquetDataset(out / "written").read()["part"].to_pylist() == [0, 1]
+        assert ds.dataset(list((out / "written").glob("*/*"))).count_rows() == 2
+        torch.from_file(str(out / "model.pt"), shared=True, size=1, dtype=torch.uint8)[0] = 7
+        assert torch.from_file(str(out / "model.pt"), size=1, dtype=torch.uint8)[0] == 7
+    """
+    run("", create + earlier, out)
+    before = contents(out)
+
+    run(MEMBER, create + code, out)
+
+    assert contents(out) == before
 
 
 @pytest.mark.slow_variants

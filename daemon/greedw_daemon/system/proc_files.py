@@ -1,10 +1,13 @@
 """Linux's /proc file system: descriptors, processes, memory and the processor."""
 
+import io
 import os
 import platform
+import posix
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from greedw_p2p.limits import KIB
 
@@ -15,9 +18,32 @@ TCP_TABLES: Final = (_SELF / "net" / "tcp", _SELF / "net" / "tcp6")
 """The TCP sockets of this network namespace, with their owners."""
 
 
-def descriptor_path(descriptor: int) -> Path:
+def descriptor_path(descriptor: int, pid: int | None = None) -> Path:
     """Return a short path that opens the file or directory of a descriptor, even an unnamed one."""
-    return _SELF / "fd" / str(descriptor)
+    return _PROC / str(pid or "self") / "fd" / str(descriptor)
+
+
+class OpenFile(NamedTuple):
+    """A descriptor of a process, with its file's path and the flags of ``os.open``."""
+
+    path: str
+    descriptor: int
+    flags: int
+
+
+def open_files(pid: int, is_wanted: Callable[[str], bool]) -> list[OpenFile]:
+    """Return some of a process's open files, or none if it has ended. This bypasses all hooks."""
+    found: list[OpenFile] = []
+    with suppress(OSError):
+        for name in posix.listdir(f"{_PROC}/{pid}/fd"):
+            with suppress(OSError):  # it has been closed
+                path = posix.readlink(f"{_PROC}/{pid}/fd/{name}")
+                if path.startswith(os.sep) and is_wanted(path):
+                    with io.FileIO(f"{_PROC}/{pid}/fdinfo/{name}") as file:
+                        words = file.read().split()
+                    flags = int(words[words.index(b"flags:") + 1], 8)
+                    found.append(OpenFile(path, int(name), flags))
+    return found
 
 
 def open_descriptors() -> list[int]:

@@ -1,11 +1,14 @@
-"""The start of a rank's command, and a shared disk whose synchronization points are collectives.
+"""The start of a rank's command, and a shared disk that synchronizes at collectives and locks.
 
 Rank 0 uses the user's files, which are the *origin*. Each other rank works in a *mirror*: a private
 directory that has those files at their absolute paths.
 
-- ``environment``, ``process_hook``, ``mirror_policy``: the part inside a command's processes.
+- ``environment``, ``process_hook``, ``disk_client``, ``mirror_policy``, ``lock_functions``: the
+  part inside a command's processes.
 - ``member``, ``member_command``: the process that runs a rank above 0.
-- ``locator``, ``mirror``, ``transfers``: the mirror, which that process keeps.
-- ``server``, ``access``, ``outputs``: the origin's part, in the run's supervisor.
+- ``locator``, ``mirror``, ``mirror_locks``, ``in_place``, ``transfers``: the mirror, which that
+  process keeps.
+- ``server``, ``access``, ``outputs``, ``conflicts``, ``origin_locks``: the origin's part, in the
+  run's supervisor.
 - ``records``, ``paths``: the definitions that these parts have in common.
 """

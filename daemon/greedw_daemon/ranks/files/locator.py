@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import shutil
 import tempfile
 import threading
@@ -13,7 +14,13 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.ranks.files.mirror import Mirror, copy_attributes
-from greedw_daemon.ranks.files.paths import original, signature, status_of, version_of
+from greedw_daemon.ranks.files.paths import (
+    is_machine_local,
+    original,
+    signature,
+    status_of,
+    version_of,
+)
 from greedw_daemon.ranks.files.records import Location, OriginEntry, SharedKind
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.interception.policy import Use
@@ -30,6 +37,9 @@ _OPTIONAL_WAITS_S: Final = 10.0
 
 _POLL_S: Final = 0.05
 _READS: Final = (Use.LIST, Use.READ, Use.READ_ALL)
+_OPENS: Final = (Use.READ, Use.READ_ALL, Use.UPDATE, Use.APPEND, Use.REPLACE, Use.CREATE)
+_COMPLETE: Final = (SharedKind.FILE, SharedKind.WHOLE)
+_LOCK_NAME: Final = re.compile(r"(?<!b)lock|mutex", re.IGNORECASE)
 
 
 class Locator:
@@ -40,8 +50,13 @@ class Locator:
         self.local_outputs: Final[set[str]] = set()
         """The paths in the temporary directory that only this rank has written."""
 
-        self.withheld = ""
-        """The last path that this rank could not find, although the user's machine has it."""
+        self.withheld: Final[dict[str, str]] = {}
+        """The paths that this rank could not find although the user has them, with the reasons."""
+
+        self._missing: set[str] = set()
+        """The paths that this rank has found missing since its last collective."""
+
+        self._missing_after = 0
 
         self._mirror, self._shared, self._temporary = mirror, set(shared), set[str]()
         self._homes = {os.path.expanduser("~"): home} | {one: one for one in (home, *self._shared)}
@@ -51,26 +66,32 @@ class Locator:
         self._stand_ins = Path(mirror.root).with_name("stand-ins")
         self._stand_ins.mkdir()
 
-    def locate(self, given: str, use: Use) -> Location:
-        """Prepare an operation on an absolute path; raises OSError and DaemonError."""
-        mirror, path = self._mirror, original(given)
-        if is_own := path == given:
+    def origin_path(self, given: str) -> str:
+        """Return the origin's name for a process's path."""
+        path = original(given)
+        return (replace_prefix(given, self._homes) or given) if path == given else path
+
+    def locate(self, given: str, use: Use, process: int) -> Location:
+        """Prepare a process's operation on an absolute path; raises OSError and DaemonError."""
+        mirror, path = self._mirror, self.origin_path(given)
+        if is_own := original(given) == given:
             if use is Use.MAKE_TEMPORARY and dirname(given) in self._temporary_roots:
                 self._temporary.add(given)
             if is_below(given, self._temporary):
                 return Location()
-            path = replace_prefix(given, self._homes) or given
         mirror.synchronize()
         local = mirror.root + path
         if is_below(dirname(path) if use in {Use.REMOVE, Use.MOVE} else path, mirror.links):
             target = os.path.realpath(local)
-            found = Location() if os.path.islink(target) else self.locate(target, use)
+            found = Location() if os.path.islink(target) else self.locate(target, use, process)
             is_link_needed = use in {Use.TEST, Use.REPLACE} and path in mirror.links
             if is_link_needed and use is Use.TEST and found.path:
-                self.locate(target, Use.IMPORT)
+                self.locate(target, Use.IMPORT, process)
             return found if found.path and not is_link_needed else Location(os.fsencode(local))
         if not self._is_shared(path, use) and not self._admit(given, path, use):
             return Location()
+        if not self._is_complete(path, use):
+            self._await_rank_0(path, use)
         entry = mirror.entry(path)
         is_passage = entry and entry.kind is SharedKind.PARTIAL and not is_below(path, self._shared)
         if is_own and is_passage and os.path.isdir(given):
@@ -79,20 +100,93 @@ class Locator:
             mirror.make_directory(path if entry and entry.kind else dirname(path))
         if use >= Use.UPDATE:
             require_room(self._stand_ins, 1)
+        return self._prepare(path, entry, use, process)
+
+    def _prepare(self, path: str, entry: OriginEntry | None, use: Use, process: int) -> Location:
+        """Prepare an operation on a path in the mirror."""
+        mirror, local = self._mirror, self._mirror.root + path
+        if use in {Use.CREATE, Use.MAKE_DIRECTORY} and self._create(path, use, process):
+            return Location(os.fsencode(local), is_created=True)
+        if use is Use.TEST:
+            self._record_test(path, is_missing=entry is None)
         if entry and not entry.kind:
-            return Location(os.fsencode(self._file(path, entry, use)))
-        return (
-            self._directory(path, entry, use)
-            if os.path.isdir(local)
-            else Location(os.fsencode(local))
-        )
+            suspects = (os.fsencode(path),) if entry.has_conflict else ()
+            found = Location(os.fsencode(self._file(path, entry, use)), suspects=suspects)
+        elif os.path.isdir(local):
+            return self._directory(path, entry, use, process)
+        else:
+            found = Location(os.fsencode(local))
+        if use in _OPENS and (entry or use >= Use.UPDATE or os.path.exists(local)):
+            mirror.record_open(path, use, process)
+        return found
+
+    def _record_test(self, path: str, *, is_missing: bool) -> None:
+        if self._missing_after != self._mirror.collectives.ended:
+            self._missing, self._missing_after = set(), self._mirror.collectives.ended
+        (self._missing.add if is_missing else self._missing.discard)(path)
+
+    def _create(self, path: str, use: Use, process: int) -> bool:
+        """Return whether the mirror has created an entry; raises FileExistsError."""
+        mirror, was_missing = self._mirror, path in self._missing
+        self._missing.discard(path)
+        if not os.path.isdir(mirror.root + dirname(path)):
+            return False
+        try:
+            is_created = mirror.claim(path, is_directory=use is Use.MAKE_DIRECTORY)
+        except FileExistsError:
+            # Scripts test for a directory and then create it. On a local disk, that race is so
+            # short that they do not handle it.
+            is_race = was_missing and self._missing_after == mirror.collectives.ended
+            if not is_race or use is Use.CREATE or _LOCK_NAME.search(os.path.basename(path)):
+                raise
+            if not (entry := mirror.entry(path)) or not entry.kind:
+                raise
+            mirror.make_directory(path)
+            return True
+        if is_created and use is Use.CREATE:
+            mirror.record_open(path, use, process)
+        return is_created
+
+    def _is_complete(self, path: str, use: Use) -> bool:
+        """Return whether the origin can have nothing at a path that the mirror does not know."""
+        known, entry = self._nearest(path)
+        if known == path:
+            return entry.kind in _COMPLETE or use not in {Use.LIST, Use.READ_ALL}
+        if use is Use.APPEND and "/." in path[len(known) :]:
+            return False  # the origin accepts a hidden log only once rank 0 has opened it
+        if entry.kind in _COMPLETE or use in {Use.IMPORT, Use.MAKE_DIRECTORY, Use.MAKE_TEMPORARY}:
+            return True
+        if entry.kind is SharedKind.PARTIAL and not is_below(known, self._shared):
+            return True  # the command names the path, or rank 0 has used it
+        return os.path.lexists(self._mirror.root + path)
+
+    def _await_rank_0(self, path: str, use: Use) -> None:
+        """Wait for rank 0 to use an entry of a directory that is shared only in part."""
+        if use in {Use.TEST, Use.UPDATE, *_READS} and self._mirror.refresh(path).is_withheld:
+            self._require(path, Use.READ if use is Use.UPDATE else use)
+        elif use is Use.APPEND:
+            self._wait(path, None, _WAIT_S)
+        elif use in {Use.UPDATE, Use.CREATE} and _LOCK_NAME.search(os.path.basename(path)):
+            self._wait_optionally(path, Use.READ)  # rank 0 must be first to use the files behind it
+
+    def _require(self, path: str, use: Use) -> bool:
+        """Wait for a path that the user's machine has. Only a test may go on without it."""
+        if problem := self._wait(path, use, _EXISTING_WAIT_S):
+            self.withheld[path] = problem
+            if use is not Use.TEST:
+                raise OSError(errno.ENOENT, problem)
+        return not problem
+
+    def _nearest(self, path: str) -> tuple[str, OriginEntry]:
+        """Return a path or else its nearest parent that the mirror knows, with its entry."""
+        while (entry := self._mirror.entry(path)) is None:
+            path = dirname(path)
+        return path, entry
 
     def _is_shared(self, path: str, use: Use) -> bool:
-        """Return whether the mirror knows all that an operation needs."""
-        known = path
-        while (entry := self._mirror.entry(known)) is None:
-            known = dirname(known)
-        if entry.kind in {SharedKind.FILE, SharedKind.WHOLE} or is_below(path, self._shared):
+        """Return whether an operation must use the mirror, and not this machine's own files."""
+        known, entry = self._nearest(path)
+        if entry.kind in _COMPLETE or is_below(path, self._shared):
             return True
         if known == path:
             return use not in {Use.LIST, Use.READ_ALL}
@@ -110,16 +204,9 @@ class Locator:
         if use is Use.IMPORT or is_discarded or is_below(given, self.local_outputs):
             return False
         if use in {Use.TEST, *_READS} and not is_present and self._mirror.refresh(path).is_withheld:
-            if problem := self._wait(path, use, _EXISTING_WAIT_S):
-                self.withheld = path
-                if use is not Use.TEST:
-                    raise OSError(errno.ENOENT, problem)
-            return not problem
+            return self._require(path, use)
         if use is Use.TEST or (is_present and use in {*_READS, Use.MAKE_DIRECTORY}):
-            started_s = time.monotonic()
-            is_shared = self._optional_s > 0 and not self._wait(path, use, self._optional_s)
-            self._optional_s -= 0 if is_shared else time.monotonic() - started_s
-            return is_shared
+            return self._wait_optionally(path, use)
         if not (problem := self._wait(path, use, _WAIT_S)):
             self._shared.update([path] * (use >= Use.UPDATE))
             return True
@@ -128,12 +215,18 @@ class Locator:
             return False
         raise OSError(errno.EACCES if use >= Use.UPDATE or is_present else errno.ENOENT, problem)
 
+    def _wait_optionally(self, path: str, use: Use) -> bool:
+        started_s = time.monotonic()
+        is_shared = self._optional_s > 0 and not self._wait(path, use, self._optional_s)
+        self._optional_s -= 0 if is_shared else time.monotonic() - started_s
+        return is_shared
+
     def _wait(self, path: str, use: Use | None, wait_s: float) -> str:
         """Let rank 0 catch up, and return the reason if the path is not shared by then."""
         deadline_s = time.monotonic() + wait_s
         while True:
             reply = self._mirror.refresh(path)
-            if use and self._is_shared(path, use):
+            if use and self._is_shared(path, use) and self._is_complete(path, use):
                 return ""
             if not reply.is_pending or time.monotonic() > deadline_s:
                 return os.fsdecode(reply.problem)
@@ -164,9 +257,9 @@ class Locator:
             copy_attributes(entry, stand_in)
         return str(stand_in)
 
-    def _directory(self, path: str, entry: OriginEntry | None, use: Use) -> Location:
+    def _directory(self, path: str, entry: OriginEntry | None, use: Use, process: int) -> Location:
         local = self._mirror.root + path
-        if use is Use.LIST:
+        if use in {Use.LIST, Use.IMPORT}:
             names = self._mirror.names(path).items()
             return Location(os.fsencode(local), {os.fsencode(name): kind for name, kind in names})
         if use is Use.TEST and entry:  # scripts find the newest checkpoint by this time
@@ -177,7 +270,10 @@ class Locator:
             shutil.rmtree(join(local, "__pycache__"), ignore_errors=True)  # listings omit it
         elif use in {Use.READ_ALL, Use.MOVE}:
             for name in self._mirror.names(path):
-                with suppress(*[PermissionError] * name.startswith(".")):
-                    if join(path, name) not in self._mirror.links:
-                        self.locate(join(local, name), use)
+                child, is_hidden = join(path, name), name.startswith(".")
+                is_private = is_hidden and not self._is_complete(child, Use.READ_ALL)
+                if not (is_private or child in self._mirror.links or is_machine_local(child)):
+                    with suppress(*[PermissionError] * is_hidden):
+                        self.locate(join(local, name), use, process)
+            return Location(os.fsencode(local), suspects=(os.fsencode(path),))
         return Location(os.fsencode(local))

@@ -20,25 +20,33 @@ from typing import Final
 import msgspec
 
 from greedw_daemon.ranks.connection import RankConnection
-from greedw_daemon.ranks.files.access import OUTSIDE, PRIVATE
+from greedw_daemon.ranks.files import records
+from greedw_daemon.ranks.files.access import PRIVATE
 from greedw_daemon.ranks.files.environment import kill_command
 from greedw_daemon.ranks.files.locator import Locator
 from greedw_daemon.ranks.files.member_command import MemberCommand
 from greedw_daemon.ranks.files.mirror import Mirror
-from greedw_daemon.ranks.files.paths import socket_path
+from greedw_daemon.ranks.files.mirror_locks import MirrorLocks
+from greedw_daemon.ranks.files.paths import original, printable, socket_path
 from greedw_daemon.ranks.files.records import Location, receive_frame, send_frame
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.worker.child_processes import clean_up_at_exit
 from greedw_p2p.errors import DaemonError, GreedwError
-from greedw_p2p.interception.policy import Use
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.packages import check_installed
 
 _EXCHANGE_INTERVAL_S: Final = 1.0
 """Changes also travel without a collective, for scripts that wait for a file to appear."""
+
+_SETTLE_INTERVAL_S: Final = 0.05
+"""The delay with which other ranks get a lock that has ended through ``close`` or an exit."""
+
+_DECODER: "msgspec.msgpack.Decoder[records.ProcessRequest]" = msgspec.msgpack.Decoder(
+    records.ProcessRequest
+)
 
 
 class _Member:
@@ -47,9 +55,11 @@ class _Member:
     ) -> None:
         self._scratch, self._settings, self._daemon = scratch, settings, daemon
         self._command = MemberCommand(directory, scratch)
-        self._mirror = Mirror(scratch, Origin(daemon.ask_origin))
+        self._mirror = Mirror(scratch, origin := Origin(daemon.ask_origin))
+        self._locks = MirrorLocks(self._mirror, origin)
         self._locator = Locator(self._mirror, self._command.shared, self._command.home)
-        self._has_reported_refusal = False
+        self._reported: set[bool] = set()
+        """The kinds of withheld paths that have been reported, by whether they are private."""
 
     def run(self) -> int:
         """Return the command's status, after delivering its files."""
@@ -69,7 +79,10 @@ class _Member:
         kill_command(self._scratch)
         self._locator.lock.acquire()  # the other threads must not use the connection again
         try:
-            self._deliver(is_last=True)
+            try:
+                self._deliver(is_last=True)
+            finally:
+                self._locks.release_all()
             self._report_local_files()
         except (OSError, DaemonError) as error:
             if status == 0:
@@ -89,33 +102,60 @@ class _Member:
     def _answer(self, request: bytes) -> Location:
         try:
             with self._locator.lock:
-                if request:
-                    return self._locate(os.fsdecode(request[1:]), Use(request[0]))
-                self._deliver()
+                return self._perform(_DECODER.decode(request))
         except OSError as error:
             return Location(
                 errno=error.errno or errno.EIO, problem=os.fsencode(str(error.strerror))
             )
         except GreedwError as error:
             return Location(errno=errno.ENOTCONN, problem=os.fsencode(str(error)))
+
+    def _perform(self, request: records.ProcessRequest) -> Location:
+        match request:
+            case records.Locate(path, use, process):
+                try:
+                    return self._locator.locate(os.fsdecode(path), use, process)
+                finally:
+                    self._report_withheld()
+            case records.BeginCollective():
+                self._deliver()
+                self._locks.settle()
+                return Location(has_open_files=self._mirror.has_open_files())
+            case records.UpdateOpenFiles():
+                return Location(suspects=tuple(map(os.fsencode, self._mirror.update_open_files())))
+            case records.AcquireLock():
+                return self._acquire(request)
+            case records.SettleLocks():
+                self._locks.settle()
+                return Location()
+
+    def _acquire(self, request: records.AcquireLock) -> Location:
+        """A lock stays on this machine if its file does."""
+        path = self._locator.origin_path(given := os.fsdecode(request.path))
+        if original(given) != given or given in self._locator.local_outputs:
+            with suppress(PermissionError):
+                return Location(kept_locks=self._locks.acquire(path, request))
         return Location()
 
-    def _locate(self, path: str, use: Use) -> Location:
-        try:
-            return self._locator.locate(path, use)
-        finally:
-            # Many data sets skip a missing sample, and the user sees only rank 0's output.
-            if self._locator.withheld and not self._has_reported_refusal:
-                self._has_reported_refusal = True
-                text = f"warning: rank {self._settings.rank} cannot read {self._locator.withheld}"
-                self._daemon.notify(_printable(f"{text}: {OUTSIDE}"))
+    def _report_withheld(self) -> None:
+        """Many data sets skip a missing sample, and the user sees only rank 0's output."""
+        while self._locator.withheld:
+            path, reason = self._locator.withheld.popitem()
+            if (kind := reason.startswith(PRIVATE)) not in self._reported:
+                self._reported.add(kind)
+                text = f"warning: rank {self._settings.rank} cannot read {path}: {reason}"
+                self._daemon.notify(printable(text))
 
     def _exchange(self) -> None:
+        due_s = time.monotonic() + _EXCHANGE_INTERVAL_S
         while True:
-            time.sleep(_EXCHANGE_INTERVAL_S)
+            time.sleep(_SETTLE_INTERVAL_S)
             with self._locator.lock, suppress(OSError, GreedwError):  # a collective reports it
-                self._mirror.refresh()
-                self._mirror.deliver(_EXCHANGE_INTERVAL_S)
+                self._locks.settle()
+                if time.monotonic() > due_s:
+                    due_s = time.monotonic() + _EXCHANGE_INTERVAL_S
+                    self._mirror.refresh()
+                    self._mirror.deliver(_EXCHANGE_INTERVAL_S)
 
     def _deliver(self, *, is_last: bool = False) -> None:
         try:
@@ -123,7 +163,7 @@ class _Member:
         except OSError as error:
             raise _undelivered(error.errno, error.filename, error.strerror) from error
         for path, reason in self._mirror.refused.items():
-            if reason != PRIVATE and is_last:
+            if not reason.startswith(PRIVATE) and is_last:
                 raise _undelivered(errno.EACCES, path, reason)
 
     def _report_local_files(self) -> None:
@@ -131,7 +171,7 @@ class _Member:
         private = (one for one in (*mirror.refused, *mirror.links) if not mirror.entry(one))
         if names := sorted({*private, *filter(os.path.exists, self._locator.local_outputs)}):
             self._daemon.notify(
-                _printable(
+                printable(
                     "note: the other ranks' hidden files, credentials, symbolic links and "
                     f"temporary files are not collected: {format_names(names)}"
                 )
@@ -140,10 +180,6 @@ class _Member:
 
 def _undelivered(code: int | None, path: str, reason: str | None) -> OSError:
     return OSError(code, f"{path} cannot be stored on the machine of rank 0: {reason}")
-
-
-def _printable(text: str) -> str:
-    return text.encode(errors="backslashreplace").decode()
 
 
 def main() -> None:
@@ -168,7 +204,7 @@ def main() -> None:
         except (OSError, GreedwError) as error:
             if isinstance(error, DaemonError):
                 raise
-            daemon.refuse(_printable(str(error)), _printable(getattr(error, "hint", "")))
+            daemon.refuse(printable(str(error)), printable(getattr(error, "hint", "")))
     except DaemonError as error:
         sys.stderr.write(f"greedw: {error}\n")
     if status < 0:

@@ -10,7 +10,7 @@ from typing import Final
 
 from greedw_daemon.ranks.files.environment import rank_environment
 from greedw_daemon.ranks.files.mirror import SMALL_BYTES, Mirror
-from greedw_daemon.ranks.files.paths import MIRROR, VERSION_BYTES
+from greedw_daemon.ranks.files.paths import MIRROR, VERSION_BYTES, is_machine_local
 from greedw_daemon.ranks.files.records import HookSettings, RankCommand
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_p2p.description.program_settings import SCRIPT_FILE
@@ -67,6 +67,7 @@ class MemberCommand:
                 if (
                     size > min(free_bytes, SMALL_BYTES)
                     and os.fsencode(entry.name) not in shell_words
+                    and not is_machine_local(path)
                 ):
                     with suppress(OSError):  # the file system may have no hard links
                         os.link(entry, target)

@@ -2,6 +2,9 @@
 
 The mirror caches the origin's listings, and one request brings all their changes. Methods take the
 origin's paths, and raise OSError and DaemonError.
+
+A rank *synchronizes* at each collective, and when it acquires a lock. A file that a process has
+open is then updated in place, if the origin's file was changed in place too.
 """
 
 import errno
@@ -9,7 +12,8 @@ import os
 import shutil
 import stat
 import time
-from collections.abc import Container, Iterable
+from collections import defaultdict
+from collections.abc import Collection, Container, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from os.path import dirname, join
@@ -17,16 +21,29 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.ranks.files import records
-from greedw_daemon.ranks.files.paths import MIRROR, Collectives, digest_of, signature, status_of
-from greedw_daemon.ranks.files.records import OriginEntry, OriginReply, SharedKind
+from greedw_daemon.ranks.files.in_place import update_in_place
+from greedw_daemon.ranks.files.paths import (
+    MIRROR,
+    Collectives,
+    digest_of,
+    is_machine_local,
+    shared_memory_of,
+    signature,
+    status_of,
+)
+from greedw_daemon.ranks.files.records import CHUNK_BYTES, OriginEntry, OriginReply, SharedKind
 from greedw_daemon.ranks.files.transfers import Content, Origin
 from greedw_daemon.system.directory_watcher import DirectoryWatcher, FileEvent
+from greedw_daemon.system.proc_files import OpenFile, open_files
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.file_layout import is_below
 
 SMALL_BYTES: Final = MIB
+_FRESH_S: Final = 0.05
+"""Within this time after a refresh, ``mkdir`` of a known directory fails without a request."""
+
 _ROOT: Final = OriginEntry(SharedKind.PARTIAL, b"")
 
 
@@ -36,10 +53,13 @@ class _File:
 
     version: bytes = b""
     signature: str = ""
+    identity: bytes = b""
     sent: Content = field(default_factory=Content)
     used_after: int = -1
+    """The number of collectives before the last access."""
+
     written_after: int = -1
-    """The number of collectives before the last access, and before the last delivery."""
+    """The number of synchronizations before the last delivery."""
 
     is_output: bool = False
     is_rewritten: bool = False
@@ -69,7 +89,20 @@ class Mirror:
         """The origin may ignore a removal. The entry then reappears after the next collective."""
 
         self._twins: dict[str, tuple[bytes, str]] = {}
-        self._refreshed_after = -1
+        self._refreshed_after, self._refreshed_s, self._acquisitions = -1, 0.0, 0
+        self._appended: set[str] = set()
+        """The files that were last opened to append. The origin has their content ``sent``."""
+
+        self._claims: set[str] = set()
+        """The entries that this rank has created exclusively, which may be locks."""
+
+        self._processes = defaultdict[str, set[int]](set)
+        self._volatile: set[str] = set()
+        """The files that processes may have open while another rank changes them."""
+
+    @property
+    def _synchronizations(self) -> int:
+        return self.collectives.ended + self._acquisitions
 
     def adopt(self, paths: Iterable[str], versions: Container[bytes]) -> None:
         """Take over the files that were sent with the program, as far as they are still current."""
@@ -78,7 +111,7 @@ class Mirror:
         self._list(list(self._directories))
         for path, file in self._files.items():
             if (entry := self.entry(path)) and entry.version in versions:
-                file.version = entry.version
+                file.version, file.identity = entry.version, entry.identity
                 if os.stat(local := self.root + path).st_nlink == 1:
                     copy_attributes(entry, local)
                     file.signature = signature(status_of(local))
@@ -89,8 +122,8 @@ class Mirror:
     # -- the origin's changes ---------------------------------------------------------------------
 
     def synchronize(self) -> None:
-        """Learn of all local changes, and of the origin's up to the last collective."""
-        if self._refreshed_after == self.collectives.ended:
+        """Learn of all local changes, and of the origin's up to the last synchronization."""
+        if self._refreshed_after == self._synchronizations:
             self._read_events()
         else:
             self.refresh()
@@ -103,12 +136,12 @@ class Mirror:
             self._read_events()
             for name, entry in sorted(reply.entries.items()):
                 self._apply(os.fsdecode(name), entry)
-        self._refreshed_after = ended
+        self._refreshed_after, self._refreshed_s = ended + self._acquisitions, time.monotonic()
         # Code without hooks must not read an old version.
         for path in tuple(self._outdated):
             file, entry = self._files.get(path), self.entry(path)
             if file and not file.is_output and not self.is_current(path):
-                if file.used_after == ended:  # a process may be about to open it
+                if file.used_after == ended or self._open_files([path]):  # or is about to be
                     continue
                 if entry and file.used_after < 0 and entry.size <= SMALL_BYTES:
                     with suppress(OSError):
@@ -158,6 +191,8 @@ class Mirror:
         if entry is None:
             return
         listing[name] = entry
+        if not old or old.kind != entry.kind:  # rank 0 has used it, so the origin may accept more
+            self._changed.update(one for one in self.refused if is_below(one, {path}))
         if old and (old.kind, old.version) == (entry.kind, entry.version):
             return
         if path not in self._changed:
@@ -200,13 +235,16 @@ class Mirror:
         """Return whether a local file has the content that this rank must read."""
         if (file := self._files.get(path)) is None:
             return path in self.links
-        if (
-            path in self._changed
-            or path in self.refused
-            or file.written_after == self.collectives.ended
-        ):
+        entry = self.entry(path)
+        is_own = path in self._changed or file.written_after == self._synchronizations
+        if is_own and not (entry and self._is_merged(path)):
             return True
-        return (entry := self.entry(path)) is not None and entry.version == file.version
+        is_refused = path in self.refused and path not in self._changed
+        return is_refused or (entry is not None and entry.version == file.version)
+
+    def _is_merged(self, path: str) -> bool:
+        """Return whether the origin adds a file's new bytes to those of the other ranks."""
+        return path in self._appended and not self._files[path].is_aside
 
     def has_origin_status(self, path: str, entry: OriginEntry) -> bool:
         """Return whether a local file can answer ``stat``. A hard link has another time."""
@@ -229,8 +267,7 @@ class Mirror:
         if status.st_mtime_ns == entry.mtime_ns and status.st_mtime < time.time() - 3600:
             return True
         if self._twins.get(path) != (key := (entry.version, signature(status))):
-            request = records.ReadChunk(os.fsencode(path), None)
-            if not os.path.isfile(path) or self._origin.call(request).data != digest_of(path):
+            if not os.path.isfile(path) or not self._origin.has_prefix(path, path, entry.size):
                 return False
             self._twins[path] = key
         return True
@@ -239,11 +276,13 @@ class Mirror:
         """Prepare the local copy of one of the origin's files for an operation."""
         local, file = self.root + path, self._files.get(path)
         if use in {Use.REPLACE, Use.REMOVE}:
-            if file is None or (use is Use.REPLACE and not file.is_output):
+            is_kept = file and (use is Use.REMOVE or file.is_output or self._is_in_use(path))
+            if not is_kept:
                 self._partial.write_bytes(b"")
                 self._install(path, entry, b"")
+            self._files[path].identity = entry.identity
         elif not self.is_current(path) and not (use is Use.APPEND and file and file.is_aside):
-            self._download(path, entry)
+            self._update(path, entry, use)
         elif use >= Use.MOVE and file and not file.is_output and os.stat(local).st_nlink > 1:
             require_room(self._partial, entry.size)
             shutil.copyfile(local, self._partial)  # the program's directory has the other link
@@ -253,18 +292,77 @@ class Mirror:
         file.is_output |= use >= Use.UPDATE
         file.is_rewritten |= use is Use.REPLACE
 
+    def record_open(self, path: str, use: Use, process: int) -> None:
+        """Take note that a process opens a local file, after ``provide`` if the origin has it."""
+        self._processes[path].add(process)
+        if use >= Use.UPDATE or ((entry := self.entry(path)) and entry.is_recent):
+            self._volatile.add(path)
+        if use < Use.UPDATE or (use is Use.APPEND) == (path in self._appended):
+            return
+        if path in self._changed and use is not Use.REPLACE:  # one delivery is of one kind
+            self._deliver([path])
+        (self._appended.add if use is Use.APPEND else self._appended.discard)(path)
+        if (file := self._files.get(path)) and not file.is_aside:
+            is_known = use is Use.APPEND and path not in self.refused
+            file.sent = self._content(path) if is_known else Content()
+
+    def _content(self, path: str, size: int | None = None) -> Content:
+        size = os.path.getsize(self.root + path) if size is None else size
+        return Content(size, digest_of(self.root + path, size))
+
+    def _update(self, path: str, entry: OriginEntry, use: Use) -> None:
+        """Fetch the origin's version of a file, without losing local changes."""
+        if path in self._files:
+            self._inspect(path, 0)  # a write through a mapping causes no event
+        if path in self._changed and path in self._files and self._is_merged(path):
+            self._deliver([path])
+        if self.is_current(path) or (path in self._changed and path not in self._appended):
+            return
+        try:
+            self._download(path, self.entry(path) or entry)
+        except PermissionError:  # appending needs no access to the earlier content
+            if use is not Use.APPEND:
+                raise
+            if path not in self._files:
+                self._partial.write_bytes(b"")
+                self._install(path, entry, b"")
+
     def _download(self, path: str, entry: OriginEntry) -> None:
+        file, local, start = self._files.get(path), self.root + path, 0
+        is_same = file and file.identity == entry.identity and self._is_in_use(path)
+        is_in_place = is_same or (file and self._is_merged(path))
+        if file and is_in_place:
+            known = file.sent.size if self._is_merged(path) else os.path.getsize(local)
+            # A log differs only near its end, where each rank has its own lines first.
+            start = max(min(known, entry.size) - CHUNK_BYTES, 0)
+            start = start if start and self._origin.has_prefix(path, local, start) else 0
         if entry.size:
-            self._origin.download(path, self._partial)
+            self._origin.download(path, self._partial, start)
         else:
             self._partial.write_bytes(b"")
-        self._install(path, entry, entry.version)
+        if not (file and is_in_place):
+            self._install(path, entry, entry.version)
+            return
+        size = update_in_place(local, self._partial, start, known)
+        copy_attributes(entry, local)
+        self._read_events(ignored=path)
+        status = os.stat(local)
+        file.version, file.identity, file.signature = (
+            entry.version,
+            entry.identity,
+            signature(status),
+        )
+        file.is_rewritten = file.is_aside = False
+        file.sent = self._content(path, size) if path in self._appended else Content()
+        self._changed.update([path] * (status.st_size != size))
 
     def _install(self, path: str, entry: OriginEntry, version: bytes) -> None:
         copy_attributes(entry, self._partial)
         file = self._file(path)
         file.version, file.signature = version, signature(self._partial.stat())
         file.is_output = file.is_rewritten = False
+        file.identity, file.sent = entry.identity, Content()
+        self._appended.discard(path)
         self._partial.replace(self.root + path)
 
     def _file(self, path: str) -> _File:
@@ -274,10 +372,106 @@ class Mirror:
             self._files[path] = _File()
         return self._files[path]
 
+    # -- open files and locks ---------------------------------------------------------------------
+
+    def _open_files(self, paths: Collection[str], *, with_memory: bool = False) -> list[OpenFile]:
+        wanted = {self.root + path for path in paths}
+        wanted.update(*(shared_memory_of(one) for one in tuple(wanted) if with_memory))
+        processes = {one for path in paths for one in self._processes.get(path, ())}
+        return [file for one in processes for file in open_files(one, wanted.__contains__)]
+
+    def _is_in_use(self, path: str) -> bool:
+        """Return whether a file is open. A hard link into the program's directory never changes."""
+        return bool(self._open_files([path])) and os.stat(self.root + path).st_nlink == 1
+
+    def has_open_files(self) -> bool:
+        """Return whether a process could read another rank's changes through an open file."""
+        files = self._open_files(self._volatile)
+        readable = (one for one in files if one.flags & os.O_ACCMODE != os.O_WRONLY)
+        self._volatile = {one.path.removeprefix(self.root) for one in readable}
+        return bool(self._volatile)
+
+    def update_open_files(self) -> list[str]:
+        """Bring the origin's changes into the open files, and return those with a conflict."""
+        self.synchronize()
+        opened = {one.path for one in self._open_files(self._volatile, with_memory=True)}
+        self._volatile = {path for path in self._volatile if self.root + path in opened}
+        suspects: list[str] = []
+        for path in sorted(self._volatile):
+            file, entry = self._files.get(path), self.entry(path)
+            if not file or not entry or entry.kind:
+                continue
+            suspects += [path] * entry.has_conflict
+            is_same = file.identity == entry.identity or self._is_merged(path)
+            if is_same and not (file.is_aside and entry.has_conflict) and not self.is_current(path):
+                if shared_memory_of(self.root + path) & opened and not entry.has_conflict:
+                    raise OSError(
+                        errno.ESTALE, f"another rank has changed the open database {path}"
+                    )
+                self._update(path, entry, Use.APPEND if path in self._appended else Use.READ)
+        return suspects
+
+    def acquire(self, path: str, process: int) -> None:
+        """Take note of a lock, after which the rank must see all earlier changes."""
+        self._acquisitions += 1
+        self._processes[path].add(process)
+        self._volatile.add(path)
+
+    def claim(self, path: str, *, is_directory: bool) -> bool:
+        """Create an entry for all ranks at once; raises FileExistsError.
+
+        Returns:
+            False if the entry cannot be shared, so that the process must create a local one.
+        """
+        is_known = is_directory and path in self._directories and self.entry(path)
+        if is_known and time.monotonic() < self._refreshed_s + _FRESH_S:
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+        if not is_known:
+            self.deliver()  # the entry may announce this rank's files
+        is_listed = os.path.basename(path) in self._listings.get(dirname(path), ())
+        if is_directory and is_listed and self._removed_after.get(path) == self.collectives.ended:
+            return False  # the origin has ignored its removal
+        if os.path.lexists(self.root + path) and not self.entry(path):
+            return False
+        if is_known:
+            self.refresh()
+            if self.entry(path):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+            self.deliver()
+        name, ended = os.fsencode(path), self.collectives.ended
+        try:
+            is_created = self._origin.call(records.Create(name, is_directory, ended)).is_current
+        except PermissionError:
+            return False
+        self._acquisitions += is_created
+        self.refresh()
+        if not is_created:
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+        self._claims.add(path)
+        self._removed_after.pop(path, None)
+        if is_directory:
+            self.make_directory(path)
+        else:
+            self._partial.write_bytes(b"")
+            entry = self.entry(path) or OriginEntry(SharedKind.FILE, b"", 0, time.time_ns())
+            self._install(path, entry, entry.version)
+            self._files[path].is_output = True
+        return True
+
+    def has_removed_claim(self) -> bool:
+        """Return whether a process has removed an entry that may be a lock."""
+        if self._claims:
+            self._read_events()
+        return any(self._is_removed(path) for path in self._claims & self._changed)
+
+    def _is_removed(self, path: str) -> bool:
+        return path not in self._files and path not in self._directories
+
     # -- local changes ----------------------------------------------------------------------------
 
-    def _read_events(self) -> None:
+    def _read_events(self, ignored: str = "") -> None:
         changed, unknown = self._watcher.changes()
+        changed.pop(ignored, None)
         for path, change in changed.items():
             self._inspect(path, change)
         for directory in unknown:
@@ -292,7 +486,7 @@ class Mirror:
 
     def _inspect(self, path: str, change: int) -> None:
         """Record whether a local entry has changed."""
-        if "/__pycache__" in path:
+        if is_machine_local(path):
             return
         is_link = os.path.islink(local := self.root + path)
         (self.links.add if is_link else self.links.discard)(path)
@@ -301,7 +495,8 @@ class Mirror:
             if change & FileEvent.CONTENT or self._file(path).signature != signature(status):
                 file = self._file(path)
                 file.is_output = True
-                file.is_rewritten |= not file.signature.startswith(f"{status.st_ino}-")
+                if not file.signature.startswith(f"{status.st_ino}-"):
+                    file.is_rewritten, file.identity = True, b""
                 self._changed.add(path)
                 self._removed_after.pop(path, None)
         elif status and stat.S_ISDIR(status.st_mode):
@@ -316,22 +511,33 @@ class Mirror:
                 self._inspect(child, 0)
             self._files.pop(path, None)
             self.refused.pop(path, None)
+            self._appended.discard(path)
             self._changed.add(path)
             self._removed_after[path] = self.collectives.ended
 
     def deliver(self, idle_s: float = 0.0, *, is_last: bool = False) -> None:
         """Send the local changes, except for files that have been written within ``idle_s``."""
         self._read_events()
-        paths = sorted(self._changed.union(self.refused if is_last else ()))
-        removed = {p for p in paths if p not in self._files and p not in self._directories}
-        for path in (*(p for p in paths if p not in removed), *sorted(removed, reverse=True)):
+        paths = self._changed.union(self.refused if is_last else ())
+        times = {path: status.st_mtime for path in paths if (status := status_of(self.root + path))}
+        removed = sorted(filter(self._is_removed, paths), reverse=True)
+        # A file that announces other files, or the removal of a lock file, must arrive last.
+        present = sorted(
+            paths.difference(removed), key=lambda p: (p in self._files and times.get(p, 0), p)
+        )
+        if idle_s:
+            self._deliver(
+                p for p in present if p in times and abs(time.time() - times[p]) >= idle_s
+            )
+        else:
+            self._deliver([*present, *removed])
+
+    def _deliver(self, paths: Iterable[str]) -> None:
+        for path in paths:
             status = status_of(self.root + path)
-            if idle_s and (not status or abs(time.time() - status.st_mtime) < idle_s):
-                continue
             try:
-                if path not in removed or os.path.basename(path) in self._listings.get(
-                    dirname(path), ()
-                ):
+                is_listed = os.path.basename(path) in self._listings.get(dirname(path), ())
+                if is_listed or path in self._claims or not self._is_removed(path):
                     self._send(path, status)
                 self.refused.pop(path, None)
             except OSError as error:
@@ -345,15 +551,28 @@ class Mirror:
         name, ended = os.fsencode(path), self.collectives.ended
         self.entry(path)  # subscribes to the directory
         if file := self._files.get(path):
-            base = None if file.is_rewritten else file.version
-            reply, file.sent = self._origin.upload(path, self.root + path, file.sent, base, ended)
+            base, is_append = None if file.is_rewritten else file.version, self._is_merged(path)
+            reply, file.sent = self._origin.upload(
+                path,
+                self.root + path,
+                file.sent,
+                base,
+                ended,
+                identity=file.identity,
+                is_append=is_append,
+            )
             entry = reply.entries[name]
             file.version = entry.version if entry and reply.is_current else b""
-            file.signature, file.written_after = signature(status), ended
-            file.is_aside, file.is_rewritten = reply.is_aside, False
+            file.identity = entry.identity if entry else b""
+            file.signature, file.written_after = signature(status), self._synchronizations
+            file.is_aside, file.is_rewritten = reply.is_aside and not reply.is_current, False
+        elif path in self._directories:
+            entry = self._origin.call(records.MakeDirectory(name)).entries[name]
         else:
-            kind = records.MakeDirectory if path in self._directories else records.Remove
-            entry = self._origin.call(kind(name)).entries[name]
+            self._claims.discard(path)
+            entry = (reply := self._origin.call(records.Remove(name, ended))).entries[name]
+            if reply.is_current:  # any entry is then another rank's new one
+                self._removed_after.pop(path, None)
         self._apply(path, entry)
 
 

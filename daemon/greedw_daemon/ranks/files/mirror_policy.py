@@ -9,8 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import spec_from_file_location
-from typing import Any
+from typing import Any, Final
 
+from greedw_daemon.ranks.files.disk_client import DiskClient
 from greedw_daemon.ranks.files.records import Location
 from greedw_daemon.system.proc_files import descriptor_path
 from greedw_p2p.interception.functions import ALL_FUNCTIONS, IMPORT
@@ -20,18 +21,17 @@ from greedw_p2p.shipping.file_layout import is_within
 
 # ruff: noqa: ANN401
 
+_EXCLUSIVE: Final = (Use.CREATE, Use.MAKE_DIRECTORY)
+
 
 class MirrorPolicy(FilePolicy):
-    """Applies the answers of ``ask``, which takes an absolute path.
-
-    ``modules`` has the file of each installed module that was sent.
-    """
+    """Applies the shared disk. ``modules`` has the file of each installed module that was sent."""
 
     stage = PolicyStage.MIRROR
     functions = ALL_FUNCTIONS
 
-    def __init__(self, ask: Callable[[str, Use], Location], modules: Mapping[str, bytes]) -> None:
-        self._ask, self._modules = ask, modules
+    def __init__(self, disk: DiskClient, modules: Mapping[str, bytes]) -> None:
+        self._disk, self._modules = disk, modules
 
     def locate(self, argument: PathArgument) -> str:
         """Fetch a path as far as its use needs, and return its place."""
@@ -40,7 +40,12 @@ class MirrorPolicy(FilePolicy):
             return path
         if use is Use.READ and argument.function != "os.open" and os.path.isdir(path):
             use = Use.READ_ALL
-        found = os.fsdecode(self._find(path, use, argument.dir_fd).path)
+        elif use is Use.CREATE:  # native code must create the file itself
+            use = Use.UPDATE
+        location = self._find(path, use, argument.dir_fd)
+        if location.suspects and _reads(argument):
+            self._disk.check_read(location.suspects)
+        found = os.fsdecode(location.path)
         return found + os.sep * path.endswith(os.sep) if found else path
 
     def call(self, proceed: Callable[..., Any], *arguments: PathArgument) -> Any:
@@ -48,6 +53,8 @@ class MirrorPolicy(FilePolicy):
         first = arguments[0]
         if first.function in {"os.rename", "os.replace"}:
             return self._rename(proceed, *arguments)
+        if first.function in {"os.open", "os.mkdir"} and first.use in _EXCLUSIVE:
+            return self._create(proceed, first)
         if first.use is not Use.LIST:
             return super().call(proceed, *arguments)
         location = self._find(first.path, Use.LIST, first.dir_fd)
@@ -57,8 +64,30 @@ class MirrorPolicy(FilePolicy):
         names = location.names.items()
         return [_Entry(directory, os.fsdecode(name), is_directory=kind) for name, kind in names]
 
+    def _create(self, proceed: Callable[..., Any], argument: PathArgument) -> Any:
+        """Create an entry exclusively, which scripts use as a lock."""
+        path, result = _absolute(argument.path, argument.dir_fd), None
+        if not path or not self._disk.is_shared(path):
+            return proceed(argument)
+        try:
+            location = self._find(argument.path, argument.use, argument.dir_fd)
+            found = os.fsdecode(location.path) or argument.path
+            if not location.is_created:
+                result = proceed(argument.at(found))
+            elif argument.flags is not None:
+                result = posix.open(found, argument.flags & ~os.O_EXCL)
+        except FileExistsError:
+            if argument.use is Use.CREATE:
+                self._disk.on_attempt(is_acquired=False)
+            raise
+        self._disk.on_attempt(is_acquired=True)
+        return result
+
     def _rename(self, proceed: Callable[..., None], old: PathArgument, new: PathArgument) -> None:
-        source = self.locate(old)
+        location = self._find(old.path, old.use, old.dir_fd)
+        source = os.fsdecode(location.path) or old.path
+        if location.path:  # a mirror delivers a renamed file as a new one
+            self._disk.check_read(location.suspects)
         is_replaced = posix.access(source, os.F_OK, dir_fd=old.dir_fd)
         target = self.locate(new._replace(use=Use.REPLACE) if is_replaced else new)
         try:
@@ -73,18 +102,22 @@ class MirrorPolicy(FilePolicy):
             else:
                 shutil.copy(source, target)
                 os.unlink(source)
+        if location.suspects:
+            self._disk.on_rename(*(_absolute(one.path, one.dir_fd) for one in (old, new)))
 
     def locate_operand(self, operand: Operand) -> str | None:
         """Fetch every fragment of a command that names a shared path."""
-        if not operand.is_fragment:
-            return None
         path = os.path.join(operand.directory, operand.word)
         with suppress(OSError):
+            if not operand.is_fragment:
+                suspects = self._find(path, Use.IMPORT).suspects if operand.use is Use.READ else ()
+                self._disk.check_read(suspects if suspects and os.path.isfile(path) else ())
+                return None
             found = os.fsdecode(self._find(path, Use.IMPORT).path)
             if found and os.path.isdir(found) and not is_within(os.getcwd(), found):
                 self._find(found, Use.READ_ALL)
-            elif found and operand.use is Use.UPDATE:
-                self._find(found, Use.UPDATE)
+            elif found and operand.use >= Use.UPDATE:
+                self._find(found, operand.use)
             return found or None
         return None
 
@@ -107,19 +140,32 @@ class MirrorPolicy(FilePolicy):
         return None if entries == given else PathFinder.find_spec(name, entries)
 
     def _find(self, given: str, use: Use, dir_fd: int | None = None) -> Location:
-        path = given
-        try:
-            if not path.startswith(os.sep):
-                base = os.getcwd() if dir_fd is None else posix.readlink(descriptor_path(dir_fd))
-                path = f"{base}/{path}"
-        except OSError:  # the function fails too
-            return Location()
-        if not path.startswith(os.sep) or "\0" in path or len(os.fsencode(path)) >= 4096:
-            return Location()
-        location = self._ask(os.path.normpath(os.sep + path.lstrip(os.sep)), use)
+        location = (
+            self._disk.locate(path, use) if (path := _absolute(given, dir_fd)) else Location()
+        )
         if location.errno:
             raise OSError(location.errno, os.fsdecode(location.problem), given)
         return location
+
+
+def _absolute(path: str, dir_fd: int | None) -> str:
+    """Return a normalized path, or an empty one if the function must fail or use no file."""
+    try:
+        if not path.startswith(os.sep):
+            base = os.getcwd() if dir_fd is None else posix.readlink(descriptor_path(dir_fd))
+            path = f"{base}/{path}"
+    except OSError:
+        return ""
+    if not path.startswith(os.sep) or "\0" in path or len(os.fsencode(path)) >= 4096:
+        return ""
+    return os.path.normpath(os.sep + path.lstrip(os.sep))
+
+
+def _reads(argument: PathArgument) -> bool:
+    """Return whether a function can get a file's earlier content."""
+    if argument.use in {Use.UPDATE, Use.APPEND} and argument.flags is not None:
+        return argument.flags & os.O_ACCMODE != os.O_WRONLY
+    return argument.use in {Use.READ, Use.READ_ALL}
 
 
 class _Entry:

@@ -1,34 +1,57 @@
-"""Stores the other ranks' files on the user's machine, without overwriting anyone else's.
+"""Stores the other ranks' files on the user's machine, without destroying anyone else's.
+
+A change to someone else's file goes to a *copy* with the rank in its name. Readers get that copy if
+the change follows the file's last one, and otherwise there is a conflict. Two kinds of changes go
+to the file itself: appended bytes, and changes under a lock.
 
 A rank's file has a *mark*: the fraction of its modification time is a hash of the rank, the size
 and the seconds. The mark survives renaming and later runs, and any other writer destroys it.
 
 An unmarked file whose name contains a rank's number is that rank's part of an older checkpoint, as
 torchrun has written it. The rank replaces it, because rank 0 replaces the other parts. The older
-version stays under another name.
+version stays under another name, as does a file of the user that a rank locks and changes.
 """
 
 import errno
 import filecmp
 import itertools
+import mmap
 import os
 import re
 import secrets
 import shutil
 import time
-import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+from greedw_daemon.ranks.files import paths
 from greedw_daemon.ranks.files.access import Access
+from greedw_daemon.ranks.files.conflicts import Conflicts, Write, WriteOrder
 from greedw_daemon.ranks.files.paths import REPLACEMENTS, digest_of, newest, signature, status_of
 from greedw_daemon.ranks.files.records import DeliverFile, OriginReply, WriteChunk
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.program_errors import format_names
+from greedw_p2p.shipping.file_layout import is_within
 
-_SECOND_NS: Final = 10**9
+
+class Circumstances(NamedTuple):
+    """The relation of a delivery to the file that readers of its path get now.
+
+    Attributes:
+        is_later: the rank has seen the file's last change, so a shared disk would take this one.
+        is_same_file: the rank has changed its copy in place.
+        is_locked: the rank has a lock on the file itself.
+        is_in_turn: the rank holds or has just acquired any lock.
+        is_busy: rank 0 has the file open, and would write over bytes that are added to it.
+    """
+
+    is_later: bool = False
+    is_same_file: bool = False
+    is_locked: bool = False
+    is_in_turn: bool = False
+    is_busy: bool = False
 
 
 class Outputs:
@@ -39,17 +62,24 @@ class Outputs:
         self.copies: Final[dict[str, set[str]]] = {}
         """The files with a rank in their name, by the path that the ranks have written."""
 
+        self.conflicts: Final = Conflicts()
+        self.order: WriteOrder
         self._backups: list[str] = []
         self._scratch = Path()
         self._received: dict[int, tuple[str, int]] = {}
         self._owners: dict[str, int] = {}
-        """Ranks by a directory's path, and by signature if the file system rounds the mark."""
+        """Ranks by a path that they have created, and by signature if the mark is rounded."""
 
         self._replacements: dict[str, str] = {}
+        self._replaced: dict[str, tuple[str, Write]] = {}
+        """For each path whose readers get a copy, its own signature and the copy's delivery."""
+
+        self._appended: set[str] = set()
 
     def start(self, scratch: Path) -> None:
         """Prepare a start or restart of the run."""
-        self._scratch, self._received = scratch, {}
+        self._scratch, self._received, self.order = scratch, {}, WriteOrder(scratch)
+        self.conflicts.start(scratch)
         for key, copy in tuple(self._replacements.items()):
             self._redirect(key, copy)
 
@@ -66,69 +96,247 @@ class Outputs:
             file.write(request.data)
         self._received[rank] = path, nbytes + len(request.data)
 
-    def commit(self, rank: int, path: str, request: DeliverFile, *, is_later: bool) -> OriginReply:
-        """Store a file. ``is_later`` means that a shared disk would replace the present one."""
+    def commit(self, rank: int, path: str, request: DeliverFile, now: Circumstances) -> OriginReply:
+        """Store a file."""
         try:
-            return self._commit(rank, path, request, is_later=is_later)
+            self.write(rank, path, WriteChunk(b"", 0, b""))
+            if request.is_append and self._may_append(rank, path, now):
+                return self._append(rank, path, request, now)
+            return self._commit(rank, path, request, now)
         finally:
             self._received.pop(rank, None)
             self._staged(rank).unlink(missing_ok=True)
 
-    def _commit(self, rank: int, path: str, request: DeliverFile, *, is_later: bool) -> OriginReply:
-        status, target = status_of(path), self._target(rank, path)
-        if status and status.st_size == request.size:
-            with suppress(OSError):
-                self.access.check_read(path)
-                if digest_of(path) == request.digest:
-                    self._redirect(signature(status), "")
-                    if target != path:
-                        Path(target).unlink(missing_ok=True)
-                    return OriginReply(is_current=True)
-        is_older_part = is_later and target != path and self._is_part_of(rank, path)
-        present = None if is_older_part else status_of(target)
-        kept = request.kept if present and present.st_size == request.kept else 0
-        self.write(rank, path, WriteChunk(b"", 0, b""))
-        if kept + (received := self._received[rank][1]) + len(request.tail) != request.size:
-            return OriginReply(has_more=True, size=kept)
-        self.write(rank, path, WriteChunk(b"", received, request.tail))
+    def _may_append(self, rank: int, path: str, now: Circumstances) -> bool:
+        if now.is_busy and not now.is_in_turn:
+            return False
+        is_known = path in self.access.written or self.access.may_read(path)
+        return is_known or not os.path.lexists(path) or self.is_own(rank, path)
+
+    def _append(
+        self, rank: int, path: str, request: DeliverFile, now: Circumstances
+    ) -> OriginReply:
+        if not self._complete(rank, path, request, request.kept):
+            return OriginReply(has_more=True, size=request.kept)
+        source = newest(self._scratch, path)
+        is_new = not os.path.lexists(source)
+        is_own = is_new or self.is_own(rank, source)
+        if is_new:
+            self.forget(path)
         self.make_directory(rank, os.path.dirname(path))
+        _append(self._staged(rank), source)
+        is_current = os.path.getsize(source) == request.size and (is_new or now.is_later)
+        if is_own and os.path.getsize(source) == request.size:
+            self._mark(rank, source)
+            self.access.add_output(source)
+        self._appended.add(path)
+        self.order.record_delivery(source, rank, request.collectives)
+        return OriginReply(is_current=is_current)
+
+    def _complete(self, rank: int, path: str, request: DeliverFile, kept: int) -> bool:
+        """Stage a delivery's tail, and return whether all bytes after ``kept`` have arrived."""
+        if kept + (received := self._received[rank][1]) + len(request.tail) != request.size:
+            return False
+        self.write(rank, path, WriteChunk(b"", received, request.tail))
+        return True
+
+    def _commit(
+        self, rank: int, path: str, request: DeliverFile, now: Circumstances
+    ) -> OriginReply:
+        status, source = status_of(path), newest(self._scratch, path)
+        if not status:
+            self.forget(path)
+        elif now.is_later and request.base is None:
+            self._end_conflict(path, rank, request.collectives)
+        if equal := self._equal_file(path, source, request, now):
+            if equal == path:
+                self._redirect(signature(status), "")
+                self._replaced.pop(path, None)
+            if (copy := self._target(rank, path)) not in {path, equal}:
+                Path(copy).unlink(missing_ok=True)
+            return OriginReply(is_current=True)
+        is_rival = bool(status) and not now.is_later and not self.is_own(rank, source)
+        if is_rival and not request.size:  # the truncation may as well have been the first write
+            return OriginReply()
+        is_in_turn = self._is_in_turn(source, request, now)
+        target = source if is_in_turn else self._target(rank, path)
+        is_older_part = (
+            now.is_later and target not in {path, source} and self._is_part_of(rank, path)
+        )
+        present = None if is_older_part or is_in_turn else status_of(target)
+        is_grown = present and present.st_size == request.kept and not request.is_append
+        if not self._complete(rank, path, request, kept := request.kept if is_grown else 0):
+            return OriginReply(has_more=True, size=kept)
+        self.make_directory(rank, os.path.dirname(path))
+        earlier = self.order.last_delivery(source)
         if is_older_part:
-            self._backups.append(
-                next(n for n in _numbered(f"{path}.old") if not os.path.lexists(n))
-            )
-            os.rename(target := path, self._backups[-1])
+            os.rename(target := path, self._backup_name(path))
+        elif is_in_turn and self._is_users(rank, target):
+            require_room(self._staged(rank), os.path.getsize(target))
+            shutil.copy2(target, self._backup_name(target))
         if kept:
-            with open(target, "ab") as file, self._staged(rank).open("rb") as added:
-                shutil.copyfileobj(added, file)
+            _append(self._staged(rank), target)
+        elif target == source and os.path.exists(target) and (now.is_same_file or now.is_locked):
+            _overwrite(self._staged(rank), target)
         else:
             _move(self._staged(rank), Path(target))
         self._mark(rank, target)
         self.access.add_output(target)
+        self._appended.discard(path)
+        self.order.record_delivery(target, rank, request.collectives)
+        write = Write(rank, request.collectives, time.time_ns())
         if target != path:
             self.copies.setdefault(path, set()).add(target)
-        if status and is_later and (target != path or self._replacements):
-            self._redirect(signature(status), target if target != path else "")
+        elif not self.conflicts.get(path):
+            self._remove_copies(rank, path)
+        if is_rival:
+            writers = {source: earlier.rank if earlier else 0, target: rank}
+            self.conflicts.add(path, writers, write, is_whole=not request.base)
+        elif status and now.is_later and (target != path or self._replacements):
+            self._replace(path, signature(status), target, write)
         return OriginReply(
             is_aside=target != path, is_current=newest(self._scratch, path) == target
         )
+
+    def _equal_file(self, path: str, source: str, request: DeliverFile, now: Circumstances) -> str:
+        """Return the file that makes a delivery unnecessary, if there is one."""
+        for file in dict.fromkeys([path] * now.is_later + [source]):
+            if (status := status_of(file)) and status.st_size == request.size:
+                is_known = not request.size or self.access.may_read(path)
+                if is_known and digest_of(file, request.size) == request.digest:
+                    return file
+        return ""
+
+    def _is_in_turn(self, source: str, request: DeliverFile, now: Circumstances) -> bool:
+        """Return whether a lock lets a rank change a file that is not its own."""
+        if not (now.is_later and now.is_in_turn and self.access.may_read(source)):
+            return False
+        is_free = not now.is_busy or request.base is not None
+        return now.is_locked or (is_free and self.access.is_from_run(source))
+
+    def _is_users(self, rank: int, path: str) -> bool:
+        is_from_run = self.access.is_from_run(path) or self.is_own(rank, path)
+        return not is_from_run and os.path.getsize(path) > 0
+
+    def _backup_name(self, path: str) -> str:
+        self._backups.append(next(n for n in _numbered(f"{path}.old") if not os.path.lexists(n)))
+        return self._backups[-1]
+
+    def _replace(self, path: str, key: str, target: str, write: Write) -> None:
+        """Make ``target`` the file that the readers of a path get."""
+        self._redirect(key, target if target != path else "")
+        self._replaced.pop(path, None)
+        if target != path:
+            self._replaced[path] = key, write
+            self.conflicts.mark(path)
+
+    def _end_conflict(self, path: str, rank: int, collectives: int) -> None:
+        conflict = self.conflicts.get(path)
+        if conflict and self.order.follows(conflict.last, rank, collectives):
+            self.conflicts.end(path)
+
+    def before_overwrite(self, path: str) -> None:
+        """Save another rank's version of a file, if rank 0 replaces it without synchronizing."""
+        source, ended = newest(self._scratch, path), self.order.collectives.ended
+        self._end_conflict(path, 0, ended)
+        key, _ = self._replaced.pop(path, ("", None))
+        if key:
+            self._redirect(key, "")
+        last = self.order.last_delivery(source)
+        if not last or self.order.follows(last, 0, ended) or path in self._appended:
+            return
+        if not os.path.getsize(source) or os.path.islink(path):
+            return
+        if source == path:
+            os.rename(path, source := self._copy_name(last.rank, path))
+            self.access.add_output(source)
+            self.copies.setdefault(path, set()).add(source)
+        self.conflicts.add(path, {path: 0, source: last.rank}, last, is_whole=True)
+
+    def forget(self, path: str) -> None:
+        """End the conflict of a file that has been removed."""
+        self.conflicts.end(path)
+        self.on_new_name(path)
+
+    def on_new_name(self, path: str) -> None:
+        """Take note that a path may name another file than before, whatever its inode."""
+        self._replaced.pop(path, None)
+
+    def has_conflict(self, path: str) -> bool:
+        """Return whether a file may have a conflict."""
+        if path in self._replaced and (status := status_of(path)):
+            key, write = self._replaced[path]
+            # Rank 0 has gone on writing through an open descriptor, without the copy's changes.
+            is_changed = key != signature(status) and key.startswith(f"{status.st_ino}-")
+            if is_changed and (copy := self._replacements.get(key)):
+                del self._replaced[path]
+                self.conflicts.add(path, {path: 0, copy: write.rank}, write, is_whole=False)
+        return self.conflicts.get(path) is not None
+
+    def read_problem(self, rank: int, path: str, collectives: int, *, is_open: bool) -> str:
+        """Return the reason why a rank must not read a file or directory, if there is one."""
+        real = os.path.realpath(path)
+        replaced = [one for one in self._replaced if is_within(os.path.realpath(one), real)]
+        for one in replaced:
+            self.has_conflict(one)
+        for one, conflict in self.conflicts.within(path).items():
+            is_own = conflict.is_whole and rank in conflict.writers.values() and one == real
+            if is_own and not self.order.follows(conflict.last, rank, collectives):
+                continue
+            if os.path.exists(one) and conflict.has_different_versions():
+                return conflict.describe(one)
+            self.conflicts.end(one)
+        # A native reader of a directory, or an open descriptor, cannot be given the copy.
+        for one in replaced if is_open or os.path.isdir(path) else ():
+            if one in self._replaced and (copy := newest(self._scratch, one)) != one:
+                return (
+                    f"{one} cannot be read, because it lacks the changes of rank "
+                    f"{self._replaced[one][1].rank}, which are in {os.path.basename(copy)}"
+                )
+        return ""
+
+    def create(self, rank: int, path: str, *, is_directory: bool) -> None:
+        """Create an empty entry; raises FileExistsError."""
+        self.make_directory(rank, os.path.dirname(path))
+        if is_directory:
+            os.mkdir(path)
+        else:
+            os.close(os.open(path, os.O_CREAT | os.O_EXCL, 0o666))
+            self._mark(rank, path)
+        self._owners[path] = rank
+        self.access.written.discard(path)
+        self.forget(path)
 
     def make_directory(self, rank: int, path: str) -> None:
         """Create a directory and its parents, unless they exist."""
         if not os.path.isdir(path):
             self.make_directory(rank, os.path.dirname(path))
-            self.access.check_write(path)
+            self.access.check_write(path, may_be_hidden=True)  # the entry in it has been checked
             os.makedirs(path, exist_ok=True)
             self._owners[path] = rank
             self.access.add_output(path)
 
-    def remove(self, rank: int, path: str) -> None:
-        """Remove a rank's own file or empty directory, and ignore any other."""
-        with suppress(OSError):
-            if self._owners.get(path) == rank and path not in self.access.written:
+    def remove(self, rank: int, path: str, *, is_in_turn: bool) -> bool:
+        """Remove a rank's own entry, or under a lock any entry of the run. Return success."""
+        self._remove_copies(rank, path)
+        is_free = is_in_turn and self.access.is_from_run(path)
+        try:
+            if os.path.isdir(path) and (is_free or self._owners.get(path) == rank):
                 os.rmdir(path)
-        for one in (path, *self.copies.get(path, ())):
-            if self._is_own(rank, one):
-                os.unlink(one)
+            elif is_free or self.is_own(rank, path):
+                os.unlink(path)
+            else:
+                return False
+        except OSError:
+            return False
+        self._owners.pop(path, None)
+        self.forget(path)
+        return True
+
+    def _remove_copies(self, rank: int, path: str) -> None:
+        for copy in self.copies.get(path, ()):
+            if self.is_own(rank, copy):
+                os.unlink(copy)
 
     def drop_equal_copies(self, path: str) -> None:
         """Remove the copies of a file that rank 0 has since written with the same content."""
@@ -145,9 +353,7 @@ class Outputs:
             "Those files lack their changes, which are in "
         )
         backups = list(filter(os.path.exists, self._backups))
-        replaced = (
-            "other ranks have replaced their files of an earlier training, which are kept as "
-        )
+        replaced = "other ranks have replaced earlier files, which are kept as "
         notes = (text, kept), (replaced, backups)
         return [start + format_names(names) for start, names in notes if names]
 
@@ -155,24 +361,29 @@ class Outputs:
         return self._scratch / f"upload-{rank}"
 
     def _target(self, rank: int, path: str) -> str:
+        is_free = not os.path.lexists(path) or self.is_own(rank, path)
+        return path if is_free else self._copy_name(rank, path)
+
+    def _copy_name(self, rank: int, path: str) -> str:
         # The rank follows the suffix, so that a pattern such as *.pt does not match the copy.
-        names = itertools.chain([path], _numbered(f"{path}.rank{rank}"))
-        return next(one for one in names if not os.path.lexists(one) or self._is_own(rank, one))
+        names = _numbered(f"{path}.rank{rank}")
+        return next(one for one in names if not os.path.lexists(one) or self.is_own(rank, one))
 
     def _is_part_of(self, rank: int, path: str) -> bool:
         numbers = map(int, re.findall(r"[0-9]+", os.path.basename(path)))
         return rank in numbers and path not in self.access.written and not os.path.islink(path)
 
-    def _is_own(self, rank: int, path: str) -> bool:
-        if path in self.access.written or os.path.islink(path) or not os.path.isfile(path):
+    def is_own(self, rank: int, path: str) -> bool:
+        """Return whether a file has only the content that a rank has delivered."""
+        is_contested = path in self.access.written and self._owners.get(path) != rank
+        if is_contested or os.path.islink(path) or not os.path.isfile(path):
             return False
         status = os.stat(path)
-        marked_ns = _marked_ns(rank, status.st_size, status.st_mtime_ns // _SECOND_NS)
-        return status.st_mtime_ns == marked_ns or self._owners.get(signature(status)) == rank
+        return paths.is_marked(rank, status) or self._owners.get(signature(status)) == rank
 
     def _mark(self, rank: int, path: str) -> None:
         now_ns, size = time.time_ns(), os.path.getsize(path)
-        times = (_marked_ns(rank, size, now_ns // _SECOND_NS - age_s) for age_s in (0, 1))
+        times = (paths.marked_ns(rank, size, now_ns - age_ns) for age_ns in (0, 10**9))
         marked_ns = next(one for one in times if one <= now_ns)
         with suppress(PermissionError):
             os.utime(path, ns=(now_ns, marked_ns))
@@ -194,9 +405,21 @@ def _numbered(name: str) -> Iterator[str]:
     return (name + f"-{n}" * (n > 1) for n in itertools.count(1))
 
 
-def _marked_ns(rank: int, size: int, seconds: int) -> int:
-    fraction = zlib.crc32(f"{rank} {size} {seconds}".encode()) % (_SECOND_NS - 1) + 1
-    return seconds * _SECOND_NS + fraction
+def _append(source: Path, target: str) -> None:
+    """Append in one write, so that the lines of rank 0 do not get between the bytes."""
+    with open(target, "ab", buffering=0) as file, source.open("rb") as added:
+        if size := source.stat().st_size:
+            with mmap.mmap(added.fileno(), 0, access=mmap.ACCESS_READ) as data:
+                done = file.write(data)
+                while done < size:
+                    done += file.write(data[done:])
+
+
+def _overwrite(source: Path, target: str) -> None:
+    """Replace a file's content, but keep its locks and open descriptors."""
+    with open(target, "r+b") as file, source.open("rb") as content:
+        shutil.copyfileobj(content, file)
+        file.truncate()
 
 
 def _move(source: Path, target: Path) -> None:

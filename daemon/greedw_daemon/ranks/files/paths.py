@@ -1,6 +1,5 @@
 """The paths that ranks can share, and the small files through which a rank's processes agree."""
 
-import fcntl
 import hashlib
 import io
 import mmap
@@ -8,24 +7,33 @@ import os
 import posix
 import sys
 import time
+import zlib
 from collections.abc import Generator, Iterable
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from fcntl import LOCK_EX, LOCK_UN, flock
 from pathlib import Path
 from typing import Final
 
 from greedw_daemon.system.proc_files import descriptor_path
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
 from greedw_p2p.interception.overlay_policy import cache_directories
+from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.file_access import GREEDW_MODULES, is_library_path
 
 MIRROR: Final = "greedw-mirror"
 _SOCKET: Final = "mirror.sock"
 _JOURNAL: Final = "journal"
+_CONFLICTS: Final = "conflicts"
 REPLACEMENTS: Final = "replacements"
-"""Names in a rank's scratch directory. Only rank 0 has the last two: the paths that it has used,
-and links from a file's ``signature`` to a later version that another rank has written."""
+"""Names in a rank's scratch directory. Only rank 0 has the last three: the paths that it has used,
+a marker for each path that may have conflicts, and links from a file's ``signature`` to a later
+version that another rank has written."""
 
+_SECOND_NS: Final = 10**9
 VERSION_BYTES: Final = 8
+
+_SHARED_MEMORY: Final = ("/lock.mdb", "mdb-lock", "-shm")
+"""The files through which the processes of one machine share an LMDB or SQLite database."""
 
 _SYSTEM: Final = (
     *SYSTEM_DIRECTORIES, "/bin", "/boot", "/etc", "/lib", "/lib64", "/nix", "/opt/rocm", "/run",
@@ -60,12 +68,12 @@ class SharedPaths:
 
 
 class Collectives:
-    """The number of a rank's collectives, in memory that its processes share."""
+    """A rank's collectives and lock attempts, in memory that its processes share."""
 
     def __init__(self, scratch: Path) -> None:
         with (scratch / "collectives").open("a+b") as file:
-            file.truncate(32)
-            self._values = memoryview(mmap.mmap(file.fileno(), 32)).cast("q")
+            file.truncate(48)
+            self._values = memoryview(mmap.mmap(file.fileno(), 48)).cast("q")
 
     @property
     def begun(self) -> int:
@@ -76,6 +84,20 @@ class Collectives:
     def ended(self) -> int:
         """The number of collectives that have returned."""
         return self._values[1]
+
+    @property
+    def acquired_ns(self) -> int:
+        """The time at which the rank last acquired a lock."""
+        return self._values[4]
+
+    @property
+    def blocked_ns(self) -> int:
+        """The time at which the rank last found a lock busy."""
+        return self._values[5]
+
+    def record_attempt(self, *, is_acquired: bool) -> None:
+        """Record the time of an attempt to take a lock."""
+        self._values[4 if is_acquired else 5] = time.time_ns()
 
     def begun_ns(self, number: int) -> int:
         """Return the time at which the rank entered one of its last two collectives."""
@@ -119,26 +141,84 @@ def newest(scratch: Path, path: str) -> str:
     return path
 
 
+def conflict_marker(scratch: Path, real_path: str) -> str:
+    """Return the file that exists if there may be conflicts at or below a path."""
+    return f"{scratch}/{_CONFLICTS}/{version_of(real_path, None).hex()}"
+
+
+def may_have_conflicts(scratch: Path, path: str | None = None) -> bool:
+    """Return whether rank 0 must ask the origin's server before it uses a path, or any path."""
+    if not posix.access(f"{scratch}/{_CONFLICTS}", os.F_OK):
+        return False
+    return path is None or posix.access(conflict_marker(scratch, _real_path(path)), os.F_OK)
+
+
+def _real_path(path: str, links_max: int = 40) -> str:
+    """Resolve the links in an absolute path. This bypasses all hooks."""
+    real = os.sep
+    for name in path.split(os.sep):
+        real = os.path.normpath(os.path.join(parent := real, name))
+        with suppress(OSError):
+            if links_max:
+                real = _real_path(os.path.join(parent, posix.readlink(real)), links_max - 1)
+    return real
+
+
+def marked_ns(rank: int, size: int, time_ns: int) -> int:
+    """Return the time in the same second that marks a file of some size as that of a rank."""
+    seconds = time_ns // _SECOND_NS
+    fraction = zlib.crc32(f"{rank} {size} {seconds}".encode()) % (_SECOND_NS - 1) + 1
+    return seconds * _SECOND_NS + fraction
+
+
+def is_marked(rank: int, status: os.stat_result) -> bool:
+    """Return whether a rank has delivered a file, and nobody has changed it since."""
+    return status.st_mtime_ns == marked_ns(rank, status.st_size, status.st_mtime_ns)
+
+
+def is_machine_local(path: str) -> bool:
+    """Return whether a file serves only one machine, like the shared memory of a database."""
+    return "/__pycache__" in path or path.endswith(_SHARED_MEMORY)
+
+
+def shared_memory_of(path: str) -> set[str]:
+    """Return the files with a database's state, which a change by another machine would outdate."""
+    lmdb = path.replace("/data.mdb", "/lock.mdb") if path.endswith("/data.mdb") else f"{path}-lock"
+    return {lmdb, f"{path.removesuffix('-wal')}-shm"}
+
+
+def printable(text: str) -> str:
+    """Return a text whose paths can be sent, even if they are not UTF-8."""
+    return text.encode(errors="backslashreplace").decode()
+
+
 def original(path: str) -> str:
     """Return the origin's path for one in any rank's mirror, and other paths unchanged."""
     return (path + os.sep).rpartition(f"/{MIRROR}")[2][:-1] or os.sep
 
 
-def digest_of(path: str) -> bytes:
-    """Return the hash of a file's content; raises OSError."""
+def digest_of(path: str, size: int) -> bytes:
+    """Return the hash of a file's first bytes; raises OSError."""
     with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").digest()
+        hashed = hashlib.sha256()
+        while part := file.read(min(MIB, size - file.tell())):
+            hashed.update(part)
+        return hashed.digest()
 
 
 @contextmanager
-def locked_journal(scratch: Path, lock: int = fcntl.LOCK_EX) -> Generator[io.FileIO]:
-    """Open rank 0's journal, whose records are a ``Use`` as a byte, a path and a zero byte."""
+def locked_journal(scratch: Path, lock: int = LOCK_EX) -> Generator[io.FileIO]:
+    """Open rank 0's journal, whose records end with a zero byte.
+
+    A record has the number of a ``Use``, 1 for a new path or else 0, a process id and the path,
+    separated by spaces.
+    """
     with io.FileIO(f"{scratch}/{_JOURNAL}", "a+") as file:
-        fcntl.flock(file, lock)
+        flock(file, lock)
         try:
             yield file
         finally:
-            fcntl.flock(file, fcntl.LOCK_UN)  # a forked process may have the descriptor too
+            flock(file, LOCK_UN)  # a forked process may have the descriptor too
 
 
 @contextmanager

@@ -7,10 +7,14 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_daemon.ranks.protocol import LENGTH_BYTES, RankSettings
+from greedw_daemon.system.file_locks import FileLock
+from greedw_p2p.interception.policy import Use
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import Record
 
 CHUNK_BYTES: Final = 64 * KIB
+_LOCKS_MAX: Final = 256
+"""The locked ranges of one file. Their comparison takes quadratic time."""
 
 _Path = Annotated[bytes, msgspec.Meta(max_length=4 * KIB)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**60)]
@@ -49,16 +53,61 @@ class HookSettings(Record, frozen=True):
     gpu_variables: dict[str, str] = msgspec.field(default_factory=dict[str, str])
 
 
+class _ProcessRequest(Record, frozen=True, tag=True):
+    pass
+
+
+class Locate(_ProcessRequest, frozen=True):
+    """Asks the mirror to prepare an operation of a process on a path, as the process has it."""
+
+    path: bytes
+    use: Use
+    process: int
+
+
+class BeginCollective(_ProcessRequest, frozen=True):
+    """Asks the mirror to deliver all changes."""
+
+
+class UpdateOpenFiles(_ProcessRequest, frozen=True):
+    """Asks the mirror to bring the other ranks' changes into the files that are open."""
+
+
+class AcquireLock(_ProcessRequest, frozen=True):
+    """Asks the mirror to extend a lock that a process has on one of its descriptors."""
+
+    path: bytes
+    process: int
+    descriptor: int
+    lock: FileLock
+
+
+class SettleLocks(_ProcessRequest, frozen=True):
+    """Asks the mirror to release the locks that no process holds any more."""
+
+
+ProcessRequest = Locate | BeginCollective | UpdateOpenFiles | AcquireLock | SettleLocks
+
+
 class Location(Record, frozen=True):
     """The mirror's answer to a process: the path to use, or an error.
 
-    ``names`` has the entries of a listed directory, each with whether it is a directory.
+    Attributes:
+        names: the entries of a listed directory, each with whether it is a directory.
+        is_created: the mirror has created the path exclusively, in place of the process.
+        suspects: the origin's paths that need a ``CheckRead`` before the process reads them.
+        has_open_files: the process must send ``UpdateOpenFiles`` after its collective.
+        kept_locks: if a lock is busy, the other locks of the process on that file.
     """
 
     path: bytes = b""
     names: dict[bytes, bool] | None = None
     errno: int = 0
     problem: bytes = b""
+    is_created: bool = False
+    suspects: tuple[bytes, ...] = ()
+    has_open_files: bool = False
+    kept_locks: tuple[FileLock, ...] | None = None
 
 
 class SharedKind(IntEnum):
@@ -75,13 +124,21 @@ class SharedKind(IntEnum):
 
 
 class OriginEntry(Record, frozen=True, gc=False):
-    """A file or directory of the origin."""
+    """A file or directory of the origin.
+
+    Attributes:
+        identity: stays the same while a file is changed in place, so that open descriptors see it.
+        is_recent: the file has been changed during the run.
+    """
 
     kind: SharedKind
     version: bytes
     size: int = 0
     mtime_ns: int = 0
     is_executable: bool = False
+    identity: bytes = b""
+    is_recent: bool = False
+    has_conflict: bool = False
 
 
 class _Request(Record, frozen=True, tag=True):
@@ -101,9 +158,25 @@ class List(_Request, frozen=True):
 
 
 class ReadChunk(_Request, frozen=True):
-    """Asks for a chunk of a file, or for the file's digest if there is no offset."""
+    """Asks for a chunk of a file."""
 
-    offset: _Count | None
+    offset: _Count
+
+
+class Digest(_Request, frozen=True):
+    """Asks for the hash of a file's first bytes."""
+
+    size: _Count
+
+
+class CheckRead(_Request, frozen=True):
+    """Asks for the ``problem`` with reading a file, or the files below a directory.
+
+    ``is_open`` means that a process of rank 0 has opened the file before the last synchronization.
+    """
+
+    collectives: _Count
+    is_open: bool = False
 
 
 class WriteChunk(_Request, frozen=True):
@@ -120,6 +193,8 @@ class DeliverFile(_Request, frozen=True):
         kept: the size of the rank's previous delivery, if the file has only grown since.
         tail: the file's end. ``WriteChunk`` requests carry the bytes between ``kept`` and it.
         base: the version that the rank has modified; None if it has written the whole file.
+        identity: that of the origin's file, if the rank has changed its copy in place.
+        is_append: the bytes after ``kept`` belong at the end of the origin's file, whatever it has.
     """
 
     size: _Count
@@ -128,17 +203,61 @@ class DeliverFile(_Request, frozen=True):
     tail: bytes
     base: bytes | None
     collectives: _Count
+    identity: bytes = b""
+    is_append: bool = False
 
 
 class MakeDirectory(_Request, frozen=True):
     """Creates a directory unless it exists."""
 
 
+class Create(_Request, frozen=True):
+    """Creates an empty file or directory, and fails if the path exists."""
+
+    is_directory: bool
+    collectives: _Count
+
+
 class Remove(_Request, frozen=True):
-    """Removes a file or an empty directory, if the rank has created it."""
+    """Removes a file or an empty directory, if the rank may do so."""
+
+    collectives: _Count
 
 
-Request = Changes | List | ReadChunk | WriteChunk | DeliverFile | MakeDirectory | Remove
+class SetLocks(_Request, frozen=True):
+    """Replaces the locks that a rank holds through one local file. It fails if one is busy."""
+
+    inode: int
+    locks: Annotated[tuple[FileLock, ...], msgspec.Meta(max_length=_LOCKS_MAX)]
+    is_acquisition: bool
+    collectives: _Count
+
+
+class Overwrite(_Request, frozen=True):
+    """Says that rank 0 is about to replace or remove a file that another rank has written."""
+
+
+class Rename(_Request, frozen=True):
+    """Says that rank 0 has renamed an entry that may have conflicts."""
+
+    target: _Path
+
+
+Request = (
+    Changes
+    | List
+    | ReadChunk
+    | Digest
+    | CheckRead
+    | WriteChunk
+    | DeliverFile
+    | MakeDirectory
+    | Create
+    | Remove
+    | SetLocks
+    | Overwrite
+    | Rename
+)
 
 
 class OriginReply(Record, frozen=True):
@@ -148,9 +267,10 @@ class OriginReply(Record, frozen=True):
         entries: by name for ``List``, and otherwise by path. None stands for a missing one.
         problem: the text of an error, or for ``Changes`` the reason why the path is not shared.
         is_pending: rank 0 has neither used the path nor reached the next collective.
-        is_withheld: the path exists, and would be shared if rank 0 used it.
+        is_withheld: the path exists, or the directory has entries, that the rank cannot see.
         is_aside: the file has been stored under a name with the rank.
-        is_current: readers of the path get the delivered content.
+        is_current: readers of the path get the delivered content, or the entry has been created
+            or removed.
     """
 
     entries: dict[bytes, OriginEntry | None] = msgspec.field(

@@ -16,12 +16,13 @@ import msgspec
 
 from greedw_daemon.ranks.files import records
 from greedw_daemon.ranks.files.access import Access
-from greedw_daemon.ranks.files.outputs import Outputs
+from greedw_daemon.ranks.files.origin_locks import OriginLocks
+from greedw_daemon.ranks.files.outputs import Circumstances, Outputs
 from greedw_daemon.ranks.files.paths import (
-    Collectives,
     digest_of,
     locked_journal,
     newest,
+    shared_memory_of,
     status_of,
     version_of,
 )
@@ -33,12 +34,14 @@ from greedw_daemon.ranks.files.records import (
     SharedKind,
 )
 from greedw_daemon.system.directory_watcher import DirectoryWatcher, FileEvent
+from greedw_daemon.system.proc_files import open_files
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.file_layout import FileLayout
 
 _DECODER: "msgspec.msgpack.Decoder[Request]" = msgspec.msgpack.Decoder(Request)
-_ENTRY_BYTES_MAX: Final = 40
+_Query = records.Changes | records.List | records.CheckRead | records.Digest | records.ReadChunk
+_ENTRY_BYTES_MAX: Final = 56
 """The encoded size of an entry, without its name."""
 
 
@@ -56,12 +59,16 @@ class OriginServer:
         self._scratch, self._outputs = scratch.absolute(), _outputs_of(pack(layout))
         self._outputs.start(self._scratch)
         self._access, self._watcher = self._outputs.access, DirectoryWatcher()
-        self._collectives, self._started_ns = Collectives(scratch), time.time_ns()
+        self._order, self._started_ns = self._outputs.order, time.time_ns()
+        self.locks: Final = OriginLocks()
+        self._writers = defaultdict[str, set[int]](set)
+        """The processes of rank 0 that have opened a path to write at an offset."""
+
         self._listings: dict[str, dict[str, OriginEntry]] = {}
         self._subscribers = defaultdict[str, set[int]](set)
         self._unreported = defaultdict[int, dict[str, None]](dict)
         self._unlisted: dict[tuple[int, str], dict[str, None]] = {}
-        self._changes = Counter[str]()
+        self._changes, self._renamings = Counter[str](), Counter[str]()
         self._aliases = defaultdict[str, set[str]](set)
         """The paths whose content comes from another file, by that file."""
 
@@ -78,6 +85,7 @@ class OriginServer:
     def finish(self) -> list[str]:
         """Stop serving, and return notes for the user."""
         self._watcher.close()
+        self.locks.release()
         with suppress(OSError), locked_journal(self._scratch) as journal:
             self._read_journal(journal)
         for path in self._outputs.copies:
@@ -85,68 +93,151 @@ class OriginServer:
         return self._outputs.notes()
 
     def _serve(self, rank: int, request: Request) -> OriginReply:
-        path = os.fsdecode(request.path)
-        if path != os.path.normpath(os.sep + path.lstrip(os.sep)) or "\0" in path:
-            raise ValueError("the path is not absolute and normalized")
-        begun = self._collectives.begun  # the journal then has all earlier uses
+        path = _checked(request.path)
+        begun = self._order.collectives.begun  # the journal then has all earlier uses
         with locked_journal(self._scratch) as journal:
             self._read_journal(journal)
             self._read_events()
-            if not isinstance(request, records.Changes | records.List | records.ReadChunk):
+            if not isinstance(request, _Query):
                 return self._change(rank, path, request)  # rank 0 cannot begin to write meanwhile
         match request:
             case records.Changes():
-                problem = self._access.refusal(path)
-                is_behind = begun <= request.collectives and not self.has_rank_0_exited
-                return OriginReply(
-                    self._page(self._unreported[rank], ""),
-                    has_more=bool(self._unreported[rank]),
-                    is_pending=is_behind and not self._access.is_used(path),
-                    is_withheld=bool(problem) and self._access.is_sharable(path),
-                    problem=problem.encode(),
-                )
+                return self._changes_for(rank, path, is_behind=begun <= request.collectives)
             case records.List():
                 return self._list(rank, path, is_first=request.is_first)
+            case records.CheckRead():
+                problem = self._outputs.read_problem(
+                    rank, path, request.collectives, is_open=request.is_open
+                )
+                self._update([path])
+                return OriginReply(problem=os.fsencode(problem))
+            case records.Digest():
+                self._access.check_read(path)
+                return OriginReply(data=digest_of(newest(self._scratch, path), request.size))
             case records.ReadChunk():
                 return self._read(path, request.offset)
 
-    def _read(self, path: str, offset: int | None) -> OriginReply:
+    def _changes_for(self, rank: int, path: str, *, is_behind: bool) -> OriginReply:
+        entries, has_more = self._page(self._unreported[rank], ""), bool(self._unreported[rank])
+        if path == os.sep:
+            return OriginReply(entries, has_more)
+        problem = self._access.refusal(path)
+        # Rank 0 cannot get to the path while it waits for this rank's lock.
+        is_blocked = 0 < self._order.acquired_ns(rank) < self._order.collectives.blocked_ns
+        is_running = not self.has_rank_0_exited and not (is_blocked and self.locks.paths_of(rank))
+        return OriginReply(
+            entries,
+            has_more,
+            is_pending=is_behind and is_running and not self._access.is_settled(path),
+            is_withheld=bool(problem) and self._access.is_withheld(path),
+            problem=os.fsencode(problem),
+        )
+
+    def _read(self, path: str, offset: int) -> OriginReply:
         self._access.check_read(path)
-        if offset is None:
-            return OriginReply(data=digest_of(newest(self._scratch, path)))
         with open(newest(self._scratch, path), "rb", buffering=0) as file:
             status = os.fstat(file.fileno())
             data = os.pread(file.fileno(), CHUNK_BYTES, offset)
         return OriginReply(data=data, size=status.st_size, inode=status.st_ino)
 
     def _change(self, rank: int, path: str, request: Request) -> OriginReply:
-        self._access.check_write(path)
-        reply = OriginReply()
+        reply, changed = OriginReply(), [path]
+        if isinstance(request, records.Overwrite | records.Rename) != (rank == 0):
+            raise ValueError(f"rank {rank} cannot send {type(request).__name__}")
         match request:
+            case records.Overwrite():
+                if path not in self.locks.paths_of():  # its name must keep its lock
+                    self._outputs.before_overwrite(path)
+            case records.Rename():
+                changed += self._outputs.conflicts.move(path, _checked(request.target))
+            case records.SetLocks():
+                self._set_locks(rank, path, request)
+            case records.Create():
+                reply = self._create(rank, path, request)
             case records.WriteChunk():
+                self._check_write(rank, path)
                 self._outputs.write(rank, path, request)
                 return reply
             case records.DeliverFile():
-                reply = self._outputs.commit(
-                    rank, path, request, is_later=self._is_later(path, request)
+                self._check_write(rank, path, is_append=request.is_append)
+                now = self._circumstances(rank, path, request)
+                reply = self._outputs.commit(rank, path, request, now)
+                self._renamings.update(
+                    [path] * (reply.is_aside and reply.is_current and not now.is_same_file)
                 )
-            case records.MakeDirectory():
-                self._outputs.make_directory(rank, path)
+            case records.Remove():
+                self._access.check_write(path, may_be_hidden=True)
+                is_in_turn = self._is_in_turn(rank, request.collectives)
+                is_removed = self._outputs.remove(rank, path, is_in_turn=is_in_turn)
+                reply = OriginReply(is_current=is_removed)
             case _:
-                self._outputs.remove(rank, path)
-        self._update([path])
+                self._check_write(rank, path)
+                self._outputs.make_directory(rank, path)
+        self._update([*changed, *map(str, Path(path).parents)])
         self._read_events()
-        return msgspec.structs.replace(reply, entries={request.path: self._entry(path)})
+        is_visible = self._access.is_visible(path, self._access.kind(os.path.dirname(path)))
+        entry = self._entry(path) if is_visible else None
+        return msgspec.structs.replace(reply, entries={request.path: entry})
 
-    def _is_later(self, path: str, request: records.DeliverFile) -> bool:
-        """Return whether a collective separates a rank's write from the file's last change."""
-        status, entry = status_of(path), self._entry(path)
-        if not status or not entry or entry.kind or request.base not in {None, entry.version}:
-            return False
-        number = request.collectives
-        return status.st_ctime_ns < (
-            self._collectives.begun_ns(number) if number else self._started_ns
+    def _check_write(self, rank: int, path: str, *, is_append: bool = False) -> None:
+        """A rank may add hidden files to caches and under a lock, and append where rank 0 does."""
+        is_expected = self._access.expects_output(path) or bool(self.locks.paths_of(rank))
+        is_free = not os.path.lexists(path) or self._outputs.is_own(rank, path)
+        is_joint = is_append and path in self._access.written
+        self._access.check_write(path, may_be_hidden=(is_expected and is_free) or is_joint)
+
+    def _create(self, rank: int, path: str, request: records.Create) -> OriginReply:
+        """Create an entry that may be a lock, so that its name can also be hidden."""
+        self._access.check_write(path, may_be_hidden=True)
+        try:
+            self._outputs.create(rank, path, is_directory=request.is_directory)
+        except FileExistsError:
+            self._access.reveal(path)
+            if request.is_directory and os.path.isdir(path) and "/." not in path:
+                self._access.accept_entries(path)
+            return OriginReply()
+        self._order.record_acquisition(rank, request.collectives)
+        self._access.reveal(path)
+        with suppress(PermissionError):  # a hidden directory stays empty until rank 0 uses it
+            if request.is_directory:
+                self._check_write(rank, os.path.join(path, "entry"))
+            self._access.add_output(path)
+        return OriginReply(is_current=True)
+
+    def _set_locks(self, rank: int, path: str, request: records.SetLocks) -> None:
+        if request.is_acquisition:
+            self._access.check_write(path, may_be_hidden=True)
+            if not os.path.lexists(path):
+                with suppress(FileExistsError):
+                    self._outputs.create(rank, path, is_directory=False)
+                    self._access.add_output(path)
+        elif path not in self.locks.paths_of(rank):
+            return
+        self.locks.set((rank, path, request.inode), newest(self._scratch, path), request.locks)
+        if request.is_acquisition:
+            self._order.record_acquisition(rank, request.collectives)
+
+    def _is_in_turn(self, rank: int, collectives: int) -> bool:
+        return bool(self.locks.paths_of(rank)) or self._order.has_acquired(rank, collectives)
+
+    def _circumstances(self, rank: int, path: str, request: records.DeliverFile) -> Circumstances:
+        if not (entry := self._entry(path)) or entry.kind:
+            return Circumstances()
+        source = os.path.realpath(newest(self._scratch, path))
+        is_in_turn = self._is_in_turn(rank, request.collectives)
+        is_locked, memory = path in self.locks.paths_of(rank), shared_memory_of(source)
+        is_wanted = {source, *memory}.__contains__
+        processes = self._writers.get(path, ()) if is_in_turn or request.is_append else ()
+        files = [one for process in processes for one in open_files(process, is_wanted)]
+        is_busy = any(one.flags & os.O_ACCMODE and not one.flags & os.O_APPEND for one in files)
+        is_later = (
+            request.base in {None, entry.version}
+            and self._order.follows_last_change(source, rank, request.collectives)
+            and not any(one.path in memory for one in files)
         )
+        is_later |= is_locked and not entry.size  # a waiting rank may truncate a lock file
+        is_same_file = request.identity == entry.identity
+        return Circumstances(is_later, is_same_file, is_locked, is_in_turn, is_busy)
 
     def _list(self, rank: int, path: str, *, is_first: bool) -> OriginReply:
         is_visible = self._access.is_visible(path, self._access.kind(os.path.dirname(path)))
@@ -182,24 +273,34 @@ class OriginServer:
 
     def _read_journal(self, journal: io.FileIO) -> None:
         journal.seek(0)
-        if uses := journal.read().split(b"\0")[:-1]:
+        if lines := journal.read().split(b"\0")[:-1]:
             journal.truncate(0)
             changed: set[str] = set()
-            for use in uses:
+            for line in lines:
+                number, is_new, process, path = os.fsdecode(line).split(" ", 3)
+                if (use := Use(int(number))) >= Use.UPDATE and use is not Use.APPEND:
+                    self._writers[path].add(int(process))
+                if is_new == "1":
+                    self._outputs.forget(path)
                 with suppress(OSError, RuntimeError):  # a loop of links
-                    changed.update(self._access.record(os.fsdecode(use[1:]), Use(use[0])))
+                    changed.update(self._access.record(path, use, is_new=is_new == "1"))
             self._update(changed)
 
     def _read_events(self) -> None:
         changed, unknown = self._watcher.changes()
         for path, change in tuple(changed.items()):
             self._outputs.drop_equal_copies(path)
+            if change & FileEvent.NAME:
+                self._outputs.on_new_name(path)
             for alias in self._aliases.get(path, ()):
-                changed[alias] = changed.get(alias, 0) | change
-        listed = (
+                # A rank's copy stands for the same file, however it is stored.
+                is_copy = change & FileEvent.NAME and not os.path.islink(alias)
+                changed[alias] = changed.get(alias, 0) | (FileEvent.CONTENT if is_copy else change)
+        listed = [
             p for p in changed if os.path.basename(p) in self._listings.get(os.path.dirname(p), ())
-        )
+        ]
         self._changes.update(p for p in listed if changed[p] & (FileEvent.CONTENT | FileEvent.NAME))
+        self._renamings.update(p for p in listed if changed[p] & FileEvent.NAME)
         self._update(
             {*changed, *(os.path.dirname(p) for p in changed if changed[p] & FileEvent.NAME)}
         )
@@ -233,10 +334,22 @@ class OriginServer:
             return OriginEntry(self._access.kind(path), version, 0, status.st_mtime_ns)
         if not stat.S_ISREG(status.st_mode):
             return None
-        version, is_executable = (
-            version_of(path, status, self._changes[path]),
-            status.st_mode & stat.S_IXUSR,
-        )
+        named = status if source == path else status_of(path) or status
         return OriginEntry(
-            SharedKind.FILE, version, status.st_size, status.st_mtime_ns, bool(is_executable)
+            SharedKind.FILE,
+            version_of(path, status, self._changes[path]),
+            status.st_size,
+            status.st_mtime_ns,
+            is_executable=bool(status.st_mode & stat.S_IXUSR),
+            # A file system reuses the numbers of inodes.
+            identity=version_of(str(named.st_ino), None, self._renamings[path]),
+            is_recent=status.st_ctime_ns >= self._started_ns,
+            has_conflict=self._outputs.has_conflict(path),
         )
+
+
+def _checked(given: bytes) -> str:
+    path = os.fsdecode(given)
+    if path != os.path.normpath(os.sep + path.lstrip(os.sep)) or "\0" in path:
+        raise ValueError("the path is not absolute and normalized")
+    return path

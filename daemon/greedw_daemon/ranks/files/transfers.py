@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from greedw_daemon.ranks.files import records
+from greedw_daemon.ranks.files.paths import digest_of
 from greedw_daemon.ranks.files.records import CHUNK_BYTES, OriginEntry, OriginReply, Request
 from greedw_daemon.ranks.protocol import FILE_REQUESTS_MAX
 from greedw_p2p.disk_limit import require_room
@@ -49,12 +50,16 @@ class Origin:
             is_first = False
         return found
 
-    def download(self, path: str, target: Path) -> None:
-        """Copy a file. A transfer starts again if the file is replaced meanwhile."""
+    def has_prefix(self, path: str, local: str, size: int) -> bool:
+        """Return whether the origin's file starts with the first bytes of a local one."""
+        return self.call(records.Digest(os.fsencode(path), size)).data == digest_of(local, size)
+
+    def download(self, path: str, target: Path, start: int = 0) -> None:
+        """Copy a file from an offset on. A transfer starts again if the file is replaced."""
         for _ in range(_ATTEMPTS_MAX):
-            first = self.call(records.ReadChunk(name := os.fsencode(path), 0))
-            require_room(target, first.size)
-            offsets = range(CHUNK_BYTES, first.size, CHUNK_BYTES)
+            first = self.call(records.ReadChunk(name := os.fsencode(path), start))
+            require_room(target, max(first.size - start, 0))
+            offsets = range(start + CHUNK_BYTES, first.size, CHUNK_BYTES)
             with target.open("wb") as file:
                 file.write(first.data)
                 for reply in self._replies(records.ReadChunk(name, offset) for offset in offsets):
@@ -66,9 +71,20 @@ class Origin:
         raise OSError(errno.EBUSY, "the file keeps changing; read it after a barrier")
 
     def upload(
-        self, path: str, source: str, sent: Content, base: bytes | None, collectives: int
+        self,
+        path: str,
+        source: str,
+        sent: Content,
+        base: bytes | None,
+        collectives: int,
+        *,
+        identity: bytes = b"",
+        is_append: bool = False,
     ) -> tuple[OriginReply, Content]:
-        """Deliver a file, without the bytes that the origin has from ``sent`` or from rank 0."""
+        """Deliver a file, without the bytes that the origin has from ``sent`` or from rank 0.
+
+        ``is_append`` applies only if the file still starts with ``sent``.
+        """
         with open(source, "rb") as file:
             hashed = hashlib.sha256()
             while part := file.read(min(CHUNK_BYTES, sent.size - file.tell())):
@@ -83,13 +99,18 @@ class Origin:
                 return os.pread(file.fileno(), nbytes, offset).ljust(nbytes, b"\0")
 
             tail = chunk(kept) if size - kept <= CHUNK_BYTES else b""
-            commit = records.DeliverFile(name, size, digest, kept, tail, base, collectives)
+            is_append = is_append and kept == sent.size
+            commit = records.DeliverFile(
+                name, size, digest, kept, tail, base, collectives, identity, is_append
+            )
             for _ in range(_ATTEMPTS_MAX):
                 if not (reply := self.call(commit)).has_more:
                     return reply, Content(size, digest)
                 offsets = range(kept := reply.size, size, CHUNK_BYTES)
                 all(self._replies(records.WriteChunk(name, n - kept, chunk(n)) for n in offsets))
-                commit = msgspec.structs.replace(commit, kept=kept, tail=b"")
+                commit = msgspec.structs.replace(
+                    commit, kept=kept, tail=b"", is_append=is_append and kept == sent.size
+                )
         raise OSError(errno.EBUSY, "the file keeps changing on the user's machine")
 
     def _replies(self, requests: Iterable[Request]) -> Iterator[OriginReply]:

@@ -1,0 +1,128 @@
+"""The ranks share only what the run uses or creates, and a withheld file has a remedy."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from greedw_daemon.ranks.files.access import Access
+from greedw_p2p.interception.policy import Use
+from greedw_p2p.shipping.file_layout import FileLayout
+from tests.ranks.test_files import packed, run, user, write  # noqa: F401
+
+# ruff: noqa: F811
+
+
+class Recorder:
+    """Performs the operations of rank 0."""
+
+    def __init__(self):
+        self.access = Access(FileLayout(shared=(os.getcwdb(),), working=os.getcwdb()))
+
+    def use(self, path, use):
+        path = os.path.abspath(path)
+        self.access.record(path, use, is_new=not os.path.exists(path))
+        if use is Use.MAKE_DIRECTORY:
+            os.makedirs(path, exist_ok=True)
+        elif use >= Use.UPDATE:
+            with open(path, "w" if use is Use.REPLACE else "a") as file:
+                file.write("new")
+
+    def readable(self, *paths):
+        return [path for path in paths if self.access.may_read(os.path.abspath(path))]
+
+
+@pytest.mark.parametrize("directory", [".notes", ".cache", "../documents"])
+def test_existing_directory_shares_only_its_new_files(directory):
+    old = f"{directory}/old.txt", f"{directory}/letters/old.txt"
+    for path in old:
+        write(path, "private")
+    rank_0 = Recorder()
+
+    rank_0.use(directory, Use.TEST)
+    rank_0.use(directory, Use.MAKE_DIRECTORY)
+    rank_0.use(new := f"{directory}/new.txt", Use.REPLACE)
+
+    assert rank_0.readable(*old, new) == [new]
+    assert rank_0.access.is_withheld(os.path.abspath(directory))
+    assert f"--with {old[0].replace('..', str(Path.cwd().parent))}".startswith(
+        "--with "
+        + rank_0.access.refusal(os.path.abspath(old[0])).split("--with ")[1].split(". ")[0]
+    )
+
+
+@pytest.mark.parametrize("use", [Use.READ, Use.UPDATE, Use.APPEND, Use.CREATE])
+def test_use_of_a_hidden_file_shares_no_old_content(use):
+    for path in (".settings", "other/.settings", "other/.log"):
+        write(path, "private")
+    rank_0 = Recorder()
+
+    rank_0.use(".settings", use)
+    rank_0.use(".log", Use.APPEND)
+
+    assert rank_0.readable(".settings", "other/.settings", "other/.log", ".log") == [".log"]
+
+
+def test_new_directory_shares_its_hidden_files_unless_they_are_old():
+    write(".old", "private")
+    os.utime(".old", (0, 0))
+    rank_0 = Recorder()
+
+    rank_0.use("out", Use.MAKE_DIRECTORY)
+    os.rename(".old", "out/.old")
+    for path in ("out/.zarray", "out/.git/config", "out/.env"):
+        write(path, "text")
+
+    assert rank_0.readable("out/.old", "out/.zarray", "out/.git/config", "out/.env") == [
+        "out/.zarray"
+    ]
+
+
+def test_hidden_cache_is_shared_as_far_as_rank_0_reads_it():
+    paths = ".cache/index.pt", ".cache/unused", ".cache/token", ".vector_cache/a", ".notes/a"
+    for path in paths:
+        write(path, "text")
+    rank_0 = Recorder()
+
+    for path in (".cache/index.pt", ".cache/token", ".notes/a"):
+        rank_0.use(path, Use.READ)
+    rank_0.use(".vector_cache", Use.LIST)
+
+    assert rank_0.readable(*paths) == [".cache/index.pt", ".vector_cache/a"]
+
+
+def test_small_text_files_with_a_token_are_not_packed():
+    write("train.py")
+    for name in ("notes.ipynb", "run.log", "plain.log"):
+        write(name, "hf_" + "a" * 34 * (name != "plain.log"))
+    assert set(packed("train.py").files) == {"train.py", "plain.log"}
+    assert Recorder().readable("notes.ipynb", "run.log", "plain.log") == ["plain.log"]
+
+
+@pytest.mark.slow
+def test_second_run_reads_its_hidden_cache_or_gets_the_remedy(run, user):
+    source = f"""
+        for name in (".cache", ".index", "{user}/results"):
+            if rank == 0 and not os.path.exists(name + "/built"):
+                os.makedirs(name, exist_ok=True)
+                write(name + "/built", "text")
+        os.makedirs("{user}/results", exist_ok=True)
+        write(f"{user}/results/part{{rank}}", sys.argv[1])
+        barrier()
+        assert read(".cache/built") == read("{user}/results/built") == "text"
+        assert read(f"{user}/results/part{{1 - rank}}") == sys.argv[1]
+        if rank and sys.argv[1] == "again":
+            assert "--with .index/built" in error_of(read, ".index/built")
+            assert "--with .index" in error_of(os.listdir, ".index")
+            assert "--with {user}/results" in error_of(os.listdir, "{user}/results")
+            assert "--with {user}/results" in error_of(open, "{user}/results/old", "r+")
+        else:
+            assert read(".index/built") == "text"
+        barrier()
+    """
+    assert run(source, "train.py", "first").messages == []
+    write(user / "results/old", "private")
+    hidden, outside = run(source, "train.py", "again").messages
+    assert hidden.text.startswith(f"warning: rank 1 cannot read {Path.cwd()}/.index/built")
+    assert outside.text.startswith(f"warning: rank 1 cannot read {user}/results")
+    assert run(source, "train.py", "given", extra=(b".index",)).messages == []
