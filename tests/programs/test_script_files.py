@@ -95,7 +95,7 @@ def as_submitter(working, main, arguments):
     recorder.stop()
     use = ScriptUse(main, working, [main.parent], arguments, recorder.accesses, recorder.modules)
     files = select_script_files(use)
-    assert script_imports(files, ()) == set()
+    assert script_imports(files, ()) == names.get("packages", set())
     return files, results(names)
 
 
@@ -251,7 +251,7 @@ sample = spelled[:3], computed[0], os.path.abspath("d/1"), __file__
 
 NATIVE_DATA = """
 import lmdb, pyarrow as pa, pyarrow.dataset as ds, pyarrow.parquet as pq, torch
-root = Path({root})
+root, packages = Path({root}), {{"lmdb", "pyarrow", "torch"}}
 def keys(name, **options):
     with lmdb.open(str(root / name), **options) as store:
         return [key for key, _ in store.begin().cursor()]

@@ -45,10 +45,8 @@ def test_existing_directory_shares_only_its_new_files(directory):
 
     assert rank_0.readable(*old, new) == [new]
     assert rank_0.access.is_withheld(os.path.abspath(directory))
-    assert f"--with {old[0].replace('..', str(Path.cwd().parent))}".startswith(
-        "--with "
-        + rank_0.access.refusal(os.path.abspath(old[0])).split("--with ")[1].split(". ")[0]
-    )
+    remedy = old[0] if directory[1] != "." else os.path.abspath(directory)
+    assert f"--with {remedy}" in rank_0.access.refusal(os.path.abspath(old[0]))
 
 
 @pytest.mark.parametrize("use", [Use.READ, Use.UPDATE, Use.APPEND, Use.CREATE])
@@ -107,12 +105,14 @@ def test_second_run_reads_its_hidden_cache_or_gets_the_remedy(run, user):
                 os.makedirs(name, exist_ok=True)
                 write(name + "/built", "text")
         os.makedirs("{user}/results", exist_ok=True)
+        assert sys.argv[1] != "again" or read(f"{user}/results/part{{rank}}") == "first"
         write(f"{user}/results/part{{rank}}", sys.argv[1])
         barrier()
         assert read(".cache/built") == read("{user}/results/built") == "text"
         assert read(f"{user}/results/part{{1 - rank}}") == sys.argv[1]
         if rank and sys.argv[1] == "again":
             assert "--with .index/built" in error_of(read, ".index/built")
+            assert "--with .git/HEAD" in error_of(read, ".git/HEAD")
             assert "--with .index" in error_of(os.listdir, ".index")
             assert "--with {user}/results" in error_of(os.listdir, "{user}/results")
             assert "--with {user}/results" in error_of(open, "{user}/results/old", "r+")
@@ -122,7 +122,24 @@ def test_second_run_reads_its_hidden_cache_or_gets_the_remedy(run, user):
     """
     assert run(source, "train.py", "first").messages == []
     write(user / "results/old", "private")
+    write(".git/HEAD", "private")
     hidden, outside = run(source, "train.py", "again").messages
     assert hidden.text.startswith(f"warning: rank 1 cannot read {Path.cwd()}/.index/built")
     assert outside.text.startswith(f"warning: rank 1 cannot read {user}/results")
     assert run(source, "train.py", "given", extra=(b".index",)).messages == []
+
+
+@pytest.mark.slow
+def test_remedy_for_a_file_outside_the_project_helps(run, user, monkeypatch):
+    monkeypatch.setenv("HOME", str(user))
+    names = [str(user / name) for name in ("labels.txt", "api_key.txt", ".settings")]
+    for name in names:
+        write(name, "text")
+    source = f"""
+        for name in {names} * rank:
+            assert read(name) == "text" if sys.argv[1:] else error_of(read, name)
+        barrier()
+    """
+    (warning,) = run(source).messages
+    assert warning.text.endswith(f"--with {names[0]}")
+    run(source, "train.py", "given", extra=tuple(map(os.fsencode, names)))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.ranks import protocol
-from greedw_daemon.ranks.files.in_place import update_in_place
+from greedw_daemon.ranks.files.open_files import update_in_place
 from tests.ranks.test_files import run, user, write  # noqa: F401
 
 # ruff: noqa: F811
@@ -89,25 +89,30 @@ CONFLICTS = {
         "subprocess.run(['cat', 'result'])",
     ),
     "moved with its directory": (
-        "os.makedirs('a', exist_ok=True); barrier(); write('a/result', str(rank)); barrier(); "
-        "rank or os.rename('a', 'b')",
+        """os.makedirs("a", exist_ok=True), barrier(), write("a/result", str(rank)), barrier()
+    rank or os.rename("a", "b")""",
         "read('b/result')",
     ),
     "offsets": (
-        "rank or write('result', '..'); barrier(); file = open('result', 'r+'); barrier(); "
-        "file.seek(rank); file.write('x'); file.close()",
+        """rank or write("result", ".."), barrier()
+    with open("result", "r+") as file:
+        barrier(), file.seek(rank), file.write("x")""",
         "read('result')",
     ),
     "memmap": (
-        "import numpy; rank or numpy.save('result.npy', [0, 0]); barrier(); "
-        "mapped = numpy.load('result.npy', 'r+'); barrier(); mapped[rank] = 1; del mapped",
+        """import numpy
+    rank or numpy.save("result.npy", [0, 0]), barrier()
+    mapped = numpy.load("result.npy", "r+")
+    barrier()
+    mapped[rank] = 1
+    del mapped""",
         "numpy.load('result.npy')",
     ),
     "SQLite": (
-        "import sqlite3; base = sqlite3.connect('result'); barrier(); "
-        "rank or base.execute('create table a (b)'); barrier(); "
-        "base.execute(f'insert into a values ({rank})'); time.sleep(0.1); base.commit(); "
-        "base.close()",
+        """import sqlite3
+    base = sqlite3.connect("result")
+    barrier(), rank or base.execute("create table a (b)"), barrier()
+    base.execute(f"insert into a values ({rank})"), base.commit(), base.close()""",
         "sqlite3.connect('result')",
     ),
 }

@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import tempfile
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import pytest
 
 from greedw_daemon.ranks.files.origin_locks import OriginLocks
 from greedw_daemon.system.file_locks import FileLock, LockMode, held_mode, set_lock
-from tests.ranks.test_files import run, user, write  # noqa: F401
+from tests.ranks.test_files import HIDING, run, user, write  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -76,7 +77,7 @@ KINDS = ("by_flock", "by_lockf", "by_fcntl", "by_file", "by_directory")
 def test_each_kind_of_lock_protects_a_counter(run, user, options):
     source = f"""{LOCKS}
     for kind in {KINDS}:
-        for number, place in enumerate(("", ".", "{user}/unnamed/")):
+        for number, place in enumerate(("", ".", "{user}/unnamed/.")):
             if rank == 0:
                 os.makedirs("{user}/unnamed", exist_ok=True)
             barrier()
@@ -148,6 +149,7 @@ def test_lock_on_a_data_file_updates_its_open_descriptor(run, options):
     assert len(Path("earlier.json").read_text()) == len(Path("new.json").read_text()) == 27
     assert Path("table.csv").read_text() == "header\n" + 3 * "row\n"
     assert not list(Path().glob("*.rank*"))
+    assert os.path.exists("earlier.json.old")
 
 
 @pytest.mark.slow
@@ -236,6 +238,56 @@ def test_only_one_rank_creates_an_entry_but_a_test_before_mkdir_never_fails(run)
                 os.makedirs(f"tested{number}/a")
     """
     run(source, ranks=3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_hidden", [True, False], ids=["other machine", "same machine"])
+def test_lock_in_the_temporary_directory_excludes_rank_0_before_its_first_use(
+    run, user, monkeypatch, is_hidden
+):
+    (user / "temporary").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(user / "temporary"))
+    source = f"""
+        import fcntl
+        for holder in (1, 0):
+            if rank == holder:
+                fcntl.flock(file := open("{user}/temporary/lock", "w"), fcntl.LOCK_EX)
+            barrier()
+            if rank != holder:
+                file = open("{user}/temporary/lock", "w")
+                assert error_of(fcntl.flock, file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            barrier(), file.close(), barrier()
+    """
+    own = ("sh", "-c", 'mkdir -p "$TMPDIR" && exec "$@"', "-")
+    prefix = (*HIDING, user, *own) if is_hidden else ()
+    run(source, prefix=prefix, member_variables={"TMPDIR": str(user / "temporary")})
+
+
+@pytest.mark.slow
+def test_ranks_take_files_from_a_queue_unless_they_are_the_users(run):
+    write("earlier/task", "text")
+    source = f"""{LOCKS}
+    if rank == 0:
+        os.mkdir("queue")
+        for number in range(12):
+            write(f"queue/{{number}}", "text")
+    barrier()
+    while True:
+        with by_lockf("lock"):
+            if not (tasks := os.listdir("queue")):
+                break
+            os.remove(f"queue/{{tasks[0]}}")
+        write(f"done-{{tasks[0]}}-{{rank}}", "")
+        time.sleep(0.05)
+    if rank == 1:
+        with by_lockf("lock"):
+            os.remove("earlier/task")
+    barrier(), rank or read("earlier/task")
+    """
+    (failure,) = run(source, ranks=3, statuses=[1, 0, 0]).messages
+    assert len(list(Path().glob("done-*"))) == 12
+    assert "earlier/task cannot be read, because rank 1 has removed" in failure.text
+    assert Path("earlier/task").read_text() == "text"
 
 
 def test_origin_keeps_a_ranks_locks_if_another_one_is_busy(tmp_path):

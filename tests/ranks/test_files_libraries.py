@@ -98,7 +98,7 @@ NATIVE = """
             barrier()
             if rank == writer:
                 os.mkdir(top)
-                ds.write_dataset(table, top + "/set", format="parquet", partitioning=["part"], partitioning_flavor="hive")
+                pq.write_to_dataset(table, top + "/set", ["part"])
                 put(top + "/store"), put(top + "/file.mdb", subdir=False)
                 mapped = torch.from_file(top + "/values", shared=True, size=4)
                 base = sqlite3.connect(top + "/base.db")
@@ -118,8 +118,8 @@ NATIVE = """
             assert reader.execute("select * from a").fetchall() == []
             reader.close()
         barrier()
-        name = f"{rank}-{{i}}.parquet"
-        ds.write_dataset(table, out + "/both", format="parquet", basename_template=name, existing_data_behavior="overwrite_or_ignore")
+        options = {"format": "parquet", "existing_data_behavior": "overwrite_or_ignore"}
+        ds.write_dataset(table, out + "/both", basename_template=f"{rank}-{{i}}", **options)
         barrier()
         assert ds.dataset(out + "/both").count_rows() == 6
     if rank:

@@ -268,6 +268,49 @@ def test_a_run_continues_without_dead_daemons_down_to_its_minimum(start_greedw, 
     wait_until(lambda: not rank_processes(cluster))
 
 
+LOCKING = """
+import fcntl, os, time
+from pathlib import Path
+
+def wait_for(name):
+    while not os.path.exists(name):
+        time.sleep(0.05)
+
+rank, lock = int(os.environ["RANK"]), open("lock", "a")
+if rank == 1:
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    Path("result").write_text("1")
+    open("locked", "x").close()
+    wait_for("never")
+if rank == 0:
+    wait_for("locked")
+    Path("result").write_text("0")
+    print("waiting", flush=True)
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    print("acquired", flush=True)
+    try:
+        Path("result").read_text()
+    except Exception:
+        wait_for("never")
+"""
+
+
+@pytest.mark.slow
+def test_lost_rank_releases_its_lock_and_a_conflict_ends_the_run(start_greedw, form):
+    Path(SCRIPT).write_text(LOCKING)
+    cluster = form(*"ab", **dict.fromkeys("ab", ENVIRONMENT))
+    endless = EndlessRun(start_greedw, cluster, "--min-ranks", 1)
+    endless.wait_for("waiting")
+    assert "acquired" not in endless.output
+
+    cluster.daemons["b"].kill()
+
+    assert endless.process.wait(WAIT_S) != 0
+    assert "acquired" in endless.output
+    assert f"error: {Path.cwd()}/result cannot be read, because ranks 0 and 1" in endless.output
+    assert Path("result.rank1").read_text() == "1"
+
+
 @pytest.mark.slow
 def test_ranks_run_on_machines_that_cannot_connect_to_each_other(start_greedw, form):
     with socket.socket() as closed:

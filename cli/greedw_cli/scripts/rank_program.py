@@ -65,7 +65,7 @@ def pack_command(record: RunRecord) -> PackedProgram:
     code = CommandImports(words, search_path)
     main = next((one for one in code.scripts if one.suffix == ".py"), None)
     extra = [Path(os.path.abspath(os.fsdecode(path))) for path in record.extra]
-    outside = list(filter(_is_outside_directory, extra))
+    outside = list(filter(_is_outside_data, extra))
     given = [path for path in extra if path not in outside]
     found = [(name, file) for file, name in code.files.items()]
     files = select_script_files(
@@ -146,14 +146,14 @@ def _accelerate_defaults() -> bytes:
         return b""
 
 
-def _is_outside_directory(path: Path) -> bool:
-    """Return whether a path of ``--with`` is shared like a data directory in the command."""
-    is_outside = path.is_dir() and not path.is_relative_to(Path.cwd())
+def _is_outside_data(path: Path) -> bool:
+    """Return whether a path of ``--with`` is shared like a data path in the command."""
+    is_outside = path.exists() and not path.is_relative_to(Path.cwd())
     return is_outside and str(path) in named_paths([str(path)])
 
 
 def _with_data(
-    files: ScriptSelection, named: Sequence[str], extra: Iterable[Path]
+    files: ScriptSelection, named: Sequence[str], extra: Sequence[Path]
 ) -> tuple[FileLayout, dict[str, int]]:
     """Return the layout for ranks, and the sizes of all files outside the bundle."""
     working, directories = os.getcwd(), decoded(files.layout.directories)
@@ -163,9 +163,14 @@ def _with_data(
     searched = {one for one in projects if is_within(working, one)}
     searched |= {working} if searched else set()
     sizes = dict(files.data.sizes)
-    for path, size in select_data(named, sorted(searched), files.bundle.files.values()).items():
+    # A file that --with names is sent even if it may hold a credential.
+    given = {
+        str(one): one.stat().st_size for one in extra if one.is_file() and _is_outside_data(one)
+    }
+    selected = select_data(named, sorted(searched), files.bundle.files.values()) | given
+    for path, size in selected.items():
         if replace_prefix(path, directories) is None:
-            top = next(one for one in named if is_within(path, one))
+            top = next(one for one in (*named, *given) if is_within(path, one))
             directories[os.path.dirname(top)] = f".data-{len(directories)}"
         name = replace_prefix(path, decoded(files.layout.directories))
         name = name or replace_prefix(path, directories) or ""

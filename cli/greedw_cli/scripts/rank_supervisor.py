@@ -49,7 +49,7 @@ class _RankZero(CommandProcess):
 
     def end(self) -> None:
         """End all processes of a command that has not succeeded, and complete its output."""
-        self.files.locks.release()  # rank 0 may need one to save
+        self.files.stop()
         if self.process.poll() != 0:
             self.terminate(self._processes())
             if not self._exits_within(_EXIT_NOTE_S):
@@ -156,7 +156,7 @@ class _RankSupervisor:
         before, self._status = self._status, status
         if self._rank is not None and status.restarts == self._rank.restarts:
             for rank in status.lost:
-                self._rank.files.locks.release(rank)
+                self._rank.files.on_rank_lost(rank)
         with contextlib.suppress(StateDirError):  # only the status is then outdated
             self._directory.update(rank_status=status)
         is_new = status.waits_for and status.waits_for != before.waits_for

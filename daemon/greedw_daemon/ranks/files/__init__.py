@@ -6,7 +6,7 @@ directory that has those files at their absolute paths.
 - ``environment``, ``process_hook``, ``disk_client``, ``mirror_policy``, ``lock_functions``: the
   part inside a command's processes.
 - ``member``, ``member_command``: the process that runs a rank above 0.
-- ``locator``, ``mirror``, ``mirror_locks``, ``in_place``, ``transfers``: the mirror, which that
+- ``locator``, ``mirror``, ``mirror_locks``, ``open_files``, ``transfers``: the mirror, which that
   process keeps.
 - ``server``, ``access``, ``outputs``, ``conflicts``, ``origin_locks``: the origin's part, in the
   run's supervisor.

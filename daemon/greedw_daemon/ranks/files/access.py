@@ -5,8 +5,9 @@ rank 0 lists or creates counts as a whole. One in which it writes, or which alre
 calls ``mkdir``, only accepts new entries. Neither holds for a general directory, such as the home
 directory.
 
-A hidden path is shared only if the run has created its content, or if it is a cache that rank 0
-reads. That never applies to repositories, credentials and the settings in a general directory.
+A hidden path is shared only if the run has created its content, or if rank 0 reads it and it is
+empty or in a cache. That never applies to repositories, credentials and the settings in a general
+directory.
 """
 
 import errno
@@ -56,7 +57,9 @@ class Access:
         """The private paths that rank 0 has used."""
 
         self._created: set[str] = set()
-        self._caches: set[str] = set()
+        self._exposed: set[str] = set()
+        """The paths whose earlier content is shared even if they are hidden."""
+
         self._started_ns = time.time_ns() - _CLOCK_SLACK_NS
         self.written: Final[set[str]] = set()
         """The paths that rank 0 has opened for writing."""
@@ -77,8 +80,9 @@ class Access:
                 self._created.update(_spellings(path))
         is_listed = use in {Use.LIST, Use.READ_ALL}
         is_read = use in {Use.TEST, Use.READ, Use.UPDATE, Use.CREATE} and os.path.isfile(path)
-        if is_inner and self._is_cache(path) and (is_listed or is_read):
-            self._caches.update(_spellings(path))
+        is_marker = is_hidden and is_read and not os.path.getsize(path)  # such as a lock file
+        if is_marker or (is_inner and self._is_cache(path) and (is_listed or is_read)):
+            self._exposed.update(_spellings(path))
         if use is Use.MAKE_DIRECTORY and not is_new and os.path.isdir(path):
             return self.accept_entries(path)
         if self._is_private(path):
@@ -116,9 +120,20 @@ class Access:
         self._created.update(_spellings(path))
         self.reveal(path)
 
+    def add_earlier_output(self, path: str) -> list[str]:
+        """Share a rank's file of an earlier run, and return the changed paths."""
+        self._used.add(path)
+        self._exposed.update(_spellings(path))
+        return self.reveal(path)
+
     def is_from_run(self, path: str) -> bool:
-        """Return whether the run has created a path, or rank 0 has opened it for writing."""
-        return path in self.written or path in self._created
+        """Return whether the run has created a path, or has replaced its content."""
+        return path in self._created
+
+    def is_in_writable_tree(self, path: str) -> bool:
+        """Return whether a path is at any depth below a directory that accepts new entries."""
+        is_inner = is_below(path, self._trees) or is_below(path, self._writable - {self._working})
+        return is_inner and not self._is_private(path, is_new=True)
 
     def kind(self, directory: str) -> SharedKind:
         """Return the extent to which a directory is shared."""
@@ -240,7 +255,7 @@ class Access:
                     or not (
                         is_new
                         or name == _SHARD_INDEX
-                        or is_below(spelling, self._caches)
+                        or is_below(spelling, self._exposed)
                         or self._has_new_content(spelling)
                     )
                 ):

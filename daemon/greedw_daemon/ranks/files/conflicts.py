@@ -89,14 +89,18 @@ class Conflict:
         last: the last of the writes.
         is_whole: whether each rank has written the whole file. Until it synchronizes, a writer can
             then read its own version, as if it had been the last.
+        is_removal: the last writer has removed a file of the user, which greedw keeps.
     """
 
     writers: dict[str, int]
     last: Write
     is_whole: bool
+    is_removal: bool = False
 
     def has_different_versions(self) -> bool:
         """Return whether the writers still disagree. Rank 0 may have been in mid-write."""
+        if self.is_removal:
+            return True
         first, *others = [*filter(os.path.exists, self.writers)] or [""]
         with suppress(OSError):
             return not all(filecmp.cmp(first, other, shallow=False) for other in others)
@@ -104,6 +108,11 @@ class Conflict:
 
     def describe(self, path: str) -> str:
         """Return the error for a rank that reads the file."""
+        if self.is_removal:
+            return (
+                f"{path} cannot be read, because rank {self.last.rank} has removed or renamed it "
+                "under a lock, and only rank 0 can remove your files"
+            )
         *ranks, last = map(str, sorted(set(self.writers.values())))
         writers = f"ranks {', '.join(ranks)} and {last} have" if ranks else f"rank {last} has"
         copies = ", ".join(os.path.basename(one) for one in self.writers if one != path)
@@ -133,7 +142,14 @@ class Conflicts:
         """Record an unordered write."""
         known = self._conflicts.setdefault(os.path.realpath(path), Conflict({}, last, is_whole))
         known.writers |= {os.path.realpath(file): rank for file, rank in writers.items()}
-        known.last, known.is_whole = last, known.is_whole and is_whole
+        known.last, known.is_whole, known.is_removal = last, known.is_whole and is_whole, False
+        self.mark(path)
+
+    def add_removal(self, path: str, last: Write) -> None:
+        """Record a removal that the other ranks do not see."""
+        self._conflicts[os.path.realpath(path)] = Conflict(
+            {}, last, is_whole=False, is_removal=True
+        )
         self.mark(path)
 
     def get(self, path: str) -> Conflict | None:
@@ -155,9 +171,12 @@ class Conflicts:
         names, moved = {os.path.realpath(old): os.path.realpath(new)}, list[str]()
         for path, conflict in self.within(old).items():
             del self._conflicts[path]
-            writers = {replace_prefix(f, names) or f: n for f, n in conflict.writers.items()}
+            conflict.writers = {
+                replace_prefix(f, names) or f: n for f, n in conflict.writers.items()
+            }
             moved.append(replace_prefix(path, names) or path)
-            self.add(moved[-1], writers, conflict.last, is_whole=conflict.is_whole)
+            self._conflicts[moved[-1]] = conflict
+            self.mark(moved[-1])
         return moved
 
     def mark(self, path: str) -> None:

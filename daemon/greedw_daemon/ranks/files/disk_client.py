@@ -104,7 +104,7 @@ class DiskClient:
             self._has_new_caches = False
             self._paths = self._shared_paths()
         is_setting = self._rank and "/." in given and self._paths.inner(given) == given
-        return not is_setting and self._paths.may_share(given)
+        return (not is_setting or _is_lock_beside_data(given)) and self._paths.may_share(given)
 
     def check_read(self, suspects: Sequence[bytes], *, is_open: bool = False) -> None:
         """End the run if ranks have conflicting versions of a file that this process reads."""
@@ -243,6 +243,10 @@ class DiskClient:
         raise DaemonError(text, hint=hint)
 
     def _call_origin(self, request: records.Request) -> records.OriginReply:
+        if self._collectives.has_run_ended:
+            raise DaemonError(
+                f"the run has ended, and ranks may disagree on {os.fsdecode(request.path)}"
+            )
         with closing(RankConnection(self._settings.rank)) as connection:
             return Origin(connection.ask_origin).call(request)
 
@@ -279,6 +283,11 @@ class DiskClient:
     def _disconnect(self) -> None:
         while self._idle:
             self._idle.pop().close()
+
+
+def _is_lock_beside_data(path: str) -> bool:
+    parent = os.path.dirname(path)
+    return paths.is_lock_name(path) and "/." not in parent and parent != os.path.expanduser("~")
 
 
 def _is_file(path: str) -> bool:

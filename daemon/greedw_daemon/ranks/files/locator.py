@@ -2,7 +2,6 @@
 
 import errno
 import os
-import re
 import shutil
 import tempfile
 import threading
@@ -15,6 +14,8 @@ from typing import Final
 
 from greedw_daemon.ranks.files.mirror import Mirror, copy_attributes
 from greedw_daemon.ranks.files.paths import (
+    TEMPORARY_DIRECTORIES,
+    is_lock_name,
     is_machine_local,
     original,
     signature,
@@ -39,7 +40,6 @@ _POLL_S: Final = 0.05
 _READS: Final = (Use.LIST, Use.READ, Use.READ_ALL)
 _OPENS: Final = (Use.READ, Use.READ_ALL, Use.UPDATE, Use.APPEND, Use.REPLACE, Use.CREATE)
 _COMPLETE: Final = (SharedKind.FILE, SharedKind.WHOLE)
-_LOCK_NAME: Final = re.compile(r"(?<!b)lock|mutex", re.IGNORECASE)
 
 
 class Locator:
@@ -61,7 +61,7 @@ class Locator:
         self._mirror, self._shared, self._temporary = mirror, set(shared), set[str]()
         self._homes = {os.path.expanduser("~"): home} | {one: one for one in (home, *self._shared)}
         self._homes.pop(os.sep, None)
-        self._temporary_roots = {tempfile.gettempdir(), "/tmp", "/var/tmp"}  # noqa: S108
+        self._temporary_roots = {tempfile.gettempdir(), *TEMPORARY_DIRECTORIES}
         self._optional_s = _OPTIONAL_WAITS_S
         self._stand_ins = Path(mirror.root).with_name("stand-ins")
         self._stand_ins.mkdir()
@@ -137,7 +137,7 @@ class Locator:
             # Scripts test for a directory and then create it. On a local disk, that race is so
             # short that they do not handle it.
             is_race = was_missing and self._missing_after == mirror.collectives.ended
-            if not is_race or use is Use.CREATE or _LOCK_NAME.search(os.path.basename(path)):
+            if not is_race or use is Use.CREATE or is_lock_name(path):
                 raise
             if not (entry := mirror.entry(path)) or not entry.kind:
                 raise
@@ -162,11 +162,14 @@ class Locator:
 
     def _await_rank_0(self, path: str, use: Use) -> None:
         """Wait for rank 0 to use an entry of a directory that is shared only in part."""
-        if use in {Use.TEST, Use.UPDATE, *_READS} and self._mirror.refresh(path).is_withheld:
+        reply = self._mirror.refresh(path) if use in {Use.TEST, Use.UPDATE, *_READS} else None
+        if reply and reply.is_withheld:
             self._require(path, Use.READ if use is Use.UPDATE else use)
+        elif reply and reply.problem and use is Use.READ and not self._mirror.entry(path):
+            raise OSError(errno.ENOENT, os.fsdecode(reply.problem))  # it may be in a repository
         elif use is Use.APPEND:
             self._wait(path, None, _WAIT_S)
-        elif use in {Use.UPDATE, Use.CREATE} and _LOCK_NAME.search(os.path.basename(path)):
+        elif use in {Use.UPDATE, Use.CREATE} and is_lock_name(path):
             self._wait_optionally(path, Use.READ)  # rank 0 must be first to use the files behind it
 
     def _require(self, path: str, use: Use) -> bool:

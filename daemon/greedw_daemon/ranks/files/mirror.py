@@ -12,8 +12,7 @@ import os
 import shutil
 import stat
 import time
-from collections import defaultdict
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from os.path import dirname, join
@@ -21,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.ranks.files import records
-from greedw_daemon.ranks.files.in_place import update_in_place
+from greedw_daemon.ranks.files.open_files import OpenFiles, update_in_place
 from greedw_daemon.ranks.files.paths import (
     MIRROR,
     Collectives,
@@ -34,7 +33,6 @@ from greedw_daemon.ranks.files.paths import (
 from greedw_daemon.ranks.files.records import CHUNK_BYTES, OriginEntry, OriginReply, SharedKind
 from greedw_daemon.ranks.files.transfers import Content, Origin
 from greedw_daemon.system.directory_watcher import DirectoryWatcher, FileEvent
-from greedw_daemon.system.proc_files import OpenFile, open_files
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.limits import MIB
@@ -96,9 +94,7 @@ class Mirror:
         self._claims: set[str] = set()
         """The entries that this rank has created exclusively, which may be locks."""
 
-        self._processes = defaultdict[str, set[int]](set)
-        self._volatile: set[str] = set()
-        """The files that processes may have open while another rank changes them."""
+        self._open = OpenFiles(self.root)
 
     @property
     def _synchronizations(self) -> int:
@@ -141,7 +137,7 @@ class Mirror:
         for path in tuple(self._outdated):
             file, entry = self._files.get(path), self.entry(path)
             if file and not file.is_output and not self.is_current(path):
-                if file.used_after == ended or self._open_files([path]):  # or is about to be
+                if file.used_after == ended or self._open.has(path):  # a process may read it
                     continue
                 if entry and file.used_after < 0 and entry.size <= SMALL_BYTES:
                     with suppress(OSError):
@@ -294,9 +290,10 @@ class Mirror:
 
     def record_open(self, path: str, use: Use, process: int) -> None:
         """Take note that a process opens a local file, after ``provide`` if the origin has it."""
-        self._processes[path].add(process)
-        if use >= Use.UPDATE or ((entry := self.entry(path)) and entry.is_recent):
-            self._volatile.add(path)
+        entry = self.entry(path)
+        self._open.add(
+            path, process, may_change=use >= Use.UPDATE or bool(entry and entry.is_recent)
+        )
         if use < Use.UPDATE or (use is Use.APPEND) == (path in self._appended):
             return
         if path in self._changed and use is not Use.REPLACE:  # one delivery is of one kind
@@ -328,21 +325,28 @@ class Mirror:
                 self._install(path, entry, b"")
 
     def _download(self, path: str, entry: OriginEntry) -> None:
-        file, local, start = self._files.get(path), self.root + path, 0
+        file = self._files.get(path)
         is_same = file and file.identity == entry.identity and self._is_in_use(path)
-        is_in_place = is_same or (file and self._is_merged(path))
-        if file and is_in_place:
-            known = file.sent.size if self._is_merged(path) else os.path.getsize(local)
-            # A log differs only near its end, where each rank has its own lines first.
-            start = max(min(known, entry.size) - CHUNK_BYTES, 0)
-            start = start if start and self._origin.has_prefix(path, local, start) else 0
+        if file and (is_same or self._is_merged(path)):
+            self._download_in_place(path, file, entry)
+        else:
+            self._fetch(path, entry)
+            self._install(path, entry, entry.version)
+
+    def _fetch(self, path: str, entry: OriginEntry, start: int = 0) -> None:
         if entry.size:
             self._origin.download(path, self._partial, start)
         else:
             self._partial.write_bytes(b"")
-        if not (file and is_in_place):
-            self._install(path, entry, entry.version)
-            return
+
+    def _download_in_place(self, path: str, file: _File, entry: OriginEntry) -> None:
+        local = self.root + path
+        known = file.sent.size if self._is_merged(path) else os.path.getsize(local)
+        # A log differs only near its end, where each rank has its own lines first.
+        start = max(min(known, entry.size) - CHUNK_BYTES, 0)
+        start = start if start and self._origin.has_prefix(path, local, start) else 0
+        self._fetch(path, entry, start)
+        require_room(self._partial, max(entry.size - known, 0))
         size = update_in_place(local, self._partial, start, known)
         copy_attributes(entry, local)
         self._read_events(ignored=path)
@@ -374,37 +378,26 @@ class Mirror:
 
     # -- open files and locks ---------------------------------------------------------------------
 
-    def _open_files(self, paths: Collection[str], *, with_memory: bool = False) -> list[OpenFile]:
-        wanted = {self.root + path for path in paths}
-        wanted.update(*(shared_memory_of(one) for one in tuple(wanted) if with_memory))
-        processes = {one for path in paths for one in self._processes.get(path, ())}
-        return [file for one in processes for file in open_files(one, wanted.__contains__)]
-
     def _is_in_use(self, path: str) -> bool:
         """Return whether a file is open. A hard link into the program's directory never changes."""
-        return bool(self._open_files([path])) and os.stat(self.root + path).st_nlink == 1
+        return self._open.has(path) and os.stat(self.root + path).st_nlink == 1
 
     def has_open_files(self) -> bool:
         """Return whether a process could read another rank's changes through an open file."""
-        files = self._open_files(self._volatile)
-        readable = (one for one in files if one.flags & os.O_ACCMODE != os.O_WRONLY)
-        self._volatile = {one.path.removeprefix(self.root) for one in readable}
-        return bool(self._volatile)
+        return bool(self._open.changing(must_be_readable=True))
 
     def update_open_files(self) -> list[str]:
         """Bring the origin's changes into the open files, and return those with a conflict."""
         self.synchronize()
-        opened = {one.path for one in self._open_files(self._volatile, with_memory=True)}
-        self._volatile = {path for path in self._volatile if self.root + path in opened}
         suspects: list[str] = []
-        for path in sorted(self._volatile):
+        for path in self._open.changing():
             file, entry = self._files.get(path), self.entry(path)
             if not file or not entry or entry.kind:
                 continue
             suspects += [path] * entry.has_conflict
             is_same = file.identity == entry.identity or self._is_merged(path)
             if is_same and not (file.is_aside and entry.has_conflict) and not self.is_current(path):
-                if shared_memory_of(self.root + path) & opened and not entry.has_conflict:
+                if not entry.has_conflict and any(map(self._open.has, shared_memory_of(path))):
                     raise OSError(
                         errno.ESTALE, f"another rank has changed the open database {path}"
                     )
@@ -414,8 +407,7 @@ class Mirror:
     def acquire(self, path: str, process: int) -> None:
         """Take note of a lock, after which the rank must see all earlier changes."""
         self._acquisitions += 1
-        self._processes[path].add(process)
-        self._volatile.add(path)
+        self._open.add(path, process, may_change=True)
 
     def claim(self, path: str, *, is_directory: bool) -> bool:
         """Create an entry for all ranks at once; raises FileExistsError.
@@ -423,21 +415,17 @@ class Mirror:
         Returns:
             False if the entry cannot be shared, so that the process must create a local one.
         """
-        is_known = is_directory and path in self._directories and self.entry(path)
-        if is_known and time.monotonic() < self._refreshed_s + _FRESH_S:
-            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
-        if not is_known:
-            self.deliver()  # the entry may announce this rank's files
+        if is_directory and path in self._directories and self.entry(path):
+            if time.monotonic() > self._refreshed_s + _FRESH_S:
+                self.refresh()
+            if self.entry(path):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+        self.deliver()  # the entry may announce this rank's files
         is_listed = os.path.basename(path) in self._listings.get(dirname(path), ())
         if is_directory and is_listed and self._removed_after.get(path) == self.collectives.ended:
             return False  # the origin has ignored its removal
         if os.path.lexists(self.root + path) and not self.entry(path):
             return False
-        if is_known:
-            self.refresh()
-            if self.entry(path):
-                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
-            self.deliver()
         name, ended = os.fsencode(path), self.collectives.ended
         try:
             is_created = self._origin.call(records.Create(name, is_directory, ended)).is_current

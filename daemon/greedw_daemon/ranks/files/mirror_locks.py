@@ -67,13 +67,14 @@ class MirrorLocks:
 
     def release_all(self) -> None:
         """Release the locks of a command that has ended, even if its files were not delivered."""
-        while self._files:
-            self._send(self._files.popitem()[0], ())
+        for key in self._files:
+            self._send(key, ())
 
     def _send(
         self, key: tuple[str, int], locks: tuple[FileLock, ...], *, is_acquisition: bool = False
     ) -> None:
         ended = self._mirror.collectives.ended
+        ctime_ns = os.fstat(self._files[key].probe).st_ctime_ns
         self._origin.call(
-            records.SetLocks(os.fsencode(key[0]), key[1], locks, is_acquisition, ended)
+            records.SetLocks(os.fsencode(key[0]), key[1], ctime_ns, locks, is_acquisition, ended)
         )

@@ -212,7 +212,8 @@ class Outputs:
         if not (now.is_later and now.is_in_turn and self.access.may_read(source)):
             return False
         is_free = not now.is_busy or request.base is not None
-        return now.is_locked or (is_free and self.access.is_from_run(source))
+        is_output = self.access.is_from_run(source) or source in self.access.written
+        return now.is_locked or (is_free and is_output)
 
     def _is_users(self, rank: int, path: str) -> bool:
         is_from_run = self.access.is_from_run(path) or self.is_own(rank, path)
@@ -231,8 +232,10 @@ class Outputs:
             self.conflicts.mark(path)
 
     def _end_conflict(self, path: str, rank: int, collectives: int) -> None:
-        conflict = self.conflicts.get(path)
-        if conflict and self.order.follows(conflict.last, rank, collectives):
+        if not (conflict := self.conflicts.get(path)):
+            return
+        is_own_removal = conflict.is_removal and conflict.last.rank == rank
+        if is_own_removal or self.order.follows(conflict.last, rank, collectives):
             self.conflicts.end(path)
 
     def before_overwrite(self, path: str) -> None:
@@ -316,9 +319,10 @@ class Outputs:
             self._owners[path] = rank
             self.access.add_output(path)
 
-    def remove(self, rank: int, path: str, *, is_in_turn: bool) -> bool:
+    def remove(self, rank: int, path: str, collectives: int, *, is_in_turn: bool) -> bool:
         """Remove a rank's own entry, or under a lock any entry of the run. Return success."""
         self._remove_copies(rank, path)
+        is_in_turn = is_in_turn and self.order.follows_last_change(path, rank, collectives)
         is_free = is_in_turn and self.access.is_from_run(path)
         try:
             if os.path.isdir(path) and (is_free or self._owners.get(path) == rank):
@@ -326,6 +330,10 @@ class Outputs:
             elif is_free or self.is_own(rank, path):
                 os.unlink(path)
             else:
+                if is_in_turn and self.access.may_read(
+                    path
+                ):  # as when ranks take files from a queue
+                    self.conflicts.add_removal(path, Write(rank, collectives, time.time_ns()))
                 return False
         except OSError:
             return False

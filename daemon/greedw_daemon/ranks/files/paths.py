@@ -5,6 +5,7 @@ import io
 import mmap
 import os
 import posix
+import re
 import sys
 import time
 import zlib
@@ -31,6 +32,7 @@ version that another rank has written."""
 
 _SECOND_NS: Final = 10**9
 VERSION_BYTES: Final = 8
+TEMPORARY_DIRECTORIES: Final = ("/tmp", "/var/tmp")  # noqa: S108
 
 _SHARED_MEMORY: Final = ("/lock.mdb", "mdb-lock", "-shm")
 """The files through which the processes of one machine share an LMDB or SQLite database."""
@@ -68,12 +70,12 @@ class SharedPaths:
 
 
 class Collectives:
-    """A rank's collectives and lock attempts, in memory that its processes share."""
+    """A rank's points of synchronization, in memory that its processes share."""
 
     def __init__(self, scratch: Path) -> None:
         with (scratch / "collectives").open("a+b") as file:
-            file.truncate(48)
-            self._values = memoryview(mmap.mmap(file.fileno(), 48)).cast("q")
+            file.truncate(56)
+            self._values = memoryview(mmap.mmap(file.fileno(), 56)).cast("q")
 
     @property
     def begun(self) -> int:
@@ -94,6 +96,15 @@ class Collectives:
     def blocked_ns(self) -> int:
         """The time at which the rank last found a lock busy."""
         return self._values[5]
+
+    @property
+    def has_run_ended(self) -> bool:
+        """On rank 0, whether the origin's server has stopped answering."""
+        return bool(self._values[6])
+
+    def end_run(self) -> None:
+        """Record that the origin's server has stopped answering."""
+        self._values[6] = 1
 
     def record_attempt(self, *, is_acquired: bool) -> None:
         """Record the time of an attempt to take a lock."""
@@ -179,6 +190,11 @@ def is_marked(rank: int, status: os.stat_result) -> bool:
 def is_machine_local(path: str) -> bool:
     """Return whether a file serves only one machine, like the shared memory of a database."""
     return "/__pycache__" in path or path.endswith(_SHARED_MEMORY)
+
+
+def is_lock_name(path: str) -> bool:
+    """Return whether an entry's name suggests a lock."""
+    return bool(re.search(r"(?<!b)lock|mutex", os.path.basename(path), re.IGNORECASE))
 
 
 def shared_memory_of(path: str) -> set[str]:

@@ -225,9 +225,13 @@ class Remove(_Request, frozen=True):
 
 
 class SetLocks(_Request, frozen=True):
-    """Replaces the locks that a rank holds through one local file. It fails if one is busy."""
+    """Replaces the locks that a rank holds through one local file. It fails if one is busy.
+
+    ``inode`` and ``ctime_ns`` are those of the local file, which can be the origin's own.
+    """
 
     inode: int
+    ctime_ns: int
     locks: Annotated[tuple[FileLock, ...], msgspec.Meta(max_length=_LOCKS_MAX)]
     is_acquisition: bool
     collectives: _Count

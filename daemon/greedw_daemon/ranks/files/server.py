@@ -4,6 +4,7 @@ import errno
 import io
 import os
 import stat
+import tempfile
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable
@@ -19,6 +20,7 @@ from greedw_daemon.ranks.files.access import Access
 from greedw_daemon.ranks.files.origin_locks import OriginLocks
 from greedw_daemon.ranks.files.outputs import Circumstances, Outputs
 from greedw_daemon.ranks.files.paths import (
+    TEMPORARY_DIRECTORIES,
     digest_of,
     locked_journal,
     newest,
@@ -60,7 +62,7 @@ class OriginServer:
         self._outputs.start(self._scratch)
         self._access, self._watcher = self._outputs.access, DirectoryWatcher()
         self._order, self._started_ns = self._outputs.order, time.time_ns()
-        self.locks: Final = OriginLocks()
+        self._locks = OriginLocks()
         self._writers = defaultdict[str, set[int]](set)
         """The processes of rank 0 that have opened a path to write at an offset."""
 
@@ -82,10 +84,19 @@ class OriginServer:
             code, text = errno.EINVAL, f"invalid file request: {error}"
         return pack(OriginReply(errno=code, problem=os.fsencode(text[:500])))
 
+    def on_rank_lost(self, rank: int) -> None:
+        """Release the locks of a rank that the run continues without."""
+        self._locks.release(rank)
+
+    def stop(self) -> None:
+        """Stop serving. Rank 0 may still save, and must wait neither for a reply nor for a lock."""
+        self._order.collectives.end_run()
+        self._watcher.close()
+        self._locks.release()
+
     def finish(self) -> list[str]:
         """Stop serving, and return notes for the user."""
-        self._watcher.close()
-        self.locks.release()
+        self.stop()
         with suppress(OSError), locked_journal(self._scratch) as journal:
             self._read_journal(journal)
         for path in self._outputs.copies:
@@ -118,13 +129,17 @@ class OriginServer:
                 return self._read(path, request.offset)
 
     def _changes_for(self, rank: int, path: str, *, is_behind: bool) -> OriginReply:
+        # A rank can read its own files of an earlier run, such as its part of a checkpoint.
+        is_own = self._outputs.is_own(rank, path) and self._access.is_in_writable_tree(path)
+        if is_own and self._access.refusal(path):
+            self._update(self._access.add_earlier_output(path))
         entries, has_more = self._page(self._unreported[rank], ""), bool(self._unreported[rank])
         if path == os.sep:
             return OriginReply(entries, has_more)
         problem = self._access.refusal(path)
         # Rank 0 cannot get to the path while it waits for this rank's lock.
         is_blocked = 0 < self._order.acquired_ns(rank) < self._order.collectives.blocked_ns
-        is_running = not self.has_rank_0_exited and not (is_blocked and self.locks.paths_of(rank))
+        is_running = not self.has_rank_0_exited and not (is_blocked and self._locks.paths_of(rank))
         return OriginReply(
             entries,
             has_more,
@@ -142,11 +157,13 @@ class OriginServer:
 
     def _change(self, rank: int, path: str, request: Request) -> OriginReply:
         reply, changed = OriginReply(), [path]
+        if not self._is_visible(path):
+            changed += map(str, Path(path).parents)
         if isinstance(request, records.Overwrite | records.Rename) != (rank == 0):
             raise ValueError(f"rank {rank} cannot send {type(request).__name__}")
         match request:
             case records.Overwrite():
-                if path not in self.locks.paths_of():  # its name must keep its lock
+                if path not in self._locks.paths_of():  # its name must keep its lock
                     self._outputs.before_overwrite(path)
             case records.Rename():
                 changed += self._outputs.conflicts.move(path, _checked(request.target))
@@ -168,20 +185,24 @@ class OriginServer:
             case records.Remove():
                 self._access.check_write(path, may_be_hidden=True)
                 is_in_turn = self._is_in_turn(rank, request.collectives)
-                is_removed = self._outputs.remove(rank, path, is_in_turn=is_in_turn)
+                is_removed = self._outputs.remove(
+                    rank, path, request.collectives, is_in_turn=is_in_turn
+                )
                 reply = OriginReply(is_current=is_removed)
             case _:
                 self._check_write(rank, path)
                 self._outputs.make_directory(rank, path)
-        self._update([*changed, *map(str, Path(path).parents)])
+        self._update(changed)
         self._read_events()
-        is_visible = self._access.is_visible(path, self._access.kind(os.path.dirname(path)))
-        entry = self._entry(path) if is_visible else None
+        entry = self._entry(path) if self._is_visible(path) else None
         return msgspec.structs.replace(reply, entries={request.path: entry})
+
+    def _is_visible(self, path: str) -> bool:
+        return self._access.is_visible(path, self._access.kind(os.path.dirname(path)))
 
     def _check_write(self, rank: int, path: str, *, is_append: bool = False) -> None:
         """A rank may add hidden files to caches and under a lock, and append where rank 0 does."""
-        is_expected = self._access.expects_output(path) or bool(self.locks.paths_of(rank))
+        is_expected = self._access.expects_output(path) or bool(self._locks.paths_of(rank))
         is_free = not os.path.lexists(path) or self._outputs.is_own(rank, path)
         is_joint = is_append and path in self._access.written
         self._access.check_write(path, may_be_hidden=(is_expected and is_free) or is_joint)
@@ -193,7 +214,8 @@ class OriginServer:
             self._outputs.create(rank, path, is_directory=request.is_directory)
         except FileExistsError:
             self._access.reveal(path)
-            if request.is_directory and os.path.isdir(path) and "/." not in path:
+            is_inner = self._access.kind(os.path.dirname(path)) > SharedKind.PARTIAL
+            if request.is_directory and is_inner and os.path.isdir(path) and "/." not in path:
                 self._access.accept_entries(path)
             return OriginReply()
         self._order.record_acquisition(rank, request.collectives)
@@ -206,26 +228,37 @@ class OriginServer:
 
     def _set_locks(self, rank: int, path: str, request: records.SetLocks) -> None:
         if request.is_acquisition:
-            self._access.check_write(path, may_be_hidden=True)
-            if not os.path.lexists(path):
-                with suppress(FileExistsError):
-                    self._outputs.create(rank, path, is_directory=False)
-                    self._access.add_output(path)
-        elif path not in self.locks.paths_of(rank):
+            self._create_lock_file(rank, path)
+        elif path not in self._locks.paths_of(rank):
             return
-        self.locks.set((rank, path, request.inode), newest(self._scratch, path), request.locks)
+        status = status_of(source := newest(self._scratch, path))
+        # On this machine, the rank's own lock would block a second one on the same file.
+        is_own = status and (status.st_ino, status.st_ctime_ns) == (request.inode, request.ctime_ns)
+        if not (is_own and request.locks):
+            self._locks.set((rank, path, request.inode), source, request.locks)
         if request.is_acquisition:
             self._order.record_acquisition(rank, request.collectives)
 
+    def _create_lock_file(self, rank: int, path: str) -> None:
+        """A lock in a temporary directory excludes all ranks, even if its file is not shared."""
+        roots = *TEMPORARY_DIRECTORIES, tempfile.gettempdir()
+        is_temporary = os.path.dirname(path) in roots and not os.path.islink(path)
+        if not is_temporary:
+            self._access.check_write(path, may_be_hidden=True)
+        with suppress(FileExistsError):
+            self._outputs.create(rank, path, is_directory=False)
+            if not is_temporary:
+                self._access.add_output(path)
+
     def _is_in_turn(self, rank: int, collectives: int) -> bool:
-        return bool(self.locks.paths_of(rank)) or self._order.has_acquired(rank, collectives)
+        return bool(self._locks.paths_of(rank)) or self._order.has_acquired(rank, collectives)
 
     def _circumstances(self, rank: int, path: str, request: records.DeliverFile) -> Circumstances:
         if not (entry := self._entry(path)) or entry.kind:
             return Circumstances()
         source = os.path.realpath(newest(self._scratch, path))
         is_in_turn = self._is_in_turn(rank, request.collectives)
-        is_locked, memory = path in self.locks.paths_of(rank), shared_memory_of(source)
+        is_locked, memory = path in self._locks.paths_of(rank), shared_memory_of(source)
         is_wanted = {source, *memory}.__contains__
         processes = self._writers.get(path, ()) if is_in_turn or request.is_append else ()
         files = [one for process in processes for one in open_files(process, is_wanted)]
@@ -240,8 +273,7 @@ class OriginServer:
         return Circumstances(is_later, is_same_file, is_locked, is_in_turn, is_busy)
 
     def _list(self, rank: int, path: str, *, is_first: bool) -> OriginReply:
-        is_visible = self._access.is_visible(path, self._access.kind(os.path.dirname(path)))
-        if is_first and is_visible and os.path.isdir(path):
+        if is_first and self._is_visible(path) and os.path.isdir(path):
             self._watcher.watch(path, path)
             self._unlisted[rank, path] = dict.fromkeys(reversed(self._scan(path)))
             self._subscribers[path].add(rank)
