@@ -1,6 +1,7 @@
 """The table of intercepted functions, and the paths in their arguments.
 
 A new row is all that the overlay and the ranks' mirror need for a further function or library.
+A function that uses directories or several files also needs an adapter in ``libraries``.
 """
 
 import os

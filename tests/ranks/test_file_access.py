@@ -107,6 +107,11 @@ def test_second_run_reads_its_hidden_cache_or_gets_the_remedy(run, user):
         os.makedirs("{user}/results", exist_ok=True)
         assert sys.argv[1] != "again" or read(f"{user}/results/part{{rank}}") == "first"
         write(f"{user}/results/part{{rank}}", sys.argv[1])
+        own = Path("{user}/results/ranks", str(rank))
+        assert own.exists() == (sys.argv[1] != "first")
+        (own / sys.argv[1]).mkdir(parents=True)
+        write(own / sys.argv[1] / "file", "text")
+        assert read(own / "first/file") == "text"
         barrier()
         assert read(".cache/built") == read("{user}/results/built") == "text"
         assert read(f"{user}/results/part{{1 - rank}}") == sys.argv[1]

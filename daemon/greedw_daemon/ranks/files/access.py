@@ -51,6 +51,9 @@ class Access:
         )
         self._paths = SharedPaths([*self._given, self._working])
         self._trees, self._writable = set(self._given), {self._working}
+        self._open_trees: set[str] = set()
+        """The existing directories that accept new entries at any depth."""
+
         self._used: set[str] = set()
         self._visible = {one for path in (*self._given, self._working) for one in _upward(path)}
         self._refused: set[str] = set()
@@ -94,8 +97,9 @@ class Access:
                 used += (os.path.join(path, one) for one in os.listdir(path) if one[0] != ".")
         if (is_listed or (is_new and use >= Use.REPLACE)) and not is_general_directory(Path(path)):
             self._trees.add(path)
-        if (is_write or name == _SHARD_INDEX) and not is_general_directory(Path(parent)):
-            (self._trees if name == _SHARD_INDEX else self._writable).add(parent)
+        is_index = name == _SHARD_INDEX and is_read and use is Use.READ
+        if (is_write or is_index) and not is_general_directory(Path(parent)):
+            (self._trees if is_index else self._writable).add(parent)
         self._used.update(used)
         self._visible.update(changed := [*_upward(parent), *used])
         return used if is_inner and not is_hidden else changed
@@ -106,6 +110,7 @@ class Access:
             return []
         if not is_general_directory(Path(directory)):
             self._writable.add(directory)
+            self._open_trees.add(directory)
         return self.reveal(directory)
 
     def reveal(self, path: str) -> list[str]:
@@ -121,7 +126,8 @@ class Access:
         self.reveal(path)
 
     def add_earlier_output(self, path: str) -> list[str]:
-        """Share a rank's file of an earlier run, and return the changed paths."""
+        """Share a rank's file or directory of an earlier run, and return the changed paths."""
+        self._trees.add(path)
         self._used.add(path)
         self._exposed.update(_spellings(path))
         return self.reveal(path)
@@ -130,15 +136,15 @@ class Access:
         """Return whether the run has created a path, or has replaced its content."""
         return path in self._created
 
-    def is_in_writable_tree(self, path: str) -> bool:
-        """Return whether a path is at any depth below a directory that accepts new entries."""
-        is_inner = is_below(path, self._trees) or is_below(path, self._writable - {self._working})
+    def may_be_output(self, path: str) -> bool:
+        """Return whether a rank could have created a path."""
+        is_inner = is_below(path, self._trees) or self._accepts_entries(dirname(path))
         return is_inner and not self._is_private(path, is_new=True)
 
     def kind(self, directory: str) -> SharedKind:
         """Return the extent to which a directory is shared."""
         is_whole = is_below(directory, self._trees)
-        if not (is_whole or directory in self._writable) or self._is_private(directory):
+        if not (is_whole or self._accepts_entries(directory)) or self._is_private(directory):
             return SharedKind.PARTIAL
         return SharedKind.WHOLE if is_whole else SharedKind.WRITABLE
 
@@ -199,7 +205,9 @@ class Access:
     def check_write(self, path: str, *, may_be_hidden: bool = False) -> None:
         """Raise OSError unless ranks may create a path."""
         if not (
-            path in self._visible or dirname(path) in self._writable or is_below(path, self._trees)
+            path in self._visible
+            or self._accepts_entries(dirname(path))
+            or is_below(path, self._trees)
         ):
             raise OSError(errno.EACCES, self._outside_text(path))
         if self._is_private(path, is_new=may_be_hidden) or self._has_credential_name(path):
@@ -207,8 +215,12 @@ class Access:
 
     def expects_output(self, path: str) -> bool:
         """Return whether a hidden path is in a cache, or in a directory in which rank 0 writes."""
-        is_plain = not basename(path).startswith(".")
-        return self._is_cache(path) or (is_plain and dirname(path) in self._writable)
+        directory = next((one for one in _upward(dirname(path)) if one in self._writable), "")
+        is_plain = "/." not in path[len(directory) :]
+        return self._is_cache(path) or (is_plain and self._accepts_entries(dirname(path)))
+
+    def _accepts_entries(self, directory: str) -> bool:
+        return directory in self._writable or is_below(directory, self._open_trees)
 
     def _private_text(self, path: str) -> str:
         given = os.path.relpath(path, self._working) if is_within(path, self._working) else path

@@ -196,6 +196,8 @@ class Locator:
         if entry.kind is SharedKind.WRITABLE and use >= Use.UPDATE and known == dirname(path):
             self._shared.add(path)
             return True
+        if entry.kind is SharedKind.WRITABLE and use is Use.MAKE_DIRECTORY:
+            return True  # it fails, and the caller creates the parents
         return use is Use.MAKE_DIRECTORY and any(is_within(one, path) for one in self._shared)
 
     def _admit(self, given: str, path: str, use: Use) -> bool:
@@ -208,6 +210,8 @@ class Locator:
             return False
         if use in {Use.TEST, *_READS} and not is_present and self._mirror.refresh(path).is_withheld:
             return self._require(path, use)
+        if self._is_shared(path, use):  # that refresh has brought an output of an earlier run
+            return True
         if use is Use.TEST or (is_present and use in {*_READS, Use.MAKE_DIRECTORY}):
             return self._wait_optionally(path, use)
         if not (problem := self._wait(path, use, _WAIT_S)):

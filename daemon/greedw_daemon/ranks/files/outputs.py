@@ -389,6 +389,14 @@ class Outputs:
         status = os.stat(path)
         return paths.is_marked(rank, status) or self._owners.get(signature(status)) == rank
 
+    def is_own_tree(self, rank: int, path: str) -> bool:
+        """Return whether a file is a rank's own, or a directory has no other content."""
+        if os.path.islink(path) or not os.path.isdir(path):
+            return self.is_own(rank, path)
+        with suppress(OSError), os.scandir(path) as entries:
+            return all(self.is_own_tree(rank, entry.path) for entry in entries)
+        return False
+
     def _mark(self, rank: int, path: str) -> None:
         now_ns, size = time.time_ns(), os.path.getsize(path)
         times = (paths.marked_ns(rank, size, now_ns - age_ns) for age_ns in (0, 10**9))

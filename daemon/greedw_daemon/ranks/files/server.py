@@ -130,8 +130,12 @@ class OriginServer:
 
     def _changes_for(self, rank: int, path: str, *, is_behind: bool) -> OriginReply:
         # A rank can read its own files of an earlier run, such as its part of a checkpoint.
-        is_own = self._outputs.is_own(rank, path) and self._access.is_in_writable_tree(path)
-        if is_own and self._access.refusal(path):
+        is_refused = path != os.sep and self._access.refusal(path)
+        if (
+            is_refused
+            and self._access.may_be_output(path)
+            and self._outputs.is_own_tree(rank, path)
+        ):
             self._update(self._access.add_earlier_output(path))
         entries, has_more = self._page(self._unreported[rank], ""), bool(self._unreported[rank])
         if path == os.sep:
@@ -215,7 +219,8 @@ class OriginServer:
         except FileExistsError:
             self._access.reveal(path)
             is_inner = self._access.kind(os.path.dirname(path)) > SharedKind.PARTIAL
-            if request.is_directory and is_inner and os.path.isdir(path) and "/." not in path:
+            is_plain = not os.path.basename(path).startswith(".")
+            if request.is_directory and is_inner and is_plain and os.path.isdir(path):
                 self._access.accept_entries(path)
             return OriginReply()
         self._order.record_acquisition(rank, request.collectives)
