@@ -17,6 +17,9 @@ from greedw_p2p.interception.policy import Use
 
 # ruff: noqa: ANN401
 
+SHARED_MEMORY_FILES: Final = ("/lock.mdb", "mdb-lock", "-shm")
+"""The name endings of the files through which one machine's processes share LMDB or SQLite."""
+
 _UPDATE: Final = os.O_RDWR | os.O_CREAT
 
 

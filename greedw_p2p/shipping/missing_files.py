@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_p2p.interception import interceptor
+from greedw_p2p.interception.libraries import SHARED_MEMORY_FILES
 from greedw_p2p.interception.policy import PathArgument, Use
 from greedw_p2p.interception.watcher import PathWatcher
 from greedw_p2p.program_errors import format_names
@@ -76,7 +77,8 @@ class MissingFiles:
 
     def _unsent_paths(self, relative: str, *, is_listed: bool) -> list[str]:
         copy, original = self._directory / relative, Path(self._origin, relative)
-        if "__pycache__" in relative or not os.path.lexists(original):
+        is_generated = "__pycache__" in relative or relative.endswith(SHARED_MEMORY_FILES)
+        if is_generated or not os.path.lexists(original):
             return []
         if not os.path.lexists(copy):
             return [relative]

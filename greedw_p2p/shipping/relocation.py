@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from greedw_p2p.interception import interceptor
 from greedw_p2p.interception.functions import DATA_FUNCTIONS, IMPORT, TABLE
+from greedw_p2p.interception.libraries import SHARED_MEMORY_FILES
 from greedw_p2p.interception.listings import name_of
 from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
 from greedw_p2p.program_errors import ProgramError
@@ -124,7 +125,7 @@ class _Copy(FilePolicy):
 
     def _check_sent(self, given: str, *, is_listed: bool = False) -> None:
         """Raise ProgramError if a missing path, or a listing, may be different in the original."""
-        if not self._unsent:
+        if not self._unsent or given.endswith(SHARED_MEMORY_FILES):
             return
         path = os.path.normpath(given)
         name = replace_prefix(path, dict.fromkeys(self._roots, os.curdir))

@@ -270,9 +270,13 @@ result += torch.from_file(str(root / "values.bin"), size=4, dtype=torch.uint8).t
 
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-@pytest.mark.parametrize("root", ["'.'", "Path.home(), 'p'"], ids=["relative", "absolute"])
+@pytest.mark.parametrize(
+    "root", ["'.'", "Path.home(), 'p'", "'HOME/p'"], ids=["relative", "computed", "spelled"]
+)
 def test_native_data_sets_are_sent(home, root):
-    project = create(home / "p", {"train.py": NATIVE_DATA.format(root=root)})
+    project = create(
+        home / "p", {"train.py": NATIVE_DATA.format(root=root.replace("HOME", str(home)))}
+    )
     subprocess.run([sys.executable, "train.py", "create"], cwd=project, check=True)
     tops = {name.partition("/")[0] for name in names_of(send(project))}
     assert tops == {"train.py", "set", "parquet", "store", "writable", "values.bin"}

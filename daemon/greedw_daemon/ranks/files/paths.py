@@ -17,6 +17,7 @@ from typing import Final
 
 from greedw_daemon.system.proc_files import descriptor_path
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
+from greedw_p2p.interception.libraries import SHARED_MEMORY_FILES
 from greedw_p2p.interception.overlay_policy import cache_directories
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.file_access import GREEDW_MODULES, is_library_path
@@ -33,9 +34,6 @@ version that another rank has written."""
 _SECOND_NS: Final = 10**9
 VERSION_BYTES: Final = 8
 TEMPORARY_DIRECTORIES: Final = ("/tmp", "/var/tmp")  # noqa: S108
-
-_SHARED_MEMORY: Final = ("/lock.mdb", "mdb-lock", "-shm")
-"""The files through which the processes of one machine share an LMDB or SQLite database."""
 
 _SYSTEM: Final = (
     *SYSTEM_DIRECTORIES, "/bin", "/boot", "/etc", "/lib", "/lib64", "/nix", "/opt/rocm", "/run",
@@ -189,7 +187,7 @@ def is_marked(rank: int, status: os.stat_result) -> bool:
 
 def is_machine_local(path: str) -> bool:
     """Return whether a file serves only one machine, like the shared memory of a database."""
-    return "/__pycache__" in path or path.endswith(_SHARED_MEMORY)
+    return "/__pycache__" in path or path.endswith(SHARED_MEMORY_FILES)
 
 
 def is_lock_name(path: str) -> bool:
