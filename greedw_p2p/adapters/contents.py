@@ -86,7 +86,8 @@ def table_reader(value: object) -> Callable[[Any], Mapping[Any, Any]] | None:
 
 
 def _items_of(value: Any) -> Any:  # noqa: ANN401
-    return dict.fromkeys(value) if type(value) is set else value
+    items: Any = dict[Any, None].fromkeys(value) if is_a(value, set) else value
+    return items
 
 
 _FIELDS: Final[dict[type, tuple[str, ...]]] = {

@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import Any
 
+from greedw_p2p.adapters.input_records import assign
 from greedw_p2p.adapters.noise import is_repeated
-from greedw_p2p.adapters.step_inputs import assign
 from greedw_p2p.adapters.step_writes import ObservedCall, restore_tensor, step_names
 from greedw_p2p.pytorch.devices import Device
 from greedw_p2p.pytorch.tensors import Tensor, torch

@@ -12,6 +12,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from greedw_p2p.adapters.contents import MISSING, SCALARS, is_a
+from greedw_p2p.adapters.input_records import InputChange, Path
+from greedw_p2p.adapters.parameter_gradients import gradient_hooks
 from greedw_p2p.adapters.placeholders import Place
 from greedw_p2p.adapters.recipe import (
     Optimizer,
@@ -21,7 +23,7 @@ from greedw_p2p.adapters.recipe import (
     step_schedulers,
 )
 from greedw_p2p.adapters.recipe_summary import are_close
-from greedw_p2p.adapters.step_inputs import OBJECTS_MAX, InputChange, Path, StepInputs
+from greedw_p2p.adapters.step_inputs import OBJECTS_MAX, StepInputs
 from greedw_p2p.adapters.step_probe import StepProbe
 from greedw_p2p.adapters.step_writes import current_of
 from greedw_p2p.adapters.weight_averages import tensors_of
@@ -52,7 +54,7 @@ class ScheduleGuard:
         self._parameters: Final = [*recipe.model.parameters(), *recipe.optimized]
         self.trainable: Final = [(one, one.requires_grad) for one in self._parameters]
         self._optimized: Final = list(map(id, recipe.optimized))
-        self._hooks: Final = recipe.gradient_hooks()
+        self._hooks: Final = gradient_hooks(recipe.optimized)
         self._others = self._other_settings()
 
     def check(self) -> str:
@@ -86,7 +88,7 @@ class ScheduleGuard:
 
     def has_other_hooks(self) -> bool:
         """Return whether the script has added or removed a hook on a parameter's gradient."""
-        return list(map(id, self._recipe.gradient_hooks())) != list(map(id, self._hooks))
+        return list(map(id, gradient_hooks(self._recipe.optimized))) != list(map(id, self._hooks))
 
     def is_planned(self, groups: Sequence[dict[str, Any]]) -> bool:
         """Return whether parameter groups have the planned numbers."""

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.contents import digest_of
 from greedw_p2p.adapters.guards import InputGuard, ScheduleGuard
+from greedw_p2p.adapters.input_records import InputChange, Path, undone
 from greedw_p2p.adapters.kept_states import KeptState
 from greedw_p2p.adapters.outcome_check import CHECK_INTERVAL, OutcomeCheck
 from greedw_p2p.adapters.outdated_state import GRADIENTS, OutdatedState, with_aliases
@@ -21,7 +22,6 @@ from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.script_job import ScriptJob
 from greedw_p2p.adapters.side_effects import assigned, same_groups, seeded
 from greedw_p2p.adapters.start_state import place_moments
-from greedw_p2p.adapters.step_inputs import InputChange, Path, undone
 from greedw_p2p.adapters.step_probe import calibrate_loss_scale
 from greedw_p2p.adapters.weight_averages import load_average, tensors_of
 from greedw_p2p.errors import CheckpointError

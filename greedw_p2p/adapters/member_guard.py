@@ -5,9 +5,9 @@ from contextlib import contextmanager, nullcontext
 from typing import Final
 
 from greedw_p2p.adapters.gradient_access import refusing_gradients
+from greedw_p2p.adapters.input_records import InputChange
 from greedw_p2p.adapters.own_variables import WRITES_VARIABLE
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.step_inputs import InputChange
 from greedw_p2p.adapters.write_checks import is_temporary, step_dependent
 from greedw_p2p.program_errors import ProgramError
 

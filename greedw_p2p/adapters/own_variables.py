@@ -12,15 +12,10 @@ from typing import Final
 import numpy as np
 
 from greedw_p2p.adapters.contents import MISSING, is_a, parts_of, table_reader, version_of
+from greedw_p2p.adapters.input_records import OPTIMIZER_ROOT, Input, InputChange, assign
+from greedw_p2p.adapters.input_rules import is_own_input
 from greedw_p2p.adapters.own_code import ReadNames
-from greedw_p2p.adapters.step_inputs import (
-    OPTIMIZER_ROOT,
-    Input,
-    InputChange,
-    StepInputs,
-    assign,
-    is_own_input,
-)
+from greedw_p2p.adapters.step_inputs import StepInputs
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 WRITES_VARIABLE: Final = "the step's own code changes "

@@ -1,9 +1,8 @@
 """The description of a script's training that an adapter builds."""
 
-import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import starmap
@@ -11,20 +10,16 @@ from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.debugging import without_breakpoints
 from greedw_p2p.adapters.first_call import FirstCall, FirstCallSetting
+from greedw_p2p.adapters.input_records import COLLATE_ROOT, DATA_ROOT, MODEL_ROOT, OPTIMIZER_ROOT
 from greedw_p2p.adapters.loader_layers import base_of
 from greedw_p2p.adapters.loaders import Loader, collate_of, dataset_of
 from greedw_p2p.adapters.loss_scale import LossScale
 from greedw_p2p.adapters.own_code import is_own_module, module_of
 from greedw_p2p.adapters.own_variables import OwnVariables
+from greedw_p2p.adapters.parameter_gradients import gradient_hooks, gradient_norm
 from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.side_effects import preserved, saved_generators, seeded
-from greedw_p2p.adapters.step_inputs import (
-    COLLATE_ROOT,
-    DATA_ROOT,
-    MODEL_ROOT,
-    OPTIMIZER_ROOT,
-    StepInputs,
-)
+from greedw_p2p.adapters.step_inputs import StepInputs
 from greedw_p2p.adapters.step_values import StepValues
 from greedw_p2p.adapters.step_writes import StepWrites
 from greedw_p2p.adapters.tensor_undo import undoing_tensor_writes
@@ -40,7 +35,6 @@ from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.offloading import claim_device
 from greedw_p2p.pytorch.state.program_optimizer import averaging_obstacle
 from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
-from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 Optimizer = Any
 Scheduler = Any
@@ -209,55 +203,15 @@ class Recipe:
         self.orders.begin_copy()  # a sampler may read the script's variables too
         loss = self.small_loss(0, is_mean=True)
         with suppress(Exception):  # hooks may write too; other checks report an error
-            self._backward(loss, self.model, lambda _: None)
+            gradient_norm(loss, self.model, self.optimized)
         return float(loss.detach())
 
     def gradient_norm(self, loss: Tensor) -> float:
         """Return the norm of a loss's gradient, and leave the parameters' gradients unchanged."""
-        norms: list[Tensor] = []
-
-        def measure(gradient: Tensor) -> None:
-            values = gradient.coalesce().values() if gradient.is_sparse else gradient
-            dtype = torch.float32 if values.element_size() < 8 else None
-            norms.append(torch.linalg.vector_norm(values, dtype=dtype))
-
-        self._backward(loss, self.module, measure)
-        return math.hypot(*map(float, norms))
-
-    def _backward(self, loss: Tensor, module: Module, measure: Callable[[Tensor], None]) -> None:
-        """Pass each trained parameter's gradient on, and free it at once to save device memory."""
-
-        def pop(parameter: Tensor) -> None:
-            gradient, parameter.grad = parameter.grad, None
-            if gradient is not None:
-                measure(gradient)
-
-        parameters = {id(one): one for one in (*module.parameters(), *self.optimized)}
-        trained = set(map(id, self.optimized))
-        with ExitStack() as stack:
-            for key, parameter in parameters.items():
-                if parameter.requires_grad:
-                    stack.callback(setattr, parameter, "grad", parameter.grad)
-                    parameter.grad = None
-                    if key in trained:
-                        stack.enter_context(parameter.register_post_accumulate_grad_hook(pop))
-            if loss.requires_grad:
-                loss.backward()
-
-    def gradient_hooks(self) -> list[object]:
-        """Return the hooks on the gradients of the optimizer's parameters, except greedw's."""
-        with torch._C.DisableTorchFunction():  # noqa: SLF001 - the parameters may be watched
-            tables = [
-                table
-                for one in self.optimized
-                for table in (one._backward_hooks, one._post_accumulate_grad_hooks)  # noqa: SLF001
-                if table
-            ]
-        hooks = (hook for table in tables for hook in table.values())
-        return [hook for hook in hooks if module_of(hook).partition(".")[0] not in GREEDW_MODULES]
+        return gradient_norm(loss, self.module, self.optimized)
 
     def _own_hooks(self) -> list[object]:
-        return [hook for hook in self.gradient_hooks() if is_own_module(module_of(hook))]
+        return [hook for hook in gradient_hooks(self.optimized) if is_own_module(module_of(hook))]
 
     @property
     def roots(self) -> dict[str, object]:

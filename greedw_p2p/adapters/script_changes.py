@@ -11,8 +11,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from greedw_p2p.adapters.contents import ARRAYS, CONTAINERS, SCALARS, is_a
+from greedw_p2p.adapters.input_records import DATA_ROOT, Path, assign, resolve
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.step_inputs import DATA_ROOT, Path, StepInputs, assign, resolve
+from greedw_p2p.adapters.step_inputs import StepInputs
 from greedw_p2p.program_errors import ProgramError
 
 _Edit = tuple[Path, Any, bool, bytes]

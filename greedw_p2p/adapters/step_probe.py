@@ -6,10 +6,11 @@ from contextlib import ExitStack, suppress
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.contents import ARRAYS, SCALARS, digest_of, is_a
+from greedw_p2p.adapters.input_records import InputChange
 from greedw_p2p.adapters.noise import NOISE_FACTOR, NOISE_SAMPLES, ROUNDING, spread_of
 from greedw_p2p.adapters.placeholders import Place, hidden
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.step_inputs import InputChange, StepInputs
+from greedw_p2p.adapters.step_inputs import StepInputs
 from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.program_errors import is_out_of_memory
 from greedw_p2p.pytorch.tensors import flatten_arguments, projection, torch

@@ -15,8 +15,9 @@ from greedw_p2p.adapters.contents import (
     set_part,
     version_of,
 )
+from greedw_p2p.adapters.input_records import Input, InputChange, assign, name_of
 from greedw_p2p.adapters.own_code import ReadNames
-from greedw_p2p.adapters.step_inputs import Input, InputChange, StepInputs, assign, name_of
+from greedw_p2p.adapters.step_inputs import StepInputs
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, intercepting, torch
 

@@ -6,17 +6,17 @@ from types import CellType, FunctionType, ModuleType
 from typing import Final
 
 from greedw_p2p.adapters.contents import ARRAYS, CONTAINERS, MISSING, SCALARS, digest_of, is_a
-from greedw_p2p.adapters.noise import is_repeated
-from greedw_p2p.adapters.own_code import own_code
-from greedw_p2p.adapters.placeholders import Place, hidden
-from greedw_p2p.adapters.recipe import NORMALIZATION_BUFFERS, Recipe
-from greedw_p2p.adapters.step_inputs import (
+from greedw_p2p.adapters.input_records import (
     MODEL_ROOT,
     OPTIMIZER_ROOT,
     InputChange,
     name_of,
     resolve,
 )
+from greedw_p2p.adapters.noise import is_repeated
+from greedw_p2p.adapters.own_code import own_code
+from greedw_p2p.adapters.placeholders import Place, hidden
+from greedw_p2p.adapters.recipe import NORMALIZATION_BUFFERS, Recipe
 from greedw_p2p.adapters.step_writes import STEP_METHODS, current_of
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled

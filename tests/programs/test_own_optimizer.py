@@ -416,7 +416,8 @@ def test_local_sgd_is_not_chosen_for_parts_that_may_keep_their_own_weights(
 def test_local_sgd_is_not_chosen_for_a_model_with_batch_normalization(
     make_program: MakeProgram,
 ) -> None:
-    spec, _ = examine_program(make_program(source_of(SGD)), batch=64, micro_batch=8)
+    source = source_of(SGD).replace("32", "128")  # wide enough for low-rank compression
+    spec, _ = examine_program(make_program(source), batch=16, micro_batch=8)
     spec = spec.with_mode(choice=OpenChoice(rounds_min=1))  # as with --local-steps auto
     choice = describe_choice(choose(spec, 100, (100, 100)), spec, {})
     assert ModeName.LOCAL_SGD not in choice.takes_ms
