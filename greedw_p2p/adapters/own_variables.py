@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from greedw_p2p.adapters.contents import MISSING, is_a, parts_of, table_reader, version_of
-from greedw_p2p.adapters.input_records import OPTIMIZER_ROOT, Input, InputChange, assign
+from greedw_p2p.adapters.input_records import Input, InputChange, assign
 from greedw_p2p.adapters.input_rules import is_own_input
 from greedw_p2p.adapters.own_code import ReadNames
 from greedw_p2p.adapters.step_inputs import StepInputs
@@ -64,23 +64,19 @@ class OwnVariables:
         self._ignored.update(map(_identity, changes))
 
     @contextmanager
-    def watching(self, writes: list[InputChange]) -> Generator[None]:
-        """Return a context whose writes are added to a list, and undone except those to tensors."""
+    def watching(self, writes: list[InputChange], *, undoes: bool = True) -> Generator[None]:
+        """Return a context whose writes are added to a list. Those to tensors are never undone."""
         for change in self._inputs.changes(is_thorough=False):
-            if change.path[0] != OPTIMIZER_ROOT:
-                self._inputs.accept(change)
-            elif (
-                _identity(change) not in self._ignored
-            ):  # its state lacks what its step has written
-                writes.append(change)
+            self._inputs.accept(change)
         self._versions.update({one: version_of(one.value) for one in self._versions})
         try:
             yield
         finally:
             for change in self._inputs.changes(is_thorough=False):
-                if change.path[0] != OPTIMIZER_ROOT and _identity(change) not in self._ignored:
+                if _identity(change) not in self._ignored:
                     writes.append(change)
-                    assign(change.input.value, change.key, change.old_value())
+                    if undoes:
+                        assign(change.input.value, change.key, change.old_value())
             written = (one for one, old in self._versions.items() if version_of(one.value) != old)
             writes += (InputChange(one, MISSING, one.is_direct) for one in written)
 

@@ -97,5 +97,22 @@ def test_checks_leave_quantized_layers_intact_on_members(run, layer):
     assert "warning" not in run(["--together", "--micro-batch", "8"], first=first)
 
 
+@pytest.mark.parametrize("statement", ["pass", "if model[0].bias.grad is not None: seen.add(1)"])
+def test_script_takes_over_only_if_its_optimizer_writes_a_variable(greedw, pair, statement):
+    own = f"""
+class Own(torch.optim.SGD):
+    def step(self):
+        {statement}
+        super().step()
+optimizer = Own("""
+    source = SCRIPT.format(statement="pass", first="nn.Linear(4, 6)", accumulate=1)
+    Path("script.py").write_text(source.replace("optimizer = torch.optim.SGD(", own))
+    reference = Reference.start("script.py", "alone")
+    done = greedw("run", "--state-dir", pair.first.state_dir, "script.py", limit_s=WAIT_S)
+
+    assert_same_output(done.out, reference.output())
+    assert ("after step 0 the script has changed seen" in done.err) == (statement != "pass"), done
+
+
 def test_members_train_the_parameters_that_lazy_modules_have_drawn(run):
     assert "warning" not in run(["--together"], first="nn.LazyLinear(6)")

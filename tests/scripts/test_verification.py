@@ -376,6 +376,7 @@ def test_step_that_reads_the_logged_values_gets_the_current_ones(compare):
 
 
 OPTIMIZER = """
+norms = []
 class Limited(torch.optim.SGD):
     limit = 10
     def step(self):
@@ -398,6 +399,7 @@ for number in steps():
         ("self.limit", "pass", "optimizer.limit = 0.01", 6),
         ("self.param_groups[0].get('c', 10)", "pass", "optimizer.param_groups[0]['c'] = 0.01", 6),
         ("self.limit", "if model[0].bias.grad is not None: self.limit /= 3", "pass", 1),
+        ("10", "if model[0].bias.grad is not None: norms.append(1)", "print(len(norms))", 1),
     ],
 )
 def test_own_optimizer_is_a_part_of_the_step(compare, limit, statement, change, steps):
