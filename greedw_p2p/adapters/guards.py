@@ -6,6 +6,7 @@ what the script has changed, or "".
 
 import copy
 import math
+import os
 import time
 import warnings
 from collections.abc import Iterable, Sequence
@@ -149,6 +150,7 @@ class InputGuard:
         # What reading and computing change themselves, such as a cache, changes on members too.
         for change in (*self._probe.calibrate(self.inputs), *recipe.writes.variables):
             ignored.add(change.path)
+        self._environment: Final = dict(os.environ)
         self._carried: Final = carried_variable(recipe)
         self._unused: Final[dict[object, tuple[Place, str]]] = {}
         """The unnamed variables that have changed, with their names. Each probe hides them."""
@@ -165,6 +167,16 @@ class InputGuard:
         if error := self._probe.recorded.error:
             return f"a step on the first samples fails with {error}"
         return self._carried and f"each step changes and uses the variable {self._carried}"
+
+    def changed_environment_variable(self) -> str:
+        """Return a changed variable of the environment that the step's code names, or else ""."""
+        names = sorted(self._recipe.writes.names.constants) if self._reads_environment() else ()
+        return next((n for n in names if os.environ.get(n) != self._environment.get(n)), "")
+
+    def _reads_environment(self) -> bool:
+        names = self._recipe.writes.names
+        read = names.attributes, names.methods, *names.globals.values()
+        return any("environ" in some or "getenv" in some for some in read)
 
     def changes(self, *, is_thorough: bool = True) -> list[InputChange]:
         """Return the changed inputs."""

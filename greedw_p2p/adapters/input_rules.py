@@ -1,5 +1,6 @@
 """Classifies the objects that the search of a step's inputs finds (``step_inputs.py``)."""
 
+import sys
 from argparse import Namespace
 from functools import lru_cache
 from types import CellType, FunctionType, ModuleType, SimpleNamespace
@@ -71,7 +72,9 @@ def is_own_input(found: Input) -> bool:
         is_in_table = len(found.path) > 1 and found.path[-2] in MODULE_TABLES
         is_own = found.is_direct or found.unnamed is not None or _is_own_object(found.holder)
         return is_own and not (is_in_table and is_a(value, torch.nn.Parameter))
-    return is_a(value, ModuleType | type) or _is_own_object(value)
+    if is_a(value, ModuleType):
+        return is_own_module(value.__name__)
+    return is_a(value, type) or _is_own_object(value)
 
 
 def _is_own_object(value: object) -> bool:
@@ -82,17 +85,23 @@ def is_searched(found: Input, optimizer: object) -> bool:
     """Return whether the search records an object. ``optimizer`` is that of the training."""
     value = found.value
     kind: Any = class_of(value)
-    if issubclass(kind, SCALARS):
-        return False
-    if issubclass(kind, ModuleType | type):
-        return is_own_module(value.__name__ if issubclass(kind, ModuleType) else value.__module__)
+    if issubclass(kind, ModuleType):
+        return found.is_direct or is_own_module(value.__name__)
+    if is_a(found.holder, ModuleType) and not is_own_module(found.holder.__name__):
+        return is_a(value, (*CONTAINERS, *ARRAYS)) and found.holder is not sys
+    if issubclass(kind, type):
+        return is_own_module(value.__module__)
     if found.path == (OPTIMIZER_ROOT,):
         return is_own_module(kind.__module__)
     classes = library_classes(class_of(value))
     if "torch.LRScheduler" in classes:  # members step only the schedulers of the optimizer
         stepped = parts_of(value).get("optimizer")
         return found.is_direct and optimizer not in {stepped, getattr(stepped, "optimizer", None)}
-    is_excluded = _UNSEARCHED & classes or (NAMED_ONLY & classes and not found.is_direct)
+    is_excluded = (
+        issubclass(kind, SCALARS)
+        or _UNSEARCHED & classes
+        or (NAMED_ONLY & classes and not found.is_direct)
+    )
     module = str(kind.__module__)
     is_tool = module.partition(".")[0] in GREEDW_MODULES or module.startswith("torch._dynamo")
     return not is_excluded and (not is_tool or issubclass(kind, list | torch.nn.Module))

@@ -127,6 +127,8 @@ class JobFollower:
             return Divergence("registered a hook on its optimizer", is_lasting=True)
         if self._inputs.obstacle:
             return Divergence.unverified(self._inputs.obstacle)
+        if name := self._inputs.changed_environment_variable():
+            return Divergence(f"changed the environment variable {name}", is_lasting=True)
         if self._outdated.replaced_moments() is not None:
             return Divergence("replaced the optimizer's state")
         is_kept = not (self.is_outdated or self._is_locked or is_quick)

@@ -148,6 +148,19 @@ CHANGES = {
         for number in steps():
             weight.step()
     """,
+    "environment variable": """
+        def loss(model, batch, plain=loss):
+            return plain(model, (batch[0].clamp(max=float(os.getenv("LIMIT", 10))), batch[1]))
+        for number in steps():
+            os.environ["LIMIT"] = str({1: 9, 2: 8, 3: 0.1}.get(number, 10))
+    """,
+    "attribute of a library": """
+        torch.nn.limit = 10
+        def loss(model, batch, plain=loss):
+            return plain(model, (batch[0].clamp(max=torch.nn.limit), batch[1]))
+        for number in steps():
+            torch.nn.limit = {1: 9, 2: 8, 3: 0.1}.get(number, 10)
+    """,
     "variable of a gradient hook": """
         limit = 10
         model[0].weight.register_hook(lambda gradient: gradient.clamp(max=limit))
@@ -218,8 +231,9 @@ def test_job_takes_the_steps_of_the_scripts_own_optimizer(compare):
 
 
 UNVERIFIABLE = {
-    "more than 200,000 objects": """
-        model.tables = [[[[] for _ in range(60)] for _ in range(60)] for _ in range(60)]
+    "a step can reach more than": """
+        sys.modules["greedw_p2p.adapters.step_inputs"].OBJECTS_MAX = 1000
+        model.tables = [[[] for _ in range(60)] for _ in range(60)]
         list(steps())
     """,
     "each step changes and uses the variable bank": """
