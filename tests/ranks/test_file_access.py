@@ -148,3 +148,26 @@ def test_remedy_for_a_file_outside_the_project_helps(run, user, monkeypatch):
     (warning,) = run(source).messages
     assert warning.text.endswith(f"--with {names[0]}")
     run(source, "train.py", "given", extra=tuple(map(os.fsencode, names)))
+
+
+@pytest.mark.slow
+def test_cache_that_rank_0_builds_in_its_home_has_a_remedy_that_helps(run, user, monkeypatch):
+    monkeypatch.setenv("HOME", str(user))
+    (home := user.parent / "member").mkdir()
+    source = """
+        cache = Path.home() / ".cache/tool"
+        if rank == 0:
+            (cache / "words").mkdir(parents=True, exist_ok=True)
+            write(cache / "words/list", "text")
+        barrier()
+        if rank and not sys.argv[1:]:
+            assert "--with ~/.cache/tool)" in error_of(read, cache / "words/list")
+            assert "--with ~/.cache/tool)" in error_of(os.listdir, cache)
+        else:
+            assert list(map(read, cache.glob("*/*"))) == ["text"]
+    """
+    options = {"member_variables": {"HOME": str(home)}}
+    run(source, **options)
+    run(source, "train.py", "given", extra=(bytes(user / ".cache/tool"),), **options)
+    (user / ".cache/tool/words/list").unlink()
+    run(source, "train.py", "given", extra=(bytes(user / ".cache/tool"),), **options)

@@ -232,3 +232,36 @@ def test_update_in_place_keeps_the_bytes_that_a_process_has_appended(tmp_path, n
         assert update_in_place(str(local), content, 2, 6) == 2 + len(new)
         held.write(b"later")
     assert local.read_bytes() == b"> " + new + b"addedlater"
+
+
+@pytest.mark.slow
+def test_listings_omit_copies_and_backups_and_their_directory_can_be_removed(run):
+    for name in ("features/a", "features/b", "features/part1"):
+        write(name, "old")
+    source = """
+        for name in ("b", "part1") if rank else ("a",):
+            write(f"features/{name}", "new")
+        os.makedirs("out", exist_ok=True)
+        write("out/log", str(rank))
+        write(f"out/own.rank{rank}", "")
+        barrier()
+        assert [path.read_text() for path in Path("features").iterdir()] == ["new"] * 3
+        assert sorted(glob.glob("out/*")) == ["out/log", "out/own.rank0", "out/own.rank1"]
+        barrier()
+        rank or shutil.rmtree("out")
+    """
+    assert run(source).messages == []
+    assert sorted(os.listdir("features")) == ["a", "b", "b.rank1", "part1", "part1.old"]
+    assert not os.path.exists("out")
+
+
+@pytest.mark.slow
+def test_rank_reads_its_own_rewrite_of_a_conflicting_file(run):
+    source = """
+        write("scratch", str(rank))
+        barrier()
+        if rank:
+            write("scratch", "new")
+            assert read("scratch") == "new"
+    """
+    assert run(source).messages == []

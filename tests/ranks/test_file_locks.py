@@ -314,3 +314,15 @@ def test_origin_keeps_a_ranks_locks_if_another_one_is_busy(tmp_path):
     set_lock(descriptor, FileLock(EXCLUSIVE, True))
     assert locks.paths_of() == []
     os.close(descriptor)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("function", ["link", "symlink"])
+def test_link_as_a_lock_ends_the_run(run, function):
+    source = f"""
+        write(own := f"own{{rank}}", "")
+        os.{function}(own, f"{{rank}}.clock")
+        rank and os.{function}(own, "data.lock")
+    """
+    failure = run(source, statuses=[0, 1]).messages[0]
+    assert failure.text == f"the link {os.getcwd()}/data.lock cannot exclude other ranks"

@@ -265,12 +265,12 @@ WRITING = """
         with open("data/large", "r+") as file:
             file.write("changed")
         os.system("echo > data/long")
-        shutil.rmtree("old")
-        assert not os.path.exists("old")
     barrier()
     assert read("notes.txt") == sys.argv[1] and read("data/large")[:8] == "changedx"
-    assert read("old/model.pt") == "kept"
     barrier(os.listdir("out"))
+    if rank == 1:
+        shutil.rmtree("old")
+        assert not os.path.exists("old")
     write(f"out/last{rank}", "")
     if rank == 2:
         time.sleep(0.5)
@@ -293,8 +293,9 @@ def test_outputs_are_collected_without_overwriting_also_in_a_second_run(run):
         assert Path("notes.txt.rank1").read_text() == word
         assert Path("out/log").read_text() == "0\n" * 3
         assert Path("out/log.rank2").read_text().endswith("2\n" * 3)
-        assert len(result.notes) == 1
-        assert "large.rank1" in result.notes[0]
+        copies, removals = result.notes
+        assert "large.rank1" in copies
+        assert "old/model.pt" in removals
 
 
 @pytest.mark.slow
@@ -549,7 +550,8 @@ def test_server_validates_requests(user, tmp_path, monkeypatch):
     publish_limit(tmp_path, 2**60)
     with pytest.raises(OSError, match="free-disk"):
         origin.upload(os.path.abspath("new"), "public", Content(), None, 0)
-    assert server.finish() == []
+    (note,) = server.finish()
+    assert note.endswith(f"tried to remove {os.getcwd()}/public")
 
 
 @pytest.mark.slow

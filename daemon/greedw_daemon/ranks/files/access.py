@@ -136,6 +136,10 @@ class Access:
         """Return whether the run has created a path, or has replaced its content."""
         return path in self._created
 
+    def is_recent(self, status: os.stat_result) -> bool:
+        """Return whether a file's content has changed during the run."""
+        return status.st_mtime_ns >= self._started_ns
+
     def may_be_output(self, path: str) -> bool:
         """Return whether a rank could have created a path."""
         is_inner = is_below(path, self._trees) or self._accepts_entries(dirname(path))
@@ -250,7 +254,7 @@ class Access:
         if not is_below(path, self._created):
             return False
         status = status_of(path)
-        return not status or os.path.isdir(path) or status.st_mtime_ns >= self._started_ns
+        return not status or os.path.isdir(path) or self.is_recent(status)
 
     def _is_private(self, path: str, *, is_new: bool = False) -> bool:
         """Judge a path by its directories, and by the targets of its symbolic links."""

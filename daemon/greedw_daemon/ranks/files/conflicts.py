@@ -4,6 +4,9 @@ A write *follows* another one if a collective lies between them, or if its rank 
 in between. The exclusive creation of a file or directory counts as an acquisition. Writes of
 several ranks that do not follow each other are a *conflict*, as long as their contents differ. A
 conflict ends when a rank replaces the whole file in order, or removes it.
+
+The origin keeps the user's files when a rank above 0 removes them. Such a *removal* is a conflict
+for each later operation that would find the file, including tests and listings.
 """
 
 import filecmp
@@ -14,13 +17,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from greedw_daemon.ranks.files.paths import Collectives, conflict_marker, signature, status_of
+from greedw_daemon.ranks.files.paths import (
+    Collectives,
+    conflict_marker,
+    removal_marker,
+    signature,
+    status_of,
+)
 from greedw_p2p.shipping.file_layout import is_within, replace_prefix
 
 CONFLICT_HINT: Final = (
     "give each rank its own file, or let only one rank write it. Ranks can also append to one "
     "file, or take turns under a file lock"
 )
+RENAME_HINT: Final = "renaming does not exclude other ranks, so do it under a file lock"
+REMOVAL_HINT: Final = "let rank 0 remove it, or remove it yourself before the run"
 
 
 class Write(NamedTuple):
@@ -90,12 +101,14 @@ class Conflict:
         is_whole: whether each rank has written the whole file. Until it synchronizes, a writer can
             then read its own version, as if it had been the last.
         is_removal: the last writer has removed a file of the user, which greedw keeps.
+        renamed_to: the file's new path, if that removal was a part of renaming it.
     """
 
     writers: dict[str, int]
     last: Write
     is_whole: bool
     is_removal: bool = False
+    renamed_to: str = ""
 
     def has_different_versions(self) -> bool:
         """Return whether the writers still disagree. Rank 0 may have been in mid-write."""
@@ -110,8 +123,8 @@ class Conflict:
         """Return the error for a rank that reads the file."""
         if self.is_removal:
             return (
-                f"{path} cannot be read, because rank {self.last.rank} has removed or renamed it "
-                "under a lock, and only rank 0 can remove your files"
+                f"{path} cannot be read, because rank {self.last.rank} has removed or renamed it, "
+                "and only rank 0 can remove files that are older than the run"
             )
         *ranks, last = map(str, sorted(set(self.writers.values())))
         writers = f"ranks {', '.join(ranks)} and {last} have" if ranks else f"rank {last} has"
@@ -137,6 +150,8 @@ class Conflicts:
             conflict.last = conflict.last._replace(collectives=-1)
         for path in marked:
             self.mark(path)
+        for path, conflict in self.removals().items():
+            self.add_removal(path, conflict.last)
 
     def add(self, path: str, writers: dict[str, int], last: Write, *, is_whole: bool) -> None:
         """Record an unordered write."""
@@ -145,12 +160,25 @@ class Conflicts:
         known.last, known.is_whole, known.is_removal = last, known.is_whole and is_whole, False
         self.mark(path)
 
-    def add_removal(self, path: str, last: Write) -> None:
+    def add_removal(self, path: str, last: Write, renamed_to: str = "") -> None:
         """Record a removal that the other ranks do not see."""
-        self._conflicts[os.path.realpath(path)] = Conflict(
-            {}, last, is_whole=False, is_removal=True
+        real = os.path.realpath(path)
+        self._conflicts[real] = Conflict(
+            {}, last, is_whole=False, is_removal=True, renamed_to=renamed_to
         )
-        self.mark(path)
+        self.mark(real)
+        for one in (real, os.path.dirname(real)):
+            Path(removal_marker(self._scratch, one)).touch()
+
+    def removals(self) -> dict[str, Conflict]:
+        """Return the removals whose entries still exist."""
+        found = self._conflicts.items()
+        return {path: one for path, one in found if one.is_removal and os.path.exists(path)}
+
+    def end_removal(self, path: str) -> None:
+        """Forget the removal of an entry that has been created again."""
+        if (conflict := self.get(path)) and conflict.is_removal:
+            self.end(path)
 
     def get(self, path: str) -> Conflict | None:
         """Return the conflict of a file, if it has one."""
@@ -166,17 +194,21 @@ class Conflicts:
         if self._conflicts:
             self._conflicts.pop(os.path.realpath(path), None)
 
-    def move(self, old: str, new: str) -> list[str]:
+    def move(self, old: str, new: str, collectives: int) -> list[str]:
         """Let the conflicts follow a renamed file or directory, and return their new paths."""
         names, moved = {os.path.realpath(old): os.path.realpath(new)}, list[str]()
         for path, conflict in self.within(old).items():
             del self._conflicts[path]
+            if conflict.is_removal and conflict.last.collectives >= collectives:
+                continue  # the renaming may as well have come first
             conflict.writers = {
                 replace_prefix(f, names) or f: n for f, n in conflict.writers.items()
             }
             moved.append(replace_prefix(path, names) or path)
             self._conflicts[moved[-1]] = conflict
             self.mark(moved[-1])
+            if conflict.is_removal:
+                self.add_removal(moved[-1], conflict.last)
         return moved
 
     def mark(self, path: str) -> None:

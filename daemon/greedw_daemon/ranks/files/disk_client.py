@@ -8,6 +8,7 @@ import errno
 import mmap
 import os
 import posix
+import re
 import socket
 import stat
 import sys
@@ -21,7 +22,7 @@ from typing import Any, Final, NoReturn
 
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.files import paths, records
-from greedw_daemon.ranks.files.conflicts import CONFLICT_HINT
+from greedw_daemon.ranks.files.conflicts import CONFLICT_HINT, REMOVAL_HINT, RENAME_HINT
 from greedw_daemon.ranks.files.records import HookSettings, Location, receive_frame, send_frame
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.system.file_locks import FileLock
@@ -32,6 +33,9 @@ from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.file_access import is_library_path
 
 _RECORDED_MAX: Final = 10_000
+_LINK_LOCK: Final = re.compile(r"[/._-]lock(file)?$", re.IGNORECASE)
+_GENERAL_HIDDEN: Final = (".cache/", ".config/", ".local/share/")
+"""The directories in a home that have an entry for each program."""
 
 
 class DiskClient:
@@ -85,7 +89,10 @@ class DiskClient:
             self._record(path, use)
         elif use is not Use.IMPORT:
             self._record_once(path, Use.TEST if is_search else use)
-        is_suspect = use > Use.LIST and paths.may_have_conflicts(self._scratch, path)
+        if use > Use.LIST:
+            is_suspect = paths.may_have_conflicts(self._scratch, path)
+        else:
+            is_suspect = not is_search and paths.may_have_removals(self._scratch, path)
         if use is Use.REPLACE and (is_suspect or self._is_delivered(path)):
             self._tell_origin(records.Overwrite(os.fsencode(path)))
         found = path
@@ -111,7 +118,53 @@ class DiskClient:
         for path in suspects:
             request = records.CheckRead(path, self._collectives.ended, is_open)
             if problem := self._call_origin(request).problem:
-                self.stop(os.fsdecode(problem), CONFLICT_HINT)
+                is_removal = self._removal_problem(path, Use.LIST) == problem
+                self.stop(os.fsdecode(problem), REMOVAL_HINT if is_removal else CONFLICT_HINT)
+
+    def check_removals(self, suspects: Sequence[bytes], use: Use) -> None:
+        """End the run if an operation would find a file that another rank has removed."""
+        for path in () if self._collectives.has_run_ended else suspects:  # rank 0 can still save
+            if problem := self._removal_problem(path, use):
+                self.stop(os.fsdecode(problem), REMOVAL_HINT)
+
+    def _removal_problem(self, path: bytes, use: Use) -> bytes:
+        return self._call_origin(records.CheckRead(path, self._collectives.ended, use=use)).problem
+
+    def unlisted_names(self, directory: str) -> set[str]:
+        """Return the copies and backups that a listing must omit. A mirror does not have them."""
+        return set() if self._rank else paths.unlisted_names(self._scratch, directory)
+
+    def local_remedy(self, given: str) -> str:
+        """Return the reason why a file of rank 0 can be missing in this machine's home."""
+        inner = given.removeprefix(os.path.expanduser("~") + os.sep)
+        if not self._rank or not inner.startswith(".") or self.is_shared(given):
+            return ""
+        general = next(filter(inner.startswith, _GENERAL_HIDDEN), "")
+        top = general + inner.removeprefix(general).partition(os.sep)[0]
+        return (
+            f"rank {self._rank} uses the caches and settings of its own machine. If another rank "
+            f"writes this one, share it: --with ~/{top}"
+        )
+
+    def check_link(self, path: str) -> None:
+        """End the run if a link is meant as a lock, because only this rank would see it."""
+        if self._rank and _LINK_LOCK.search(path) and self.locate(path, Use.IMPORT).path:
+            self.stop(
+                f"the link {paths.original(path)} cannot exclude other ranks",
+                "use flock, mkdir or the package filelock as a lock",
+            )
+
+    def before_rename(self, old: str, new: str) -> None:
+        """Check that no other rank renames the same file. For a mirror, its delivery does that."""
+        path, target = os.fsencode(paths.original(old)), os.fsencode(paths.original(new))
+        if self._rank:
+            if paths.original(old) != old and paths.original(new) != new:
+                self._demand(records.RecordRename(path, target))
+        elif paths.may_have_removals(self._scratch, old) and not self._collectives.has_run_ended:
+            self.check_removals([path], Use.TEST)
+            request = records.CheckRead(path, self._collectives.ended, target=target)
+            if problem := self._call_origin(request).problem:
+                self.stop(f"{old} cannot be renamed: {os.fsdecode(problem)}", RENAME_HINT)
 
     def on_rename(self, old: str, new: str) -> None:
         """Let the conflicts of an entry follow it."""

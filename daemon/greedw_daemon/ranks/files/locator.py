@@ -56,6 +56,9 @@ class Locator:
         self._missing: set[str] = set()
         """The paths that this rank has found missing since its last collective."""
 
+        self._seen: set[str] = set()
+        """The paths that it has read since then, or has found after they were missing."""
+
         self._missing_after = 0
 
         self._mirror, self._shared, self._temporary = mirror, set(shared), set[str]()
@@ -107,10 +110,10 @@ class Locator:
         mirror, local = self._mirror, self._mirror.root + path
         if use in {Use.CREATE, Use.MAKE_DIRECTORY} and self._create(path, use, process):
             return Location(os.fsencode(local), is_created=True)
-        if use is Use.TEST:
-            self._record_test(path, is_missing=entry is None)
+        self._record_use(path, entry, use)
         if entry and not entry.kind:
-            suspects = (os.fsencode(path),) if entry.has_conflict else ()
+            is_suspect = entry.has_conflict and not mirror.is_rewritten(path)
+            suspects = (os.fsencode(path),) if is_suspect else ()
             found = Location(os.fsencode(self._file(path, entry, use)), suspects=suspects)
         elif os.path.isdir(local):
             return self._directory(path, entry, use, process)
@@ -120,10 +123,15 @@ class Locator:
             mirror.record_open(path, use, process)
         return found
 
-    def _record_test(self, path: str, *, is_missing: bool) -> None:
-        if self._missing_after != self._mirror.collectives.ended:
-            self._missing, self._missing_after = set(), self._mirror.collectives.ended
-        (self._missing.add if is_missing else self._missing.discard)(path)
+    def _record_use(self, path: str, entry: OriginEntry | None, use: Use) -> None:
+        if self._missing_after != (ended := self._mirror.collectives.ended):
+            self._missing, self._seen, self._missing_after = set(), set(), ended
+        if entry and (use is Use.READ or path in self._missing):
+            self._seen.add(path)
+        if entry and use is Use.REMOVE and path in self._seen:
+            self._mirror.consumed[path] = entry.version
+        if use is Use.TEST:
+            (self._missing.discard if entry else self._missing.add)(path)
 
     def _create(self, path: str, use: Use, process: int) -> bool:
         """Return whether the mirror has created an entry; raises FileExistsError."""
@@ -266,12 +274,20 @@ class Locator:
 
     def _directory(self, path: str, entry: OriginEntry | None, use: Use, process: int) -> Location:
         local = self._mirror.root + path
+        suspects = (os.fsencode(path),)
         if use in {Use.LIST, Use.IMPORT}:
-            names = self._mirror.names(path).items()
-            return Location(os.fsencode(local), {os.fsencode(name): kind for name, kind in names})
+            names = self._mirror.names(path)
+            entries = entry, *(self._mirror.entry(join(path, name)) for name in names)
+            return Location(
+                os.fsencode(local),
+                {os.fsencode(name): kind for name, kind in names.items()},
+                suspects=suspects
+                * (use is Use.LIST and any(e and e.has_conflict for e in entries)),
+            )
         if use is Use.TEST and entry:  # scripts find the newest checkpoint by this time
             os.utime(local, ns=(entry.mtime_ns, entry.mtime_ns))
-        elif use is Use.REMOVE:
+            return Location(os.fsencode(local), suspects=suspects * entry.has_conflict)
+        if use is Use.REMOVE:
             if self._mirror.names(path):
                 raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY))
             shutil.rmtree(join(local, "__pycache__"), ignore_errors=True)  # listings omit it
@@ -282,5 +298,5 @@ class Locator:
                 if not (is_private or child in self._mirror.links or is_machine_local(child)):
                     with suppress(*[PermissionError] * is_hidden):
                         self.locate(join(local, name), use, process)
-            return Location(os.fsencode(local), suspects=(os.fsencode(path),))
+            return Location(os.fsencode(local), suspects=suspects)
         return Location(os.fsencode(local))

@@ -117,6 +117,9 @@ class _Member:
                     return self._locator.locate(os.fsdecode(path), use, process)
                 finally:
                     self._report_withheld()
+            case records.RecordRename(path, target):
+                self._mirror.record_rename(os.fsdecode(path), os.fsdecode(target))
+                return Location()
             case records.BeginCollective():
                 self._deliver()
                 self._locks.settle()

@@ -22,6 +22,7 @@ from greedw_p2p.shipping.file_layout import (
     METADATA_DIRECTORY,
     FileLayout,
     path_pattern,
+    replace_prefix,
 )
 from greedw_p2p.shipping.file_selection import RESERVED_NAMES
 from greedw_p2p.shipping.launch import LaunchSettings
@@ -103,7 +104,11 @@ class MemberCommand:
         defaults = self._scratch / "default_config.yaml"
         if self._command.accelerate_defaults:
             defaults.write_bytes(self._command.accelerate_defaults)
-        hook = HookSettings(settings, layout.shared, modules, import_path, bytes(defaults))
+        # A script finds a shared cache through ``~``, which is this machine's home.
+        homes = {self.home: os.path.expanduser("~")}
+        aliases = filter(None, (replace_prefix(one, homes) for one in self.shared))
+        shared = *layout.shared, *(os.fsencode(one) for one in aliases if "/." in one)
+        hook = HookSettings(settings, shared, modules, import_path, bytes(defaults))
         variables = rank_environment(settings, variables, self._scratch, hook)
         for name, source in self._command.console_scripts.items():
             self._console_script(name).write_bytes(b"#!/usr/bin/env python\n" + source)

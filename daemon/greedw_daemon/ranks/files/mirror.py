@@ -73,6 +73,12 @@ class Mirror:
         self.refused: Final[dict[str, str]] = {}
         """The local changes that the origin has not accepted, with the reasons."""
 
+        self.consumed: Final[dict[str, bytes]] = {}
+        """The versions that this rank has removed after it has read them, or waited for them."""
+
+        self.renamed: Final[dict[str, str]] = {}
+        """The new paths of the other ranks' files that this rank has renamed."""
+
         self.links: Final[set[str]] = set()
         self._origin, self._watcher, self._partial = origin, DirectoryWatcher(), scratch / "partial"
         self._listings: dict[str, dict[str, OriginEntry]] = {}
@@ -238,6 +244,10 @@ class Mirror:
         is_refused = path in self.refused and path not in self._changed
         return is_refused or (entry is not None and entry.version == file.version)
 
+    def is_rewritten(self, path: str) -> bool:
+        """Return whether this rank has replaced a file's whole content since its last delivery."""
+        return path in self._changed and path in self._files and self._files[path].is_rewritten
+
     def _is_merged(self, path: str) -> bool:
         """Return whether the origin adds a file's new bytes to those of the other ranks."""
         return path in self._appended and not self._files[path].is_aside
@@ -287,6 +297,11 @@ class Mirror:
         file.used_after = self.collectives.ended
         file.is_output |= use >= Use.UPDATE
         file.is_rewritten |= use is Use.REPLACE
+
+    def record_rename(self, old: str, new: str) -> None:
+        """Take note that a process renames a file, which may be a task that it takes."""
+        if (file := self._files.get(old)) and not file.is_output:
+            self.renamed[old] = new
 
     def record_open(self, path: str, use: Use, process: int) -> None:
         """Take note that a process opens a local file, after ``provide`` if the origin has it."""
@@ -514,9 +529,9 @@ class Mirror:
             paths.difference(removed), key=lambda p: (p in self._files and times.get(p, 0), p)
         )
         if idle_s:
-            self._deliver(
-                p for p in present if p in times and abs(time.time() - times[p]) >= idle_s
-            )
+            idle = [p for p in present if p in times and abs(time.time() - times[p]) >= idle_s]
+            # Another rank may wait for the removal of a marker.
+            self._deliver([*idle, *(p for p in removed if p in self.consumed)])
         else:
             self._deliver([*present, *removed])
 
@@ -525,13 +540,18 @@ class Mirror:
             status = status_of(self.root + path)
             try:
                 is_listed = os.path.basename(path) in self._listings.get(dirname(path), ())
-                if is_listed or path in self._claims or not self._is_removed(path):
+                if (
+                    is_listed
+                    or path in self._claims
+                    or path in self.renamed
+                    or not self._is_removed(path)
+                ):
                     self._send(path, status)
                 self.refused.pop(path, None)
             except OSError as error:
                 if error.errno == errno.EACCES and status:
                     self.refused[path] = str(error.strerror)
-                elif os.path.exists(self.root + path):
+                elif error.errno == errno.EBUSY or os.path.exists(self.root + path):
                     raise OSError(error.errno, error.strerror, path) from error
             self._changed.discard(path)
 
@@ -539,6 +559,7 @@ class Mirror:
         name, ended = os.fsencode(path), self.collectives.ended
         self.entry(path)  # subscribes to the directory
         if file := self._files.get(path):
+            self.renamed.pop(path, None)
             base, is_append = None if file.is_rewritten else file.version, self._is_merged(path)
             reply, file.sent = self._origin.upload(
                 path,
@@ -558,7 +579,10 @@ class Mirror:
             entry = self._origin.call(records.MakeDirectory(name)).entries[name]
         else:
             self._claims.discard(path)
-            entry = (reply := self._origin.call(records.Remove(name, ended))).entries[name]
+            version, target = self.consumed.pop(path, b""), os.fsencode(self.renamed.get(path, ""))
+            reply = self._origin.call(records.Remove(name, ended, version, target))
+            self.renamed.pop(path, None)
+            entry = reply.entries[name]
             if reply.is_current:  # any entry is then another rank's new one
                 self._removed_after.pop(path, None)
         self._apply(path, entry)

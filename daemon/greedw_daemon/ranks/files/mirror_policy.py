@@ -15,6 +15,7 @@ from greedw_daemon.ranks.files.disk_client import DiskClient
 from greedw_daemon.ranks.files.records import Location
 from greedw_daemon.system.proc_files import descriptor_path
 from greedw_p2p.interception.functions import ALL_FUNCTIONS, IMPORT
+from greedw_p2p.interception.listings import name_of
 from greedw_p2p.interception.policy import FilePolicy, Operand, PathArgument, PolicyStage, Use
 from greedw_p2p.shipping.file_access import is_library_path
 from greedw_p2p.shipping.file_layout import is_within
@@ -43,9 +44,12 @@ class MirrorPolicy(FilePolicy):
         elif use is Use.CREATE:  # native code must create the file itself
             use = Use.UPDATE
         location = self._find(path, use, argument.dir_fd)
-        if location.suspects and _reads(argument):
-            self._disk.check_read(location.suspects)
         found = os.fsdecode(location.path)
+        # shutil.rmtree opens each directory, and reads no file.
+        if location.suspects and _reads(argument) and not _opens_directory(argument, found):
+            self._disk.check_read(location.suspects)
+        elif use in {Use.TEST, Use.UPDATE, Use.APPEND}:
+            self._disk.check_removals(location.suspects, use)
         return found + os.sep * path.endswith(os.sep) if found else path
 
     def call(self, proceed: Callable[..., Any], *arguments: PathArgument) -> Any:
@@ -55,14 +59,39 @@ class MirrorPolicy(FilePolicy):
             return self._rename(proceed, *arguments)
         if first.function in {"os.open", "os.mkdir"} and first.use in _EXCLUSIVE:
             return self._create(proceed, first)
-        if first.use is not Use.LIST:
+        if first.function in {"os.link", "os.symlink"}:
+            self._disk.check_link(_absolute(arguments[1].path, arguments[1].dir_fd))
+        elif first.function == "os.rmdir":
+            self._remove_unlisted(_absolute(first.path, first.dir_fd))
+        try:
+            if first.use is Use.LIST:
+                return self._list(proceed, first)
             return super().call(proceed, *arguments)
-        location = self._find(first.path, Use.LIST, first.dir_fd)
+        except FileNotFoundError as error:
+            path = _absolute(first.path, first.dir_fd)
+            if first.use <= Use.READ and error.strerror and (text := self._disk.local_remedy(path)):
+                error.strerror = f"{error.strerror} ({text})"
+            raise
+
+    def _list(self, proceed: Callable[..., Any], argument: PathArgument) -> Any:
+        location = self._find(argument.path, Use.LIST, argument.dir_fd)
+        self._disk.check_removals(location.suspects, Use.LIST)
         directory = os.fsdecode(location.path)
-        if location.names is None:
-            return proceed(first.at(directory or first.path))
-        names = location.names.items()
-        return [_Entry(directory, os.fsdecode(name), is_directory=kind) for name, kind in names]
+        if location.names is not None:
+            names = location.names.items()
+            return [_Entry(directory, os.fsdecode(name), is_directory=kind) for name, kind in names]
+        entries = proceed(argument.at(directory or argument.path))
+        if unlisted := self._disk.unlisted_names(_absolute(argument.path, argument.dir_fd)):
+            return [one for one in entries if os.fsdecode(name_of(one)) not in unlisted]
+        return entries
+
+    def _remove_unlisted(self, directory: str) -> None:
+        """Empty a directory that only has files that its listing omits."""
+        if unlisted := self._disk.unlisted_names(directory):
+            with suppress(OSError):  # rmdir reports it
+                if unlisted.issuperset(names := posix.listdir(directory)):
+                    for name in names:
+                        posix.unlink(f"{directory}/{name}")
 
     def _create(self, proceed: Callable[..., Any], argument: PathArgument) -> Any:
         """Create an entry exclusively, which scripts use as a lock."""
@@ -90,6 +119,8 @@ class MirrorPolicy(FilePolicy):
             self._disk.check_read(location.suspects)
         is_replaced = posix.access(source, os.F_OK, dir_fd=old.dir_fd)
         target = self.locate(new._replace(use=Use.REPLACE) if is_replaced else new)
+        if is_replaced:
+            self._disk.before_rename(_absolute(source, old.dir_fd), _absolute(target, new.dir_fd))
         try:
             proceed(old.at(source), new.at(target))
         except OSError as error:
@@ -166,6 +197,13 @@ def _reads(argument: PathArgument) -> bool:
     if argument.use in {Use.UPDATE, Use.APPEND} and argument.flags is not None:
         return argument.flags & os.O_ACCMODE != os.O_WRONLY
     return argument.use in {Use.READ, Use.READ_ALL}
+
+
+def _opens_directory(argument: PathArgument, found: str) -> bool:
+    path = found or argument.path
+    return argument.function == "os.open" and posix.access(
+        f"{path}/", os.F_OK, dir_fd=argument.dir_fd
+    )
 
 
 class _Entry:

@@ -9,7 +9,8 @@ and the seconds. The mark survives renaming and later runs, and any other writer
 
 An unmarked file whose name contains a rank's number is that rank's part of an older checkpoint, as
 torchrun has written it. The rank replaces it, because rank 0 replaces the other parts. The older
-version stays under another name, as does a file of the user that a rank locks and changes.
+version stays under another name, as does a file of the user that a rank locks and changes. The
+listings of the run omit these copies and backups.
 """
 
 import errno
@@ -28,9 +29,9 @@ from typing import Final, NamedTuple
 
 from greedw_daemon.ranks.files import paths
 from greedw_daemon.ranks.files.access import Access
-from greedw_daemon.ranks.files.conflicts import Conflicts, Write, WriteOrder
+from greedw_daemon.ranks.files.conflicts import Conflict, Conflicts, Write, WriteOrder
 from greedw_daemon.ranks.files.paths import REPLACEMENTS, digest_of, newest, signature, status_of
-from greedw_daemon.ranks.files.records import DeliverFile, OriginReply, WriteChunk
+from greedw_daemon.ranks.files.records import DeliverFile, OriginReply, Remove, WriteChunk
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.shipping.file_layout import is_within
@@ -65,6 +66,7 @@ class Outputs:
         self.conflicts: Final = Conflicts()
         self.order: WriteOrder
         self._backups: list[str] = []
+        self._unlisted: set[str] = set()
         self._scratch = Path()
         self._received: dict[int, tuple[str, int]] = {}
         self._owners: dict[str, int] = {}
@@ -82,6 +84,8 @@ class Outputs:
         self.conflicts.start(scratch)
         for key, copy in tuple(self._replacements.items()):
             self._redirect(key, copy)
+        for path in itertools.chain(self._backups, *self.copies.values()):
+            self._unlist(path)
 
     def write(self, rank: int, path: str, request: WriteChunk) -> None:
         """Store a chunk. A rank delivers one file at a time."""
@@ -110,6 +114,9 @@ class Outputs:
     def _may_append(self, rank: int, path: str, now: Circumstances) -> bool:
         if now.is_busy and not now.is_in_turn:
             return False
+        conflict = self.conflicts.get(path)
+        if conflict and conflict.is_removal and self._is_part_of(rank, path):
+            return False  # the rank has started its part afresh
         is_known = path in self.access.written or self.access.may_read(path)
         return is_known or not os.path.lexists(path) or self.is_own(rank, path)
 
@@ -174,6 +181,10 @@ class Outputs:
         elif is_in_turn and self._is_users(rank, target):
             require_room(self._staged(rank), os.path.getsize(target))
             shutil.copy2(target, self._backup_name(target))
+        if target != path:
+            self._unlist(target)
+        else:
+            Path(self._unlisted_marker(path)).unlink(missing_ok=True)
         if kept:
             _append(self._staged(rank), target)
         elif target == source and os.path.exists(target) and (now.is_same_file or now.is_locked):
@@ -221,7 +232,24 @@ class Outputs:
 
     def _backup_name(self, path: str) -> str:
         self._backups.append(next(n for n in _numbered(f"{path}.old") if not os.path.lexists(n)))
-        return self._backups[-1]
+        return self._unlist(self._backups[-1])
+
+    def _unlist(self, path: str) -> str:
+        """Omit a copy or backup from the run's listings, and return its path."""
+        marker = Path(self._unlisted_marker(path))
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        marker.touch()
+        self._unlisted.add(marker.name)
+        return path
+
+    def _unlisted_marker(self, path: str) -> str:
+        directory, name = os.path.split(path)
+        return f"{paths.unlisted_markers(self._scratch, directory)}/{name}"
+
+    def is_unlisted(self, path: str) -> bool:
+        """Return whether a file is a copy or backup of this run."""
+        is_named = os.path.basename(path) in self._unlisted
+        return is_named and os.path.exists(self._unlisted_marker(path))
 
     def _replace(self, path: str, key: str, target: str, write: Write) -> None:
         """Make ``target`` the file that the readers of a path get."""
@@ -234,8 +262,7 @@ class Outputs:
     def _end_conflict(self, path: str, rank: int, collectives: int) -> None:
         if not (conflict := self.conflicts.get(path)):
             return
-        is_own_removal = conflict.is_removal and conflict.last.rank == rank
-        if is_own_removal or self.order.follows(conflict.last, rank, collectives):
+        if conflict.is_removal or self.order.follows(conflict.last, rank, collectives):
             self.conflicts.end(path)
 
     def before_overwrite(self, path: str) -> None:
@@ -251,7 +278,7 @@ class Outputs:
         if not os.path.getsize(source) or os.path.islink(path):
             return
         if source == path:
-            os.rename(path, source := self._copy_name(last.rank, path))
+            os.rename(path, source := self._unlist(self._copy_name(last.rank, path)))
             self.access.add_output(source)
             self.copies.setdefault(path, set()).add(source)
         self.conflicts.add(path, {path: 0, source: last.rank}, last, is_whole=True)
@@ -264,6 +291,7 @@ class Outputs:
     def on_new_name(self, path: str) -> None:
         """Take note that a path may name another file than before, whatever its inode."""
         self._replaced.pop(path, None)
+        self.conflicts.end_removal(path)
 
     def has_conflict(self, path: str) -> bool:
         """Return whether a file may have a conflict."""
@@ -283,6 +311,8 @@ class Outputs:
         for one in replaced:
             self.has_conflict(one)
         for one, conflict in self.conflicts.within(path).items():
+            if conflict.is_removal and not self._follows_removal(conflict, rank, collectives):
+                continue
             is_own = conflict.is_whole and rank in conflict.writers.values() and one == real
             if is_own and not self.order.follows(conflict.last, rank, collectives):
                 continue
@@ -298,6 +328,27 @@ class Outputs:
                 )
         return ""
 
+    def removal_problem(self, rank: int, path: str, collectives: int, *, is_listed: bool) -> str:
+        """Return the reason why a rank must not find a path or its entries, if there is one."""
+        found = [path]
+        with suppress(OSError):
+            found += [os.path.join(path, name) for name in os.listdir(path)] if is_listed else []
+        for one in filter(os.path.exists, found):
+            conflict = self.conflicts.get(one)
+            if (
+                conflict
+                and conflict.is_removal
+                and self._follows_removal(conflict, rank, collectives)
+            ):
+                return conflict.describe(one)
+        return ""
+
+    def _follows_removal(self, conflict: Conflict, rank: int, collectives: int) -> bool:
+        """The remover's mirror hides the entry until the next collective."""
+        if rank == conflict.last.rank:
+            return conflict.last.collectives < collectives
+        return self.order.follows(conflict.last, rank, collectives)
+
     def create(self, rank: int, path: str, *, is_directory: bool) -> None:
         """Create an empty entry; raises FileExistsError."""
         self.make_directory(rank, os.path.dirname(path))
@@ -312,6 +363,7 @@ class Outputs:
 
     def make_directory(self, rank: int, path: str) -> None:
         """Create a directory and its parents, unless they exist."""
+        self.conflicts.end_removal(path)
         if not os.path.isdir(path):
             self.make_directory(rank, os.path.dirname(path))
             self.access.check_write(path, may_be_hidden=True)  # the entry in it has been checked
@@ -319,27 +371,65 @@ class Outputs:
             self._owners[path] = rank
             self.access.add_output(path)
 
-    def remove(self, rank: int, path: str, collectives: int, *, is_in_turn: bool) -> bool:
-        """Remove a rank's own entry, or under a lock any entry of the run. Return success."""
+    def remove(self, rank: int, path: str, request: Remove, *, is_seen: bool) -> bool:
+        """Remove an entry of the run or an empty directory, and return whether it is gone.
+
+        A removal that does not follow the entry's last change may as well have come before it, so
+        it is ignored. ``is_seen`` means that the rank has read that change, or has waited for it.
+        """
+        source, collectives = newest(self._scratch, path), request.collectives
+        is_later = is_seen or self.order.follows_last_change(source, rank, collectives)
         self._remove_copies(rank, path)
-        is_in_turn = is_in_turn and self.order.follows_last_change(path, rank, collectives)
-        is_free = is_in_turn and self.access.is_from_run(path)
-        try:
-            if os.path.isdir(path) and (is_free or self._owners.get(path) == rank):
-                os.rmdir(path)
-            elif is_free or self.is_own(rank, path):
-                os.unlink(path)
-            else:
-                if is_in_turn and self.access.may_read(
-                    path
-                ):  # as when ranks take files from a queue
-                    self.conflicts.add_removal(path, Write(rank, collectives, time.time_ns()))
-                return False
-        except OSError:
+        if source != path and not os.path.exists(source):
+            self._replace(path, signature(status_of(path)), path, Write(rank, collectives, 0))
+        if not os.path.lexists(path):
             return False
+        is_directory = os.path.isdir(path) and not os.path.islink(path)
+        is_own = self._owners.get(path) == rank if is_directory else self.is_own(rank, path)
+        if not (is_own or is_later) or not self.access.is_visible(
+            path, self.access.kind(os.path.dirname(path))
+        ):
+            return False
+        is_kept = not (is_own or is_directory or self._is_output(path))
+        try:
+            if not is_kept:
+                (os.rmdir if is_directory else os.unlink)(path)
+        except OSError:
+            is_kept = not is_directory or any(
+                one.is_removal and os.path.exists(inner)
+                for inner, one in self.conflicts.within(path).items()
+            )
+            if not is_kept:  # another rank has added an entry
+                return False
+        # The removal of the directory follows this change.
+        self.order.record_delivery(os.path.dirname(path), rank, collectives)
+        if is_kept:
+            write = Write(rank, collectives, time.time_ns())
+            self.conflicts.add_removal(path, write, os.fsdecode(request.target))
+            return False
+        for copy in self.copies.pop(path, ()):
+            Path(copy).unlink(missing_ok=True)
         self._owners.pop(path, None)
         self.forget(path)
         return True
+
+    def _is_output(self, path: str) -> bool:
+        """Return whether the run has written a file. One that it has only moved keeps its time."""
+        created = [one for one in Path(path).parents if self.access.is_from_run(str(one))]
+        # A mirror shows a link as a directory, which a script empties instead of removing the link.
+        if any(one.is_symlink() for one in created):
+            return False
+        is_created = bool(created) or self.access.is_from_run(path)
+        return is_created and self.access.is_recent(os.lstat(path))
+
+    def move_problem(self, rank: int, path: str, target: str) -> str:
+        """Return an error if a rank renames a file that another one has already taken."""
+        conflict = self.conflicts.get(path)
+        if conflict and conflict.is_removal and conflict.last.rank != rank:
+            is_taken = conflict.renamed_to not in {"", target}
+        else:
+            is_taken = not os.path.lexists(path) and self.is_own(rank, target)
+        return f"rank {rank} and another rank have both renamed or removed it" * is_taken
 
     def _remove_copies(self, rank: int, path: str) -> None:
         for copy in self.copies.get(path, ()):
@@ -362,7 +452,8 @@ class Outputs:
         )
         backups = list(filter(os.path.exists, self._backups))
         replaced = "other ranks have replaced earlier files, which are kept as "
-        notes = (text, kept), (replaced, backups)
+        removed = "only rank 0 can remove your files. Other ranks have tried to remove "
+        notes = (text, kept), (replaced, backups), (removed, sorted(self.conflicts.removals()))
         return [start + format_names(names) for start, names in notes if names]
 
     def _staged(self, rank: int) -> Path:

@@ -26,10 +26,11 @@ MIRROR: Final = "greedw-mirror"
 _SOCKET: Final = "mirror.sock"
 _JOURNAL: Final = "journal"
 _CONFLICTS: Final = "conflicts"
+_UNLISTED: Final = "unlisted"
 REPLACEMENTS: Final = "replacements"
-"""Names in a rank's scratch directory. Only rank 0 has the last three: the paths that it has used,
-a marker for each path that may have conflicts, and links from a file's ``signature`` to a later
-version that another rank has written."""
+"""Names in a rank's scratch directory. Only rank 0 has the last four: the paths that it has used,
+a marker for each path that may have conflicts, the names that listings omit, and links from a
+file's ``signature`` to a later version that another rank has written."""
 
 _SECOND_NS: Final = 10**9
 VERSION_BYTES: Final = 8
@@ -160,6 +161,32 @@ def may_have_conflicts(scratch: Path, path: str | None = None) -> bool:
     if not posix.access(f"{scratch}/{_CONFLICTS}", os.F_OK):
         return False
     return path is None or posix.access(conflict_marker(scratch, _real_path(path)), os.F_OK)
+
+
+def removal_marker(scratch: Path, real_path: str) -> str:
+    """Return the file that exists if a rank may have removed a path, or one of its entries."""
+    return f"{conflict_marker(scratch, real_path)}-removal"
+
+
+def may_have_removals(scratch: Path, path: str) -> bool:
+    """Return whether rank 0 must ask the origin's server before it tests or lists a path."""
+    return may_have_conflicts(scratch) and posix.access(
+        removal_marker(scratch, _real_path(path)), os.F_OK
+    )
+
+
+def unlisted_markers(scratch: Path, directory: str) -> str:
+    """Return the place for the names of a directory's copies and backups. It survives renaming."""
+    status = status_of(directory)
+    return f"{scratch}/{_UNLISTED}/{status and status.st_dev}-{status and status.st_ino}"
+
+
+def unlisted_names(scratch: Path, directory: str) -> set[str]:
+    """Return the copies and backups in a directory, which one shared disk would not have."""
+    if posix.access(f"{scratch}/{_UNLISTED}", os.F_OK):
+        with suppress(OSError):
+            return set(posix.listdir(unlisted_markers(scratch, directory)))
+    return set()
 
 
 def _real_path(path: str, links_max: int = 40) -> str:

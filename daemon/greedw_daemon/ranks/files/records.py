@@ -65,6 +65,13 @@ class Locate(_ProcessRequest, frozen=True):
     process: int
 
 
+class RecordRename(_ProcessRequest, frozen=True):
+    """Says that a process is about to rename a file in the mirror."""
+
+    path: bytes
+    target: bytes
+
+
 class BeginCollective(_ProcessRequest, frozen=True):
     """Asks the mirror to deliver all changes."""
 
@@ -86,7 +93,9 @@ class SettleLocks(_ProcessRequest, frozen=True):
     """Asks the mirror to release the locks that no process holds any more."""
 
 
-ProcessRequest = Locate | BeginCollective | UpdateOpenFiles | AcquireLock | SettleLocks
+ProcessRequest = (
+    Locate | RecordRename | BeginCollective | UpdateOpenFiles | AcquireLock | SettleLocks
+)
 
 
 class Location(Record, frozen=True):
@@ -173,10 +182,14 @@ class CheckRead(_Request, frozen=True):
     """Asks for the ``problem`` with reading a file, or the files below a directory.
 
     ``is_open`` means that a process of rank 0 has opened the file before the last synchronization.
+    With a ``use`` other than READ, only removals matter: of the path, or for LIST of its entries.
+    ``target`` is the new path, if rank 0 is about to rename the file.
     """
 
     collectives: _Count
     is_open: bool = False
+    use: Use = Use.READ
+    target: _Path = b""
 
 
 class WriteChunk(_Request, frozen=True):
@@ -219,9 +232,16 @@ class Create(_Request, frozen=True):
 
 
 class Remove(_Request, frozen=True):
-    """Removes a file or an empty directory, if the rank may do so."""
+    """Removes a file or an empty directory, if the rank may do so.
+
+    Attributes:
+        version: that of the entry, if the rank has read it or has waited for it.
+        target: the new path, if the rank has renamed a file that it has not written.
+    """
 
     collectives: _Count
+    version: bytes = b""
+    target: _Path = b""
 
 
 class SetLocks(_Request, frozen=True):

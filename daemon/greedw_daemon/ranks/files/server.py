@@ -17,6 +17,7 @@ import msgspec
 
 from greedw_daemon.ranks.files import records
 from greedw_daemon.ranks.files.access import Access
+from greedw_daemon.ranks.files.conflicts import RENAME_HINT
 from greedw_daemon.ranks.files.origin_locks import OriginLocks
 from greedw_daemon.ranks.files.outputs import Circumstances, Outputs
 from greedw_daemon.ranks.files.paths import (
@@ -117,16 +118,22 @@ class OriginServer:
             case records.List():
                 return self._list(rank, path, is_first=request.is_first)
             case records.CheckRead():
-                problem = self._outputs.read_problem(
-                    rank, path, request.collectives, is_open=request.is_open
-                )
-                self._update([path])
-                return OriginReply(problem=os.fsencode(problem))
+                return OriginReply(problem=os.fsencode(self._read_problem(rank, path, request)))
             case records.Digest():
                 self._access.check_read(path)
                 return OriginReply(data=digest_of(newest(self._scratch, path), request.size))
             case records.ReadChunk():
                 return self._read(path, request.offset)
+
+    def _read_problem(self, rank: int, path: str, request: records.CheckRead) -> str:
+        outputs, ended = self._outputs, request.collectives
+        if request.target:
+            return outputs.move_problem(rank, path, _checked(request.target))
+        if request.use is not Use.READ:
+            return outputs.removal_problem(rank, path, ended, is_listed=request.use is Use.LIST)
+        problem = outputs.read_problem(rank, path, ended, is_open=request.is_open)
+        self._update([path])
+        return problem
 
     def _changes_for(self, rank: int, path: str, *, is_behind: bool) -> OriginReply:
         # A rank can read its own files of an earlier run, such as its part of a checkpoint.
@@ -170,7 +177,8 @@ class OriginServer:
                 if path not in self._locks.paths_of():  # its name must keep its lock
                     self._outputs.before_overwrite(path)
             case records.Rename():
-                changed += self._outputs.conflicts.move(path, _checked(request.target))
+                target, ended = _checked(request.target), self._order.collectives.ended
+                changed += self._outputs.conflicts.move(path, target, ended)
             case records.SetLocks():
                 self._set_locks(rank, path, request)
             case records.Create():
@@ -188,10 +196,12 @@ class OriginServer:
                 )
             case records.Remove():
                 self._access.check_write(path, may_be_hidden=True)
-                is_in_turn = self._is_in_turn(rank, request.collectives)
-                is_removed = self._outputs.remove(
-                    rank, path, request.collectives, is_in_turn=is_in_turn
-                )
+                if request.target and (
+                    problem := self._outputs.move_problem(rank, path, _checked(request.target))
+                ):
+                    raise OSError(errno.EBUSY, f"{problem}; {RENAME_HINT}")
+                is_seen = bool((entry := self._entry(path)) and entry.version == request.version)
+                is_removed = self._outputs.remove(rank, path, request, is_seen=is_seen)
                 reply = OriginReply(is_current=is_removed)
             case _:
                 self._check_write(rank, path)
@@ -319,6 +329,8 @@ class OriginServer:
                     self._writers[path].add(int(process))
                 if is_new == "1":
                     self._outputs.forget(path)
+                elif use is Use.MAKE_DIRECTORY and os.path.isdir(path):
+                    self._outputs.conflicts.end_removal(path)
                 with suppress(OSError, RuntimeError):  # a loop of links
                     changed.update(self._access.record(path, use, is_new=is_new == "1"))
             self._update(changed)
@@ -364,11 +376,12 @@ class OriginServer:
             self._aliases[source := os.path.realpath(source)].add(path)
             if os.path.isdir(parent := os.path.dirname(source)):
                 self._watcher.watch(parent, parent)
-        if (status := status_of(source)) is None:
+        if (status := status_of(source)) is None or self._outputs.is_unlisted(path):
             return None
         if stat.S_ISDIR(status.st_mode):
             version = version_of(str(status.st_ino), None, self._changes[path])
-            return OriginEntry(self._access.kind(path), version, 0, status.st_mtime_ns)
+            kind, has_conflict = self._access.kind(path), self._outputs.has_conflict(path)
+            return OriginEntry(kind, version, 0, status.st_mtime_ns, has_conflict=has_conflict)
         if not stat.S_ISREG(status.st_mode):
             return None
         named = status if source == path else status_of(path) or status
