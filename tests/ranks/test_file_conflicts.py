@@ -265,3 +265,25 @@ def test_rank_reads_its_own_rewrite_of_a_conflicting_file(run):
             assert read("scratch") == "new"
     """
     assert run(source).messages == []
+
+
+@pytest.mark.slow
+def test_last_version_follows_its_renamed_directory_and_is_removed_with_it(run):
+    source = """
+        os.makedirs("partial", exist_ok=True)
+        for writer in range(2):
+            if rank == writer:
+                write("partial/state", str(rank))
+            barrier()
+        rank or os.rename("partial", "final")
+        barrier()
+        assert list(map(read, glob.glob("final/*"))) == ["1"]
+        barrier()
+        rank or os.remove("final/state")
+        barrier()
+        rank and os.rmdir("final")
+        barrier()
+        assert not os.path.exists("final")
+    """
+    result = run(source)
+    assert result.notes == result.messages == []

@@ -34,7 +34,7 @@ from greedw_daemon.ranks.files.paths import REPLACEMENTS, digest_of, newest, sig
 from greedw_daemon.ranks.files.records import DeliverFile, OriginReply, Remove, WriteChunk
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.program_errors import format_names
-from greedw_p2p.shipping.file_layout import is_within
+from greedw_p2p.shipping.file_layout import is_within, replace_prefix
 
 
 class Circumstances(NamedTuple):
@@ -283,6 +283,25 @@ class Outputs:
             self.copies.setdefault(path, set()).add(source)
         self.conflicts.add(path, {path: 0, source: last.rank}, last, is_whole=True)
 
+    def move(self, old: str, new: str) -> list[str]:
+        """Follow an entry that rank 0 has renamed, and return the paths that have changed."""
+
+        def moved(path: str) -> str:
+            return replace_prefix(path, {old: new}) or path
+
+        changed = [moved(path) for path in self.copies if is_within(path, old)]
+        if os.path.isdir(new):  # the copies and backups have moved with it
+            for path in [one for one in self.copies if is_within(one, old)]:
+                self.copies[moved(path)] = set(map(moved, self.copies.pop(path)))
+            for key, copy in tuple(self._replacements.items()):
+                if is_within(copy, old):
+                    self._redirect(key, moved(copy))
+            self._replaced = {moved(path): found for path, found in self._replaced.items()}
+            self._backups = list(map(moved, self._backups))
+        for path in changed:
+            self.conflicts.mark(path)
+        return changed + self.conflicts.move(old, new, self.order.collectives.ended)
+
     def forget(self, path: str) -> None:
         """End the conflict of a file that has been removed."""
         self.conflicts.end(path)
@@ -391,6 +410,9 @@ class Outputs:
         ):
             return False
         is_kept = not (is_own or is_directory or self._is_output(path))
+        for file in tuple(self.copies) if is_directory else ():
+            if os.path.dirname(file) == path and not os.path.lexists(file):
+                self._remove_all_copies(file)
         try:
             if not is_kept:
                 (os.rmdir if is_directory else os.unlink)(path)
@@ -407,8 +429,7 @@ class Outputs:
             write = Write(rank, collectives, time.time_ns())
             self.conflicts.add_removal(path, write, os.fsdecode(request.target))
             return False
-        for copy in self.copies.pop(path, ()):
-            Path(copy).unlink(missing_ok=True)
+        self._remove_all_copies(path)
         self._owners.pop(path, None)
         self.forget(path)
         return True
@@ -430,6 +451,10 @@ class Outputs:
         else:
             is_taken = not os.path.lexists(path) and self.is_own(rank, target)
         return f"rank {rank} and another rank have both renamed or removed it" * is_taken
+
+    def _remove_all_copies(self, path: str) -> None:
+        for copy in filter(self.is_unlisted, self.copies.pop(path, ())):
+            Path(copy).unlink(missing_ok=True)
 
     def _remove_copies(self, rank: int, path: str) -> None:
         for copy in self.copies.get(path, ()):

@@ -177,8 +177,7 @@ class OriginServer:
                 if path not in self._locks.paths_of():  # its name must keep its lock
                     self._outputs.before_overwrite(path)
             case records.Rename():
-                target, ended = _checked(request.target), self._order.collectives.ended
-                changed += self._outputs.conflicts.move(path, target, ended)
+                changed += self._outputs.move(path, _checked(request.target))
             case records.SetLocks():
                 self._set_locks(rank, path, request)
             case records.Create():
