@@ -172,3 +172,21 @@ def test_file_of_the_user_that_rank_0_renames_second_needs_the_same_name(run, ta
         assert "task cannot be renamed" in failure.text
         assert "under a file lock" in failure.hint
     assert Path("taken").read_text() == "mine"
+
+
+def test_directory_is_removed_if_changes_travel_before_the_next_collective(run):
+    source = """
+        if rank:
+            os.makedirs("out/inner"), write("out/inner/file", "text")
+        barrier()
+        if rank:
+            shutil.rmtree("out"), write("done", "")
+        while not rank and not os.path.exists("done"):
+            time.sleep(0.02)
+        while rank and not os.path.exists("seen"):
+            time.sleep(0.02)
+        rank or write("seen", "")
+        barrier()
+        assert not os.path.exists("out")
+    """
+    assert run(source).messages == []

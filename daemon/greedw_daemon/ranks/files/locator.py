@@ -126,7 +126,7 @@ class Locator:
     def _record_use(self, path: str, entry: OriginEntry | None, use: Use) -> None:
         if self._missing_after != (ended := self._mirror.collectives.ended):
             self._missing, self._seen, self._missing_after = set(), set(), ended
-        if entry and (use is Use.READ or path in self._missing):
+        if entry and ((use is Use.READ and not entry.kind) or path in self._missing):
             self._seen.add(path)
         if entry and use is Use.REMOVE and path in self._seen:
             self._mirror.consumed[path] = entry.version

@@ -530,8 +530,8 @@ class Mirror:
         )
         if idle_s:
             idle = [p for p in present if p in times and abs(time.time() - times[p]) >= idle_s]
-            # Another rank may wait for the removal of a marker.
-            self._deliver([*idle, *(p for p in removed if p in self.consumed)])
+            # Another rank may wait for the removal of a marker. A directory follows its entries.
+            self._deliver([*idle, *(p for p in removed if is_below(p, self.consumed))])
         else:
             self._deliver([*present, *removed])
 
