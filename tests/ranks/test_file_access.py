@@ -163,11 +163,13 @@ def test_cache_that_rank_0_builds_in_its_home_has_a_remedy_that_helps(run, user,
         if rank and not sys.argv[1:]:
             assert "--with ~/.cache/tool)" in error_of(read, cache / "words/list")
             assert "--with ~/.cache/tool)" in error_of(os.listdir, cache)
+            assert not list(cache.glob("*/*"))
         else:
             assert list(map(read, cache.glob("*/*"))) == ["text"]
     """
     options = {"member_variables": {"HOME": str(home)}}
-    run(source, **options)
+    (warning,) = run(source, **options).messages
+    assert "a search for files has found no directory" in str(warning)
     run(source, "train.py", "given", extra=(bytes(user / ".cache/tool"),), **options)
     (user / ".cache/tool/words/list").unlink()
     run(source, "train.py", "given", extra=(bytes(user / ".cache/tool"),), **options)

@@ -30,7 +30,7 @@ from greedw_daemon.system.proc_files import descriptor_path, open_files
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.file_access import is_library_path
+from greedw_p2p.shipping.file_access import GREEDW_MODULES, is_library_path
 
 _RECORDED_MAX: Final = 10_000
 _LINK_LOCK: Final = re.compile(r"[/._-]lock(file)?$", re.IGNORECASE)
@@ -56,6 +56,7 @@ class DiskClient:
         self._rewritten: set[str] = set()
         """The files that were truncated when they were last opened, as logs with ``w+`` are."""
 
+        self._reported: set[str] = set()
         self._has_open_files = False
         os.register_at_fork(after_in_child=self._disconnect)
 
@@ -145,6 +146,12 @@ class DiskClient:
             f"rank {self._rank} uses the caches and settings of its own machine. If another rank "
             f"writes this one, share it: --with ~/{top}"
         )
+
+    def report_empty_search(self, remedy: str) -> None:
+        """Warn if a missing directory has ended the script's search, which hides the error."""
+        if remedy not in self._reported and _is_own_search():
+            self._reported.add(remedy)
+            self.notify(f"warning: a search for files has found no directory, because {remedy}")
 
     def check_link(self, path: str) -> None:
         """End the run if a link is meant as a lock, because only this rank would see it."""
@@ -358,3 +365,14 @@ def _is_missing_or_empty_directory(path: str) -> bool:
 def _is_in_importlib() -> bool:
     names = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
     return any(name.endswith(("metadata", "pkg_resources", "pkgutil")) for name in names)
+
+
+def _is_own_search() -> bool:
+    """Return whether the script's own code has called ``glob`` or ``walk``."""
+    is_search = False
+    for frame, _ in traceback.walk_stack(None):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in GREEDW_MODULES and package not in sys.stdlib_module_names:
+            return is_search and not is_library_path(frame.f_code.co_filename)
+        is_search |= frame.f_code.co_name.endswith(("glob", "walk"))
+    return False

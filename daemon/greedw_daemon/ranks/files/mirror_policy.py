@@ -71,6 +71,7 @@ class MirrorPolicy(FilePolicy):
             path = _absolute(first.path, first.dir_fd)
             if first.use <= Use.READ and error.strerror and (text := self._disk.local_remedy(path)):
                 error.strerror = f"{error.strerror} ({text})"
+                self._disk.report_empty_search(text)
             raise
 
     def _list(self, proceed: Callable[..., Any], argument: PathArgument) -> Any:
