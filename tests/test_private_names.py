@@ -23,8 +23,16 @@ UNRELATED = {
     "numba": {"_cache", "_load_data", "_rebuild", "_reduce"},
     "typer": {"_usage_display_name"},
     "bitsandbytes, whose absent method fails loudly": {"_get_state_double_buffer"},
-    "greedw": {"_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_own_modules"},
-    "no object, as parts of longer names": {"__pycache", "_like", "_loss"},
+    "exceptions from the guards, so that a renamed one only counts as a change": {
+        "_AttributeHolder", "_DeviceDtypeModuleMixin", "_LoggerConnector", "_compiled_call",
+        "_current_fx_name", "_item_cache", "_last_compile_config", "_metric_attributes",
+        "_opt_called", "_similarity", "_similarity_fn_name", "_similarity_pairwise", "_step_count",
+    },
+    "greedw": {
+        "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_own_modules",
+        "_undone_variables",
+    },
+    "no object, as parts of longer names": {"__pycache", "_hooks", "_like", "_loss"},
 }  # fmt: skip
 """Private names that do not belong to a library of the table, by their owner."""
 
