@@ -166,7 +166,10 @@ class InputGuard:
             return f"a step can reach more than {OBJECTS_MAX:,} objects"
         if error := self._probe.recorded.error:
             return f"a step on the first samples fails with {error}"
-        return self._carried and f"each step changes and uses the variable {self._carried}"
+        return self._carried and (
+            f"each step changes and uses the variable {self._carried}. To train on the cluster, "
+            "keep that state in a buffer of the model: register_buffer()"
+        )
 
     def changed_environment_variable(self) -> str:
         """Return a changed variable of the environment that the step's code names, or else ""."""

@@ -4,8 +4,8 @@ It finds differences that no guard in the user's process can see, such as state 
 a member. The members return their result with the values of the next step (``step_values.py``).
 
 Both sides derive the checked steps from the job's settings: its start, its first kept step, and
-then one kept step in ``CHECK_INTERVAL`` steps. A check is one pass on two samples on each side, so
-it takes under 2 % of the time even if a whole step takes no longer than such a pass.
+then one kept step in ``CHECK_INTERVAL`` steps. A check is one pass on two samples on each side.
+After the first two, the checks therefore add two such passes to each interval of steps.
 """
 
 import math

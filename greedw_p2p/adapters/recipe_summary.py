@@ -74,8 +74,9 @@ class RecipeSummary(Record, frozen=True):
                 raise CheckError(
                     "the loss of the same samples differs from one call to the next, with equal "
                     "seeds",
-                    hint="keep the loss's state in buffers of the model, and draw random numbers "
-                    "from random, numpy or torch",
+                    hint="keep the loss's state in buffers of the model, take all samples from the "
+                    "data set and not from an iterator, and draw random numbers from random, numpy "
+                    "or torch",
                 )
         with seeded(0), recipe.generators.restoring():
             data_fingerprint = fingerprint.fingerprint_of(partial(_read, recipe, []), len(data))
