@@ -31,6 +31,9 @@ from greedw_daemon.history.metrics_log import MetricsLog
 from greedw_daemon.history.totals import RoundTotals
 from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
+from greedw_daemon.jobs.pending.member import PendingMember
+from greedw_daemon.jobs.pending.origin import PendingOrigin
+from greedw_daemon.jobs.pending.services import PendingServices
 from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
 from greedw_daemon.jobs.snapshots import find_checkpoint
@@ -86,6 +89,8 @@ from greedw_p2p.wire.messages import (
     ControlMessage,
     GetBytes,
     JobExpected,
+    JobPending,
+    PendingJobLoaded,
     ProbeTiming,
     RankMessage,
     RunMessage,
@@ -236,7 +241,13 @@ class NodeRuntime:
         self._ticks = self._progress = 0
         self._active_peers: tuple[NodeId, ...] = ()
         self._fetched, self._has_traffic = 0, False
+        self._open_pending_jobs()
         self._take_over(previous)
+
+    def _open_pending_jobs(self) -> None:
+        parts = self._jobs, self.submissions, self._history, self.mesh.members, self._send_content
+        services = PendingServices(self.member, self._node, self, *parts)
+        self.pending, self._pending_member = PendingOrigin(services), PendingMember(services)
 
     def _take_over(self, previous: "NodeRuntime | None") -> None:
         """Continue with the ranks and the credentials of the preceding incarnation."""
@@ -248,7 +259,8 @@ class NodeRuntime:
 
     def _programs_in_use(self) -> list[ContentDigest] | None:
         of_jobs = self.submissions.programs_in_use()
-        return None if of_jobs is None else of_jobs + self.ranks.programs()
+        pending = self.pending.programs() + self._pending_member.programs()
+        return None if of_jobs is None else of_jobs + self.ranks.programs() + pending
 
     @property
     def _primary(self) -> Member:
@@ -293,6 +305,7 @@ class NodeRuntime:
         run_isolated("supervising workers", lambda: self._jobs.tick(elapsed_us))
         run_isolated("running ranks", self.ranks.tick)
         run_isolated("sharing runs", self.runs.tick)
+        run_isolated("announcing pending jobs", self.pending.tick)
         run_isolated("reserving disk space", self._reserve_disk_space)
         run_isolated("timing a hold", lambda: self._time_hold(elapsed_us))
         self._ticks += 1
@@ -302,7 +315,7 @@ class NodeRuntime:
         run_isolated("counting received traffic", self._update_progress)
         host = self.throttle.percent, self._live_progress(), self.ranks.runs, self.ranks.has_ranks
         tick = events.Ticked(lag_us, self._progress, self._active_peers, *host, self._has_traffic)
-        self.post(tick)
+        self.post(replace(tick, pending_jobs=self.pending.jobs))
 
     def _time_hold(self, elapsed_us: int) -> None:
         if (timer := self._history.timer) is not None and self._node.is_held:
@@ -469,6 +482,8 @@ class NodeRuntime:
         self._requests.fail_all("the daemon is stopping")
         await self._driver.close()
         self._sampler.close()
+        await self.pending.close()
+        await self._pending_member.close()
         await self.provisional_results.close()
         await self._jobs.finish_snapshots()
         await self._checkpoint_writer.close()
@@ -667,6 +682,10 @@ class NodeRuntime:
             is_allowed = message.kind != PROGRAM or is_local or self._allows_programs()
             if is_allowed and not self.ranks.has_ranks:
                 self._jobs.on_announcement(message, sender.node)
+        elif isinstance(message, JobPending):
+            self._pending_member.on_message(sender, message)
+        elif isinstance(message, PendingJobLoaded):
+            self.pending.on_message(sender, message)
         elif isinstance(message, SoloLosses):
             self._record_losses(message)
         elif not (

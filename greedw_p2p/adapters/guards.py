@@ -58,13 +58,13 @@ class ScheduleGuard:
         self._hooks: Final = gradient_hooks(recipe.optimized)
         self._others = self._other_settings()
 
-    def check(self) -> str:
+    def check(self, *, ignores_numbers: bool = False) -> str:
         """Check the settings for the current step."""
         if any(parameter.requires_grad != flag for parameter, flag in self.trainable):
             return "frozen or unfrozen a parameter"
         if list(map(id, self._recipe.optimized)) != self._optimized:
             return "changed the optimizer's parameters"
-        if not self.is_planned(self._recipe.optimizer.param_groups):
+        if not (ignores_numbers or self.is_planned(self._recipe.optimizer.param_groups)):
             return "set the learning rate or another optimizer setting"
         if self._other_settings() != self._others:
             return "added, removed or changed an optimizer setting"
@@ -263,16 +263,19 @@ def _changed(names: Iterable[str]) -> str:
 
 
 class OwnStepWatch:
-    """Times the script's own steps, and finds the changes between them that a job would miss."""
+    """Finds the changes between the script's own steps that a job would miss."""
 
     def __init__(self, recipe: Recipe, ignored: set[Path]) -> None:
         self._recipe, self._ignored = recipe, ignored
         self._guards: tuple[ScheduleGuard, StepInputs] | None = None
-        self._began_s = self.step_s = 0.0
-        """The duration of the newest step; 0 if it is unknown."""
+
+    @property
+    def has_baseline(self) -> bool:
+        """Whether ``has_changed`` has been called."""
+        return self._guards is not None
 
     def has_changed(self) -> bool:
-        """Return whether the script has changed its training since the previous step began."""
+        """Return whether the script has changed its training since the previous call."""
         recipe, has_changed = self._recipe, False
         if self._guards is None:
             inputs = StepInputs(recipe.roots, recipe.writes.names)
@@ -285,7 +288,6 @@ class OwnStepWatch:
             has_changed |= is_relevant
         if schedule.check():
             self._guards, has_changed = (ScheduleGuard(recipe), inputs), True
-        self._began_s = time.monotonic()
         return has_changed
 
     def end_step(self, steps_done: int) -> None:
@@ -293,4 +295,3 @@ class OwnStepWatch:
         if self._guards is not None:
             self._guards[0].accept_other_settings()
             self._guards[0].advance(steps_done)
-            self.step_s = time.monotonic() - self._began_s

@@ -239,6 +239,12 @@ class _TrainerAdapter:
             ),
         )
         self._session.watch_optimizer(optimizer)
+        if not self._session.is_member:
+            self.replacements.enter_context(
+                self._recipe.orders.imposed(
+                    lambda: trainer.state.global_step // settings.steps_per_epoch
+                )
+            )
         self._restarts.start(self._recipe)
         if self._session.restart_checkpoint is not None:  # no step may be left
             self._follow(self._recipe)
@@ -251,7 +257,10 @@ class _TrainerAdapter:
 
     def _on_step_end(self, *_: object, **__: object) -> None:
         self._batches_done = 0
-        if self.remote_training is not None and self.remote_training.requested_checkpoint():
+        if self.remote_training is None:
+            return
+        self.remote_training.end_step(self._trainer.state.global_step)
+        if self.remote_training.requested_checkpoint():
             self._trainer.control.should_save = True  # among the script's other checkpoints
 
     def _on_save(self, *_: object, **__: object) -> None:

@@ -63,6 +63,32 @@ class Divergence(NamedTuple):
         """Return the lasting divergence for such a reason."""
         return Divergence(reason, is_lasting=True, is_unverified=True)
 
+    def describe(self, step: int) -> str:
+        """Return the start of the warning for a divergence after this many steps."""
+        if self.is_unverified:
+            return (
+                f"greedw cannot verify the members' steps after step {step:,}, because "
+                f"{self.text}. The script continues on this machine"
+            )
+        return (
+            f"after step {step:,} the script has {self.text}, which the members do not repeat. "
+            "It continues on this machine"
+        )
+
+
+CHANGED_HOOKS: Final = Divergence("changed the hooks on its gradients", is_lasting=True)
+
+
+def lasting_divergence(recipe: Recipe, inputs: InputGuard) -> Divergence | None:
+    """Return why no job could compute the script's next step, if a cheap check shows that."""
+    if _has_own_hooks(recipe.optimizer):
+        return Divergence("registered a hook on its optimizer", is_lasting=True)
+    if inputs.obstacle:
+        return Divergence.unverified(inputs.obstacle)
+    if name := inputs.changed_environment_variable():
+        return Divergence(f"changed the environment variable {name}", is_lasting=True)
+    return None
+
 
 class JobFollower:
     """Follows one job, from the recipe's first step."""
@@ -73,10 +99,15 @@ class JobFollower:
         job: ScriptJob,
         ignored: set[Path],
         on_use: Callable[[Divergence], None],
+        taken_over: tuple[int, InputGuard] | None = None,
     ) -> None:
-        """``on_use`` is called before an outdated value is used, and must bring it up to date."""
+        """``on_use`` is called before an outdated value is used, and must bring it up to date.
+
+        ``taken_over`` has the step after which a pending job has started, and that job's guard.
+        """
         self._recipe, self._job, self._on_use = recipe, job, on_use
-        self.step = self.loaded_step = self._compared_step = recipe.settings.first_step
+        self.first_step, inputs = taken_over or (recipe.settings.first_step, None)
+        self.step = self.loaded_step = self._compared_step = self.first_step
         self._probed_step, self._next_probe_s = self.step, 0.0
         self.loaded_s = time.monotonic()
         self._outdated: Final = OutdatedState(recipe.optimizer, self._use, self.forget_gradients)
@@ -100,7 +131,7 @@ class JobFollower:
             self._load(KeptState(recipe, job, self.step), is_restart=True)
         DEVICE_TURN.take()
         self._schedule: Final = ScheduleGuard(recipe)
-        self._inputs: Final = InputGuard(recipe, self.step, ignored)
+        self._inputs: Final = inputs or InputGuard(recipe, self.step, ignored)
         self._outcomes: Final = OutcomeCheck(recipe, job.settings)
         self._digests = self._state_digests()
         self._state = with_aliases(recipe.state_tensors())
@@ -123,18 +154,14 @@ class JobFollower:
         Unless ``is_quick``, everything is compared after a kept step. A script that ``is_paused``
         between two steps may still restore the training modes, and update its averages.
         """
-        if _has_own_hooks(self._recipe.optimizer):
-            return Divergence("registered a hook on its optimizer", is_lasting=True)
-        if self._inputs.obstacle:
-            return Divergence.unverified(self._inputs.obstacle)
-        if name := self._inputs.changed_environment_variable():
-            return Divergence(f"changed the environment variable {name}", is_lasting=True)
+        if divergence := lasting_divergence(self._recipe, self._inputs):
+            return divergence
         if self._outdated.replaced_moments() is not None:
             return Divergence("replaced the optimizer's state")
         is_kept = not (self.is_outdated or self._is_locked or is_quick)
         text = self._schedule.check() or ("" if is_paused else self._check_averages())
         if not text and self._schedule.has_other_hooks():
-            return Divergence("changed the hooks on its gradients", is_lasting=True)
+            return CHANGED_HOOKS
         if not text and is_kept and (name := self._changed_state()):
             text = f"changed {name}"
         # A probe between the batches of a step would cost a further turn on the device.
@@ -242,7 +269,7 @@ class JobFollower:
 
     def _check_averages(self) -> str:
         """Stop relying on an average whose planned update the script has omitted."""
-        is_first = self.step == self._recipe.settings.first_step
+        is_first = self.step == self.first_step
         for number, rule in list(self._rules.items()) if not is_first else ():
             if number not in self._updated and self._recipe.is_average_due(rule, self.step):
                 del self._rules[number]

@@ -23,6 +23,7 @@ from greedw_p2p.adapters.lightning_restart import (
     run_kind_of,
 )
 from greedw_p2p.adapters.lightning_values import LightningValues, loss_in
+from greedw_p2p.adapters.loader_layers import base_of
 from greedw_p2p.adapters.loaders import check_loader
 from greedw_p2p.adapters.loss_scale import LossScale
 from greedw_p2p.adapters.member_outputs import dummy_loggers, silence_lightning
@@ -219,6 +220,10 @@ class _FitAdapter:
     def _after_train_start(self, recipe: Recipe) -> None:
         # Before the trainer's set-up, asking for a writer would create its directory.
         self._session.libraries.check_objects(*self.restarts.csv_writers())
+        trainer = self._trainer
+        if self.replacements.enter_context(recipe.orders.imposed(lambda: trainer.current_epoch)):
+            base_of(recipe.loader)._iterator = None  # noqa: SLF001 - persistent workers keep it
+            iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001 - the first epoch has begun to read
         self.restarts.start(recipe, self.replacements)
         if self.restarts.step:  # the next hooks need the weights, and no step may be left
             self._follow(recipe)
@@ -255,6 +260,8 @@ class _FitAdapter:
             self._trainer.precision_plugin.scaler = None if is_following else self._scaler
 
     def _on_batch_end(self, *_: object) -> None:
+        if self.remote_training is not None:
+            self.remote_training.end_step(self._trainer.global_step)
         self.restarts.complete_epoch_means()
         if not self._trainer.is_last_batch:  # a restart would end the epoch a second time
             self._save_if_requested()

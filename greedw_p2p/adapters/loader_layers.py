@@ -64,13 +64,13 @@ def layers_of(loader: Loader) -> list["LoaderLayer"]:
     return [] if is_plain else [LoaderLayer(loader)]
 
 
-def first_indices(base: Loader, batches: int) -> list[list[Any]]:
+def first_indices(base: Loader, batches: int, seed: int = 0) -> list[list[Any]]:
     """Return the first batches of indices that a copy of a DataLoader's sampler draws."""
     sampler = copy.deepcopy(base.batch_sampler, {id(base.dataset): base.dataset})
     for part in (sampler, getattr(sampler, "sampler", None)):
         if set_epoch := getattr(part, "set_epoch", None):
             set_epoch(0)
-    with seeded(0):
+    with seeded(seed):
         return [list(batch) for batch in islice(sampler, batches)]
 
 

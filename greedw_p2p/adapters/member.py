@@ -30,7 +30,13 @@ from greedw_p2p.adapters.recipe import (
 from greedw_p2p.adapters.recipe_summary import ScriptLaunch
 from greedw_p2p.adapters.script_device import naming_unsuitable_device
 from greedw_p2p.adapters.script_thread import ScriptThread
-from greedw_p2p.adapters.start_state import load_start, optimizer_state_of, set_optimizer_state
+from greedw_p2p.adapters.start_state import (
+    load_optimizer_state,
+    load_start,
+    load_tensors,
+    optimizer_state_of,
+    set_optimizer_state,
+)
 from greedw_p2p.adapters.step_values import (
     GRADIENT_NORM,
     OUTCOME,
@@ -45,7 +51,6 @@ from greedw_p2p.description.program_settings import (
     BatchSlicing,
     LossKind,
     ProgramFindings,
-    ScriptSettings,
 )
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.program_errors import ProgramError, format_names
@@ -91,7 +96,7 @@ class ScriptProgram(Program):
             recipe = self._recipe = self._thread.start()
             recipe.average_rules[:] = self._recipe_summary.average_rules
             if launch.start_file:
-                load_start(recipe, self._start_file, with_model=True)
+                load_start(recipe, self._start_file)
             else:
                 self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
             self._recipe_summary.check_structure(recipe)  # the start file can freeze parameters
@@ -177,14 +182,22 @@ class ScriptProgram(Program):
         self._parts.clear()
         self._outcome, self._is_step = None, True
 
+    def load_own_state(self) -> bool:
+        """Write the script's own state into the model, and return whether there is one."""
+        if self.state_file is not None:
+            with self.wrap_errors("the script's state"):
+                load_tensors(self._recipe, self.state_file)
+        return self.state_file is not None
+
     def checks_outcome(self, step: int) -> bool:
         """Return whether the state after a number of steps is compared with the script's."""
         summary = self._recipe_summary
-        return OUTCOME in summary.value_names and is_checked(summary.settings, step)
+        settings = msgspec.structs.replace(summary.settings, first_step=self.first_step)
+        return OUTCOME in summary.value_names and is_checked(settings, step)
 
     def add_outcome(self, step: int) -> None:
-        """Add the outcome of the current state to the values. The first one is computed once."""
-        if step != self.first_step:
+        """Add the outcome of the current state to the values. The set-up's is computed once."""
+        if step != self._recipe_summary.settings.first_step:
             self._outcome = compute_outcome(self._recipe, step)
             return
         self._outcome = self._first_outcome = self._first_outcome or compute_outcome(
@@ -372,11 +385,11 @@ class ScriptProgram(Program):
 
     def _optimizer(self, _model: Module, steps: int) -> tuple[object, ...]:
         del steps
-        if self._initial_state is None:
-            load_start(self._recipe, self._start_file, with_model=False)
+        if self.state_file is not None or self._initial_state is None:
+            load_optimizer_state(self._recipe, self.state_file or self._start_file)
         else:
             set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
-        schedule = _Schedule(self._recipe, self._recipe_summary.settings)
+        schedule = _Schedule(self._recipe, self.first_step)
         is_measured = GRADIENT_NORM in self._recipe_summary.value_names
         recipe = self._recipe
         averages = [
@@ -440,9 +453,9 @@ class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
     The base class only marks it as a scheduler, which local SGD advances by all machines' steps.
     """
 
-    def __init__(self, recipe: Recipe, settings: ScriptSettings) -> None:
+    def __init__(self, recipe: Recipe, first_step: int) -> None:
         self.optimizer = recipe.optimizer
-        self._schedulers, self.steps_done = recipe.schedulers, settings.first_step
+        self._schedulers, self.steps_done = recipe.schedulers, first_step
 
     def step(self) -> None:
         self.steps_done += 1

@@ -49,7 +49,7 @@ def is_checked(settings: ScriptSettings, step: int) -> bool:
         return True
     first = step - (step - settings.first_step - 1) % CHECK_INTERVAL
     return (
-        step < settings.steps
+        settings.first_step < step < settings.steps
         and settings.keeps(step)
         and not any(map(settings.keeps, range(first, step)))
     )

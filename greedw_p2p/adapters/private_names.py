@@ -241,6 +241,8 @@ def _loader_rows() -> Iterator[PrivateName]:
         torch, _READS, _SCRIPTS,
         "utils.data._utils.worker.WorkerInfo", "utils.data.dataloader._SingleProcessDataLoaderIter",
     )
+    loader = _instance("torch", "DataLoader", lambda torch: torch.utils.data.DataLoader([0]))
+    yield from _rows(loader, _REPLACES, _SCRIPTS, "_iterator")
     iterator = _instance("torch", "_SingleProcessDataLoaderIter", _loader_iterator)
     yield from _rows(iterator, _READS, _SCRIPTS, "_base_seed", "_index_sampler")
     yield from _rows(
@@ -331,6 +333,7 @@ def _lightning_rows(module: str, fit: RunKind) -> Iterator[PrivateName]:
     yield from _rows(
         trainer, _READS, fit,
         "_logger_connector._callback_metrics", "_logger_connector._logged_metrics",
+        "fit_loop._data_fetcher",
     )
     yield from _rows(
         trainer, _REPLACES, fit,

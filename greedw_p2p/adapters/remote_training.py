@@ -1,9 +1,9 @@
 """The script's own loop in the user's process: greedw distributes only what it has verified.
 
-While the script follows a job, it computes no gradients, and takes each step's loss from the job.
-Guards check each step (``job_follower.py``). If the script diverges, the job is stopped, and the
-script's own code computes the further steps from the exact state. Once its training has stayed the
-same for long enough, a further job takes it over, with the script's changes.
+The script begins with its own steps (``own_loop.py``), unless it has to wait for its job. While it
+follows a job, it computes no gradients, and takes each step's loss from the job. Guards check each
+step (``job_follower.py``). If the script diverges, or if this machine is fastest alone, the job is
+stopped, and the script's own code computes the further steps from the exact state.
 """
 
 import inspect
@@ -13,28 +13,24 @@ import shutil
 import time
 import traceback
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from greedw_p2p.adapters.gradient_access import USES_GRADIENTS
-from greedw_p2p.adapters.guards import OwnStepWatch
 from greedw_p2p.adapters.job_follower import Divergence, JobFollower
 from greedw_p2p.adapters.loader_layers import base_of
+from greedw_p2p.adapters.own_loop import JobStart, OwnLoop
 from greedw_p2p.adapters.own_variables import WRITES_VARIABLE
 from greedw_p2p.adapters.recipe import Recipe
-from greedw_p2p.adapters.recipe_summary import with_kept_steps
 from greedw_p2p.adapters.restart import RestartCheckpoint
 from greedw_p2p.adapters.script_changes import ScriptChanges
-from greedw_p2p.adapters.script_job import ScriptJob, ScriptRun
+from greedw_p2p.adapters.script_job import PendingJob, ScriptJob, ScriptRun
 from greedw_p2p.adapters.weight_averages import INTERCEPTORS, AverageRule
 from greedw_p2p.description.program_settings import ZERO_LOSS, Precision
 from greedw_p2p.errors import CheckpointError, GreedwError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.host import print_note, print_warning
 from greedw_p2p.reduction.faults import NOT_FINITE
 
 _ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20
@@ -49,11 +45,7 @@ _OWN_FAILURES: Final = (
 )
 """The patterns of a job's failures after which the script continues, and their ``Divergence``."""
 
-_START_FACTOR: Final = 2
-"""A further job must be expected to take over this many times the work that its start costs."""
-
-_KEPT_BYTES_PER_S: Final = 10**7
-"""The most weights that a further job keeps per second of the script's own steps."""
+_RETURN: Final = Divergence("taken its steps back")
 
 _RECOMPUTED_S_MAX: Final = 30.0
 """A script that has left its training gets the job's later weights if its own step is further than
@@ -63,44 +55,41 @@ this from the last kept one."""
 class RemoteTraining:
     """One training call. Adapters report its epochs and batches, and ask who computes them."""
 
-    def __init__(
-        self, recipe: Recipe, run: ScriptRun, job: ScriptJob | None, changes: ScriptChanges
-    ) -> None:
-        """Start at the recipe's first step, which may be later than the job's."""
+    def __init__(self, recipe: Recipe, run: ScriptRun, changes: ScriptChanges) -> None:
+        """Start at the recipe's first step. Without a further call, no job takes part."""
         self._recipe, self._run, self._changes = recipe, run, changes
-        self.step = recipe.settings.first_step
+        self.step = self._first_step = recipe.settings.first_step
         """The number of optimizer steps that the script has taken."""
 
         self._has_exact_orders: Final = not self.step and not base_of(recipe.loader).num_workers
-        self._orders = recipe.orders
         self._job: ScriptJob | None = None
         self._follower: JobFollower | None = None
-        self._watch: OwnStepWatch | None = None
-        """Set while the script computes steps that a further job may take over."""
-
+        self._own: Final = OwnLoop(recipe, run, changes, self._learned_rules)
         self._pending: list[Callable[[], object]] = []
         """Functions that compute the gradients of the current step's batches so far."""
 
-        self._changed_step, self._interval = self.step, 0
-        """The step of the script's newest change, and its distance from the one before."""
-
-        self._kept_period, self._begun_step = 0, -1
+        self._begun_step = -1
         self._update_steps: Final[dict[int, list[int]]] = {}
-        self._is_catching_up = self._is_finished = False
+        self._is_catching_up = self._is_finished = self._has_followed = False
         self.is_skipped = False
         """Whether the script has skipped all batches of the step that ``loss`` last waited for."""
 
-        if job is not None:
-            self._follow(job)
-            if job.settings.precision is Precision.FLOAT16:
-                print_warning(
-                    "a step whose float16 gradient overflows is repeated with a smaller loss "
-                    "scale, whereas python would skip it"
-                )
         self._hook: Final = recipe.optimizer.register_step_post_hook(self._after_step)
         self._averages: Final = {id(one): number for number, one, _ in recipe.weight_averages()}
         for key, number in self._averages.items():
             INTERCEPTORS[key] = partial(self._defers_update, number)
+
+    def follow(self, job: ScriptJob) -> None:
+        """Follow a job, whose first step may be earlier than the recipe's."""
+        self._follow(JobStart(self._recipe, job))
+
+    def begin_alone(self, pending: PendingJob) -> None:
+        """Compute the steps until a pending job takes over."""
+        self._follow(self._own.begin(pending))
+
+    def watch_own_steps(self) -> None:
+        """Compute the steps, and offer a job as soon as their time is known."""
+        self._own.watch(self.step)
 
     @property
     def is_following(self) -> bool:
@@ -115,8 +104,9 @@ class RemoteTraining:
     @property
     def is_at_kept_step(self) -> bool:
         """Whether the weights in this process are current, and a restart could load them."""
-        job = self._job
-        return job is not None and not self.is_outdated and self.step != job.settings.first_step
+        if (job := self._job) is None:
+            return self._begun_step != self.step and self._own.is_state_due(self.step)
+        return not self.is_outdated and self.step != job.settings.first_step
 
     def accept_set_up(self) -> None:
         """Accept the changes to the loss that a restarted script makes before its first batch."""
@@ -130,22 +120,34 @@ class RemoteTraining:
 
         With ``is_exact``, it is known to have drawn each earlier epoch once.
         """
-        if self._follower is None and self._watch is None:
+        if self._follower is None and not self._own.may_have_job:
             return
+        orders = self._own.orders
         if self.step != epoch * self._recipe.settings.steps_per_epoch:
-            if self.step != self._recipe.settings.first_step:
+            if self.step != self._first_step:
                 self.diverge("ended an epoch early")
-        elif epoch > self._orders.first_epoch:
-            current = self._orders.at_epoch(epoch)
-            if not self._orders.agrees_with(current, is_exact=is_exact or self._has_exact_orders):
+        elif epoch > orders.first_epoch:
+            current = orders.at_epoch(epoch)
+            if not orders.agrees_with(current, is_exact=is_exact or self._has_exact_orders):
                 self._diverge(Divergence("changed the order of the samples"))
-                self._orders = current
+                self._own.orders = current
 
     def begin_step(self) -> None:
-        """Let a further job take over, if it is due. ``begin_batch`` includes this."""
+        """Change between a job and the script's own steps. ``begin_batch`` includes this."""
         is_new, self._begun_step = self._begun_step != self.step, self.step
-        if is_new and self._watch is not None and self.step < self._recipe.settings.steps:
-            self._consider_further_job(self._watch)
+        if not is_new or self.step >= self._recipe.settings.steps:
+            return
+        last = None if self._job is None else self._job.return_step
+        if last is not None and self.step >= last:
+            self._diverge(_RETURN)
+        if self._follower is None:
+            self._follow(self._own.begin_step(self.step))
+
+    def end_step(self, steps_done: int) -> None:
+        """Count a step whose optimizer step the script's loss scaler has skipped, if it has."""
+        if self._follower is None and steps_done == self.step + 1:
+            self.step = steps_done
+            self._own.end_step(self.step, is_skipped=True)
 
     def begin_batch(self, index: int | None = None) -> float | None:
         """Return the loss of the current step if the job computes it, and otherwise None.
@@ -163,12 +165,12 @@ class RemoteTraining:
             self.diverge(f"continued after its {settings.steps:,} planned steps")
         elif index is not None and index not in batches:
             self.diverge("skipped batches")
-        elif self._follower is not None:
+        elif index in {None, first}:
+            self.begin_step()
+        if self._follower is not None:
             if index in {None, first} and not self.is_outdated:
                 DEVICE_TURN.take()
             self._diverge(self._follower.check(is_quick=index not in {None, first, batches[-1]}))
-        elif index in {None, first}:
-            self.begin_step()
         if self._follower is None or self._job is None:
             return None
         try:
@@ -214,6 +216,8 @@ class RemoteTraining:
 
     def save_restart(self, parts: Callable[[], Mapping[str, object]]) -> RestartCheckpoint | None:
         """Write a restart checkpoint of the current step, and make it the resume point."""
+        if self._follower is None:
+            return self._own.save(self.step, parts) if self.is_at_kept_step else None
         if (job := self._resumable_job()) is None or not (path := job.restart_path(self.step)):
             return None
         checkpoint = RestartCheckpoint(Path(path))
@@ -244,7 +248,7 @@ class RemoteTraining:
             return None
         settings = self._recipe.settings
         # The training may end here, so a change is reported only before the next step.
-        is_checked = settings.first_step < self.step < settings.steps
+        is_checked = self._follower.first_step < self.step < settings.steps
         return None if is_checked and self._follower.check(is_paused=True) else self._job
 
     # -- the end ----------------------------------------------------------------------------------
@@ -260,7 +264,8 @@ class RemoteTraining:
         self._hook.remove()
         for key in self._averages:
             INTERCEPTORS.pop(key, None)
-        self._run.end_job()
+        self._own.finish()
+        self._run.end_job(None if self._follower else self.step, self._recipe.settings.steps)
         DEVICE_TURN.take()
         if self._follower is not None:
             self._follower.forget_gradients()
@@ -271,9 +276,20 @@ class RemoteTraining:
 
     # -- changing between the job and the script's own steps ---------------------------------------
 
-    def _follow(self, job: ScriptJob) -> None:
-        self._follower = JobFollower(self._recipe, job, self._changes.ignored, self._diverge)
-        self._job, self._watch = job, None
+    def _follow(self, start: JobStart | None) -> None:
+        if start is None:
+            return
+        self._recipe, self._job, self._first_step = start.recipe, start.job, self.step
+        with self._run.excluding_time():
+            self._follower = JobFollower(
+                start.recipe, start.job, self._changes.ignored, self._diverge, start.taken_over
+            )
+        if start.job.settings.precision is Precision.FLOAT16 and not self._has_followed:
+            print_warning(
+                "a step whose float16 gradient overflows is repeated with a smaller loss scale, "
+                "whereas python would skip it"
+            )
+        self._has_followed = True
 
     def _after_step(self, *_: object) -> None:
         if self._is_catching_up or _is_inner_step(self._recipe.optimizer):
@@ -282,8 +298,8 @@ class RemoteTraining:
         self._pending = []
         if self._follower is not None:
             self._diverge(self._follower.end_step())
-        if self._watch is not None:
-            self._watch.end_step(self.step)
+        else:
+            self._own.end_step(self.step, is_skipped=False)
 
     def _defers_update(self, number: int, model: object) -> bool:
         self._update_steps[number] = [*self._update_steps.get(number, [0])[-1:], self.step]
@@ -292,36 +308,28 @@ class RemoteTraining:
     def _diverge(self, divergence: Divergence | None) -> None:
         if divergence is None:
             return
-        self._interval, self._changed_step = self.step - self._changed_step, self.step
-        if divergence.needs_weights:
-            self._kept_period = math.gcd(self._kept_period, self.step)
         is_ending = self._is_finished or self._recipe.is_ending()
-        may_return = not (divergence.is_lasting or is_ending) and math.isfinite(
-            self._run.start_seconds()
-        )
-        if (follower := self._follower) is not None:
-            self._follower = self._job = None
-            with self._run.leaving_job():
-                if is_ending:
-                    self._prefer_later_state(follower)
-                else:
-                    self._announce(follower, divergence, may_return=may_return)
-                self._catch_up(follower)
-            self._watch = OwnStepWatch(self._recipe, self._changes.ignored)
-        if not may_return:
-            self._watch = None
+        if (follower := self._follower) is None:
+            self._own.note_change(self.step, divergence, is_ending=is_ending)
+            return
+        self._follower = self._job = None
+        with self._run.leaving_job(self.step):
+            self._own.note_change(self.step, divergence, is_ending=is_ending, has_left_job=True)
+            if is_ending:
+                self._prefer_later_state(follower)
+            else:
+                self._announce(follower, divergence)
+            self._catch_up(follower)
 
-    def _announce(self, follower: JobFollower, why: Divergence, *, may_return: bool) -> None:
-        text = (
-            f"after step {self.step:,} the script has {why.text}, which the members do not repeat. "
-            "It continues on this machine"
-        )
-        if why.is_unverified:
-            text = (
-                f"greedw cannot verify the members' steps after step {self.step:,}, because "
-                f"{why.text}. The script continues on this machine"
+    def _announce(self, follower: JobFollower, why: Divergence) -> None:
+        if why is _RETURN and not follower.is_outdated:
+            print_note(
+                f"after step {self.step:,} the script computes its own steps, because the "
+                "cluster is not faster"
             )
-        text += ", until a further job is worth its start" if may_return else ""
+            return
+        text = why.describe(self.step)
+        text += ", until a further job is worth its start" if self._own.may_have_job else ""
         if follower.is_outdated:
             text += (
                 f". The steps after {follower.loaded_step:,} are computed again for their weights"
@@ -344,35 +352,6 @@ class RemoteTraining:
             follower.catch_up(self._pending)
         finally:
             self._is_catching_up, self._pending = False, []
-
-    def _consider_further_job(self, watch: OwnStepWatch) -> None:
-        recipe, settings = self._recipe, self._recipe.settings
-        if watch.has_changed():
-            self._diverge(Divergence("changed its training again"))
-            return
-        steps = min(max(self.step - self._changed_step, self._interval), settings.steps - self.step)
-        kept_s = self._kept_period * watch.step_s or math.inf
-        if (
-            not watch.step_s
-            or steps * watch.step_s < _START_FACTOR * self._run.start_seconds()
-            or sum(one.numel() * 4 for one in recipe.optimized) > _KEPT_BYTES_PER_S * kept_s
-        ):
-            return
-        settings = with_kept_steps(settings, self._kept_period)
-        further = replace(
-            recipe,
-            settings=msgspec.structs.replace(settings, first_step=self.step),
-            orders=self._orders,
-            average_rules=self._learned_rules(),
-        )
-        try:
-            job = self._run.submit(further, self._changes.encode(further))
-        except GreedwError as error:
-            print_warning(f"no further job can start, so the script stays on this machine: {error}")
-            self._watch = None
-            return
-        self._recipe = further
-        self._follow(job)
 
     def _learned_rules(self) -> list[AverageRule]:
         """Return rules that continue the script's recent updates of its weight averages."""

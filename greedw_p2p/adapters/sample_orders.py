@@ -2,7 +2,8 @@
 
 import copy
 import zlib
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
@@ -11,10 +12,10 @@ from typing import Any, Final, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.adapters.loader_layers import base_of
+from greedw_p2p.adapters.loader_layers import base_of, first_indices
 from greedw_p2p.adapters.loaders import Loader, check_loader
 from greedw_p2p.adapters.own_code import is_own_module
-from greedw_p2p.adapters.side_effects import seeded
+from greedw_p2p.adapters.side_effects import assigned, seeded
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.seeding import seed_of
@@ -22,6 +23,9 @@ from greedw_p2p.pytorch.tensors import torch
 
 _CACHED_EPOCHS: Final = 2
 """Prefetching reads the next epoch while the current one is still being trained."""
+
+_COMPARED_BATCHES: Final = 32
+"""Batches that show whether a sampler uses the global generators."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +37,25 @@ class _SamplerState:
 
     sampler: Any
     generator: Any
+
+
+class _SeededSampler:
+    """Takes the place of a loader's batch sampler, and has its attributes."""
+
+    __slots__ = ("_draw", "original")
+
+    def __init__(self, original: Any, draw: Callable[[], list[NDArray[Any]]]) -> None:  # noqa: ANN401
+        self.original, self._draw = original, draw
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(object.__getattribute__(self, "original"), name)
+
+    def __len__(self) -> int:
+        return len(self.original)
+
+    def __iter__(self) -> Iterator[list[int]]:
+        for batch in self._draw():
+            yield batch.tolist()
 
 
 class SamplerOrders:
@@ -95,6 +118,24 @@ class SamplerOrders:
         """Return ``batches``, drawn from the script's own sampler in its current state."""
         with seeded(seed_of(self.seed, epoch)):
             return [batch.tolist() for batch in self._draw(self._original(), epoch)]
+
+    @contextmanager
+    def imposed(self, epoch: Callable[[], int]) -> Generator[bool]:
+        """Give a framework's loader the members' orders, and yield whether they have differed.
+
+        A job that takes over within an epoch must continue the order of the script's own steps.
+        """
+        loader: Any = getattr(self._loader, "base_dataloader", self._loader)  # within Accelerate's
+
+        def draw() -> list[NDArray[Any]]:
+            with seeded(seed_of(self.seed, epoch())):
+                return self._draw(self._original(), epoch(), is_whole=True)
+
+        if first_indices(loader, _COMPARED_BATCHES) == first_indices(loader, _COMPARED_BATCHES, 1):
+            yield False
+            return
+        with assigned(loader, batch_sampler=_SeededSampler(loader.batch_sampler, draw)):
+            yield True
 
     def begin_copy(self) -> None:
         """Draw one batch from a copy of the sampler, if it has code of the script."""
@@ -161,7 +202,9 @@ class SamplerOrders:
             self._next_epoch += 1
         return self._orders[epoch]
 
-    def _draw(self, state: _SamplerState, epoch: int) -> list[NDArray[Any]]:
+    def _draw(
+        self, state: _SamplerState, epoch: int, *, is_whole: bool = False
+    ) -> list[NDArray[Any]]:
         sampler, generator = state.sampler, state.generator
         for part in (sampler, getattr(sampler, "sampler", None)):
             if set_epoch := getattr(part, "set_epoch", None):
@@ -169,7 +212,9 @@ class SamplerOrders:
         iterator = iter(sampler)
         if epoch or not self._is_started:  # a loader draws a seed for its worker processes
             torch.empty((), dtype=torch.int64).random_(generator=generator)
-        batches = [np.asarray(batch) for batch in islice(iterator, self._batches)]
+        batches = [
+            np.asarray(batch) for batch in islice(iterator, None if is_whole else self._batches)
+        ]
         if self._is_exhausted:  # RandomSampler advances its generator once more at its end
             next(iterator, None)
         return batches
@@ -192,7 +237,9 @@ class SamplerOrders:
         return order.astype(np.int64)
 
     def _original(self) -> _SamplerState:
-        return _SamplerState(self._loader.batch_sampler, self._loader.generator)
+        sampler = self._loader.batch_sampler
+        original = sampler.original if isinstance(sampler, _SeededSampler) else sampler
+        return _SamplerState(original, self._loader.generator)
 
     @staticmethod
     def _parts_of(state: _SamplerState) -> tuple[Any, Any]:

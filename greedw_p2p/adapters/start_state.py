@@ -1,7 +1,7 @@
 """The state from which a job starts if the script's set-up does not produce it.
 
-That is the case for a script that has resumed from a checkpoint, has changed its training, or has
-trained before.
+That is the case for a script that has resumed from a checkpoint, has changed its training, has
+trained before, or has computed its first steps itself.
 """
 
 from collections.abc import Container
@@ -51,21 +51,39 @@ def save_start(
     torch.save(parts | optimizer_state_of(recipe) | {"scale": recipe.loss_scale.of_script}, path)
 
 
-def load_start(recipe: Recipe, path: Path, *, with_model: bool) -> None:
+def load_start(recipe: Recipe, path: Path) -> None:
     """Load the file of ``save_start``."""
-    state = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
-    if with_model:
-        recipe.loss_scale.of_script = state.get("scale") or recipe.loss_scale.of_script
-        if state.get("changes") is not None:
-            apply_changes(recipe, state["changes"].numpy().tobytes())
-        tensors = named_tensors(recipe.module)
-        for name, values in state["tensors"].items():
-            tensors[name].detach().copy_(values)
-        for number, average, _ in averages_of(recipe.optimized):
-            if number in state.get("averages", ()):
-                load_average(average, state["averages"][number])
-    set_optimizer_state(recipe, state)
+    state = _read(path)
+    recipe.loss_scale.of_script = state.get("scale") or recipe.loss_scale.of_script
+    if state.get("changes") is not None:
+        apply_changes(recipe, state["changes"].numpy().tobytes())
+    load_tensors(recipe, path)
+    load_optimizer_state(recipe, path)
+
+
+def load_tensors(recipe: Recipe, path: Path) -> None:
+    """Load only the model and its averages."""
+    state, tensors = _read(path), named_tensors(recipe.module)
+    for name, values in state["tensors"].items():
+        tensors[name].detach().copy_(values)
+    for number, average, _ in averages_of(recipe.optimized):
+        if number in state.get("averages", ()):
+            load_average(average, state["averages"][number])
+
+
+def load_optimizer_state(recipe: Recipe, path: Path) -> None:
+    """Load only the optimizer and the schedulers."""
+    set_optimizer_state(recipe, _read(path))
     place_moments(recipe.optimizer)
+
+
+def check_readable(path: Path) -> None:
+    """Raise PyTorch's error if a saved state has an object that is not plain data."""
+    _read(path)
+
+
+def _read(path: Path) -> Any:  # noqa: ANN401
+    return torch.load(path, map_location="cpu", mmap=True, weights_only=True)
 
 
 def place_moments(optimizer: Optimizer) -> None:

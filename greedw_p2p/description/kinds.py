@@ -19,6 +19,11 @@ PROGRAM: Final = "program"
 RESERVATION: Final = "ranks"
 """The kind of a run with ranks, which only holds a place in the queue."""
 
+SCRIPT_TURN: Final = "turn"
+"""The kind of a pending job's place in the queue, while its script computes its own steps."""
+
+RESERVATION_KINDS: Final = frozenset({RESERVATION, SCRIPT_TURN})
+
 
 @dataclass(frozen=True, slots=True)
 class TrainingDefaults:

@@ -2,6 +2,9 @@
 
 import gc
 import os
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Final
 
 from greedw_p2p.analysis.inspection import find_working_recipe, inspect_program
@@ -73,6 +76,8 @@ class ProgramLoader:
         with explain_device_assertion():
             self._reset()
             program, backend = self.build(ModelRecipe.from_spec(spec))
+            if spec.script is not None:
+                program.first_step = spec.script.first_step
             check_data(spec, program, self.host.warn, reads_samples=not self._is_inspected)
             check_model(spec, program, backend)
         findings = (spec.program or ProgramSettings()).findings
@@ -85,6 +90,17 @@ class ProgramLoader:
             )
         save_model_file(spec, program, backend)
         return program, backend
+
+    @contextmanager
+    def starting_from(self, path: Path) -> Generator[None]:
+        """Return a context in which the open job's initial state is a script's own state."""
+        assert self._built is not None, "the job is open"
+        program = self._built[0]
+        program.state_file = path
+        try:
+            yield
+        finally:
+            program.state_file = None
 
     def build(self, recipe: ModelRecipe) -> tuple[Program, ModelBackend]:
         """Return the model of a recipe, which has passed a dry run."""

@@ -137,6 +137,13 @@ class RankStatus(Record, frozen=True):
     pace: RankPace | None = None
 
 
+class OwnSteps(Record, frozen=True):
+    """The progress of a script that computes its steps itself."""
+
+    done: Counter
+    total: Counter
+
+
 class RunSummary(Record, frozen=True):
     """A script's side of its run. Only ``origin`` changes it, and raises ``version`` each time.
 
@@ -158,6 +165,11 @@ class RunSummary(Record, frozen=True):
     version: Counter = 0
     times: RunTimes | None = None
     ranks: RankStatus | None = None
+    own_steps: OwnSteps | None = None
+    """None while the script follows a job."""
+
+    own_job: Text | None = None
+    """Unless this is None, a restart needs no job. The text is the pending job, if there is one."""
 
 
 RunSummaries = Annotated[tuple[RunSummary, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)]

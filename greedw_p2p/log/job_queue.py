@@ -8,11 +8,11 @@ from typing import Annotated
 
 import msgspec
 
-from greedw_p2p.description.kinds import RESERVATION
+from greedw_p2p.description.kinds import RESERVATION_KINDS
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.ids import Counter, NodeIdField, StateDigestField
-from greedw_p2p.limits import QUEUE_LENGTH_MAX
+from greedw_p2p.ids import Counter, JobId, NodeIdField, StateDigestField
+from greedw_p2p.limits import MEMBERS_MAX, QUEUE_LENGTH_MAX
 from greedw_p2p.log.job_mode import with_mode
 from greedw_p2p.plan.mode_records import ChosenMode
 from greedw_p2p.record import Record
@@ -27,6 +27,8 @@ class QueuedJob(Record, frozen=True):
         is_immediate: whether the job found the cluster idle. Its user then waits for the start, so
             the job is not stored, and fails if any member refuses it.
         noise_scale: reserved. A stored value is ignored.
+        late_nodes: the members that were still loading a pending job. Its start does not wait for
+            them.
     """
 
     spec: JobSpec
@@ -35,11 +37,12 @@ class QueuedJob(Record, frozen=True):
     is_replicated: bool = False
     is_immediate: bool = False
     noise_scale: Counter = 0
+    late_nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
     @property
     def is_reservation(self) -> bool:
-        """Whether this is the place of a run with ranks, which the leader never starts."""
-        return self.spec.kind == RESERVATION
+        """Whether this is the place of ranks or of a script's own steps, which has no start."""
+        return self.spec.kind in RESERVATION_KINDS
 
     @property
     def may_start(self) -> bool:
@@ -59,6 +62,16 @@ class QueuedJob(Record, frozen=True):
 
 
 JobQueue = Annotated[tuple[QueuedJob, ...], msgspec.Meta(max_length=QUEUE_LENGTH_MAX)]
+
+
+def turn_id(job: JobId) -> JobId:
+    """Return the id of a pending job's reservation, so that a request cannot hit the job itself."""
+    return JobId(f"turn-{job[-35:]}")
+
+
+def has_turn(queue: JobQueue, job: JobId) -> bool:
+    """Return whether a pending job's reservation is the head of the queue."""
+    return bool(queue) and queue[0].is_reservation and queue[0].spec.id == turn_id(job)
 
 
 def without_job(queue: JobQueue, job: JobState | None) -> JobQueue:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from itertools import islice
 
 from greedw_p2p.config import Config
-from greedw_p2p.description.kinds import RESERVATION
+from greedw_p2p.description.kinds import RESERVATION_KINDS
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import (
     NO_CONTENT,
@@ -189,7 +189,11 @@ class Ledger:
         # The user of an immediate job gets its error, and the job leaves no record.
         immediate = (job.spec.id for job in self.entry.queue if job.is_immediate)
         dropped = entry.dropped
-        if dropped and dropped.spec.id not in immediate and dropped.spec.kind != RESERVATION:
+        if (
+            dropped
+            and dropped.spec.id not in immediate
+            and dropped.spec.kind not in RESERVATION_KINDS
+        ):
             self._job_history.append(JobRecord(dropped, None))
 
 

@@ -231,8 +231,11 @@ class Node:
         return report_jobs(self._context, self._voting.open, self._submission)
 
     def is_being_submitted(self, job: JobId) -> bool:
-        """Return whether a submission waits for transfers or installations, which have timeouts."""
-        submission = self._submission
+        """Return whether a submission waits for transfers, installations or a script's set-up."""
+        submission, ledger = self._submission, self._context.ledger
+        queued = None if ledger is None else ledger.queued(job)
+        if queued is not None and queued.spec.script is not None:  # it may download for hours
+            return True
         is_replicating = submission.queue_requests.is_replicating(job)
         return is_replicating or bool(submission.describe_progress(job))
 
@@ -314,7 +317,7 @@ class Node:
                 self._context.progress, self._context.allowed_percent = progress, allowed_percent
                 self._has_ranks, self._has_traffic = event.has_ranks, event.has_traffic
                 self._prober.tick(lag_us, active_peers)
-                keep_reservations(self._context, event.rank_runs)
+                keep_reservations(self._context, event.rank_runs, event.pending_jobs)
                 self._tick()
             case events.PeerConnected(member):
                 self._connected(member)
@@ -367,7 +370,7 @@ class Node:
             case events.Restart(after):
                 self._recovery.restart(after)
             case events.SubmitJob():
-                if not self._submission.queue_requests.job_ahead():
+                if not self._submission.queue_requests.job_ahead(event.spec.id):
                     self._context.loaded_device = event.spec.id, event.device
                     self._replicas.record_rounding_signature(
                         event.spec.id, event.rounding_signature

@@ -52,6 +52,9 @@ class Ticked(msgspec.Struct, frozen=True):
     has_traffic: bool = False
     """Whether bulk data or content has arrived since the previous tick."""
 
+    pending_jobs: tuple[JobId, ...] = ()
+    """The jobs of this machine's scripts that compute their own steps."""
+
 
 class PeerConnected(msgspec.Struct, frozen=True):
     """A control connection to ``member`` has completed its handshake."""
@@ -367,6 +370,8 @@ class SubmitJob(msgspec.Struct, frozen=True):
     rounding_signature: int = 0
     device: str = ""
     may_queue: bool = False
+    late_nodes: tuple[NodeId, ...] = ()
+    """As in ``QueuedJob``."""
 
 
 class StopJob(msgspec.Struct, frozen=True):

@@ -21,6 +21,11 @@ def print_warning(text: str) -> None:
     sys.stderr.write(f"warning: {text}\n")
 
 
+def print_note(text: str) -> None:
+    """Write a note to stderr."""
+    sys.stderr.write(f"note: {text}\n")
+
+
 @dataclass(slots=True)
 class ProgramHost:
     """The device, memory and data readers that a process provides to its program."""

@@ -131,6 +131,9 @@ class Program(ABC):
         self.first_step = 0
         """The steps that the optimizer and the schedulers have taken before the job."""
 
+        self.state_file: Path | None = None
+        """A script's own state after ``first_step``, while the job takes it as its initial one."""
+
         self.own_device: Any = None
         self.own_precision: Precision | None = None
         """The choices of a script on this machine, which replace the machine's and the job's."""

@@ -113,6 +113,8 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.JobExpected: 81,
     messages.InstallStatus: 82,
     messages.TieBreakerRequest: 83,
+    messages.JobPending: 86,
+    messages.PendingJobLoaded: 87,
     messages.StatesReleased: 90,
     messages.SoloLosses: 91,
     messages.GetHistory: 100,

@@ -8,18 +8,23 @@ import copy
 import gc
 import importlib
 import io
+import json
 import os
 import runpy
+import signal
 import sys
+import tempfile
+import time
 import traceback
 import warnings
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import torch
 
-from greedw_p2p.adapters import job_follower, running
+from greedw_p2p.adapters import job_follower, own_loop, running
 from greedw_p2p.adapters.member_guard import MemberGuard
 from greedw_p2p.adapters.outcome_check import compute_outcome, is_checked
 from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
@@ -28,6 +33,7 @@ from greedw_p2p.adapters.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.remote_training import RemoteTraining
 from greedw_p2p.adapters.script_changes import ScriptChanges
 from greedw_p2p.adapters.session import ScriptSession
+from greedw_p2p.adapters.start_state import load_optimizer_state, load_tensors
 from greedw_p2p.adapters.step_values import OUTCOME_FIELDS
 from greedw_p2p.adapters.weight_averages import AverageUpdates
 from greedw_p2p.adapters.write_checks import check_step_writes
@@ -83,8 +89,8 @@ def train(recipe):
     return losses, states, outcomes
 
 
-def in_fork(function):
-    """Return a function's result from a fork of this process."""
+def start_fork(function):
+    """Start a function in a fork of this process. Return its id, and a wait for its result."""
     source, sink = os.pipe()
     if not (child := os.fork()):
         try:
@@ -96,19 +102,28 @@ def in_fork(function):
         finally:
             os._exit(0)
     os.close(sink)
-    with open(source, "rb") as file:
-        content = file.read()
-    os.waitpid(child, 0)
-    assert content, "the fork has failed"
-    return torch.load(io.BytesIO(content), weights_only=False)
+
+    def result():
+        with open(source, "rb") as file:
+            content = file.read()
+        os.waitpid(child, 0)
+        assert content, "the fork has failed"
+        return torch.load(io.BytesIO(content), weights_only=False)
+
+    return child, result
+
+
+def in_fork(function):
+    """Return a function's result from a fork of this process."""
+    return start_fork(function)[1]()
 
 
 class ForkedJob:
-    allows_local_sgd = False
+    allows_local_sgd, return_step = False, None
 
-    def __init__(self, recipe):
-        self.settings, self.steps_read = recipe.settings, set()
-        self.losses, self.states, self.outcomes = in_fork(partial(train, recipe))
+    def __init__(self, settings, results):
+        self.settings, self.steps_read = settings, set()
+        self.losses, self.states, self.outcomes = results
 
     def loss_of(self, step):
         if isinstance(self.losses[step], str):
@@ -124,6 +139,45 @@ class ForkedJob:
 
     def requested_checkpoint(self, _step):
         return ""
+
+
+class ForkedPendingJob:
+    """A fork from the time of the offer, which is ready after some of the script's own steps."""
+
+    failure, has_started, is_loading_here, wants_state = "", False, False, False
+
+    def __init__(self, run, recipe, changes):
+        self.run, self.recipe, self.changes = run, recipe, changes
+        self.steps = 0
+        source, self.sink = os.pipe()
+        self.child, self.result = start_fork(partial(self.wait_and_train, source))
+        os.close(source)
+
+    def settings_at(self, step):
+        return msgspec.structs.replace(self.recipe.settings, first_step=step)
+
+    def wait_and_train(self, source):
+        os.close(self.sink)
+        step, path = json.loads(os.read(source, 4096))
+        load_tensors(self.recipe, path)
+        load_optimizer_state(self.recipe, path)
+        return train(replace(self.recipe, settings=self.settings_at(step)))
+
+    @property
+    def is_ready(self):
+        return self.steps >= self.run.own_steps
+
+    def waiting_at_start(self):
+        return contextlib.nullcontext()
+
+    def note_progress(self, steps_done, _step_s):
+        self.steps = steps_done - self.recipe.settings.first_step
+
+    def hand_over(self, step, path):
+        self.run.pending = None
+        os.write(self.sink, json.dumps([step, path]).encode())
+        self.run.jobs.append(ForkedJob(self.settings_at(step), self.result()))
+        return self.run.jobs[-1]
 
 
 class ForkedState:
@@ -143,21 +197,56 @@ class ForkedState:
 
 
 class ForkedRun:
-    """A run whose further jobs cost nothing. ``ForkedState`` must replace ``KeptState``."""
+    """A run whose further jobs cost nothing. ``ForkedState`` must replace ``KeptState``.
 
-    def __init__(self):
-        self.jobs = []
+    With ``own_steps``, each job is pending during that many of the script's steps.
+    """
+
+    needs_own_states, trained_before = False, ()
+
+    def __init__(self, own_steps=0):
+        self.jobs, self.own_steps, self.pending = [], own_steps, None
+        self.prefers_own_steps = bool(own_steps)
+        self.directory = tempfile.TemporaryDirectory()
 
     def begin(self, recipe):
         changes = ScriptChanges(recipe)
         check_step_writes(recipe)
         recipe.average_rules[:] = recipe.expected_average_rules()
-        return RemoteTraining(recipe, self, self.submit(recipe, b""), changes)
+        job = (self.offer if self.own_steps else self.submit)(recipe, b"")
+        training = RemoteTraining(recipe, self, changes)
+        (training.begin_alone if self.own_steps else training.follow)(job)
+        return training
 
     def submit(self, recipe, _changes):
         RecipeSummary.of(recipe)
-        self.jobs.append(ForkedJob(recipe))
+        self.jobs.append(ForkedJob(recipe.settings, in_fork(partial(train, recipe))))
         return self.jobs[-1]
+
+    def offer(self, recipe, changes):
+        RecipeSummary.of(recipe)
+        self.pending = ForkedPendingJob(self, recipe, changes)
+        return self.pending
+
+    def withdraw(self):
+        pending, self.pending = self.pending, None
+        os.kill(pending.child, signal.SIGKILL)
+        os.waitpid(pending.child, 0)
+
+    def own_time_s(self):
+        return time.monotonic()
+
+    def excluding_time(self):
+        return contextlib.nullcontext()
+
+    def note_own_steps(self, count, step_s):
+        pass
+
+    def own_restart_path(self, _step):
+        return tempfile.mkdtemp(dir=self.directory.name) + "/restart"
+
+    def record_own_state(self, step, path, *, is_published):
+        pass
 
     def start_seconds(self):
         return 0.0
@@ -165,26 +254,29 @@ class ForkedRun:
     def record_resume_point(self, step, path):
         pass
 
-    def end_job(self):
-        pass
+    def end_job(self, _own_steps, _total):
+        if self.pending is not None:
+            self.withdraw()
 
-    def leaving_job(self):
+    def leaving_job(self, _step):
         return contextlib.nullcontext()
 
     def last_step(self):
         return 0
 
 
-def run_script(arguments, *, has_jobs, script=COMPOSED):
+def run_script(arguments, *, has_jobs, own_steps=0, script=COMPOSED):
     """Run the script. Return its warnings, and the steps that it has taken from each job."""
-    sys.argv, run = ["composed.py", *map(str, arguments)], ForkedRun()
+    sys.argv, run = ["composed.py", *map(str, arguments)], ForkedRun(own_steps)
     torch.set_num_threads(1)
     gc.collect = lambda *_: 0  # it would take most of the test's time
     if has_jobs:
         job_follower.KeptState = ForkedState
+        own_loop._REPORT_INTERVAL_S = 0
         running.install_adapters(ScriptSession(is_member=False, begin=run.begin))
     with contextlib.redirect_stderr(io.StringIO()) as errors:
         runpy.run_path(str(script), run_name="__main__")
+    run.directory.cleanup()
     printed = [line for line in errors.getvalue().splitlines() if line.startswith("warning: ")]
     return printed, [job.steps_read for job in run.jobs]
 
@@ -202,14 +294,14 @@ def run_in_fork(package, arguments, **options):
     return in_fork(partial(run_script, arguments, **options))
 
 
-def printed_in_fork(package, script, *, has_jobs):
+def printed_in_fork(package, script, **options):
     """Return a script's output or the text of its refusal, and the result of ``run_script``."""
 
     def run():
         os.chdir(script.parent)
         with contextlib.redirect_stdout(io.StringIO()) as printed:
             try:
-                result = run_script([], has_jobs=has_jobs, script=script)
+                result = run_script([], script=script, **options)
             except ProgramError as error:
                 return str(error), [], []
         return printed.getvalue(), *result

@@ -31,13 +31,17 @@ def framework(request):
 
 @pytest.fixture
 def compare(call, tmp_path):
-    def run(framework, *features):
+    def run(framework, *features, own_steps=0):
         package = PACKAGES[framework]
         if not find_spec(package.partition(".")[0]):
             pytest.skip("pip install lightning transformers accelerate")
         call(run_in_fork, package, [tmp_path / "alone", framework, *features], has_jobs=False)
         result = call(
-            run_in_fork, package, [tmp_path / "jobs", framework, *features], has_jobs=True
+            run_in_fork,
+            package,
+            [tmp_path / "jobs", framework, *features],
+            has_jobs=True,
+            own_steps=own_steps,
         )
         print(result)  # noqa: T201
         assert_same_files(tmp_path / "jobs", tmp_path / "alone")
@@ -58,6 +62,27 @@ def test_job_computes_all_steps_of_a_script_that_changes_nothing(
     compare, framework, features, steps
 ):
     assert compare(framework, *features) == ([], [set(range(1, n + 1)) for n in steps])
+
+
+@pytest.mark.boundary
+@pytest.mark.parametrize(
+    ("features", "last_steps"),
+    [
+        (["accumulation", "normalization", "average", "folds"], [12, 12]),
+        (["epoch-average", "average-in-step", "stop"], [11]),
+    ],
+)
+def test_pending_job_takes_over_after_the_scripts_own_steps(
+    compare, framework, features, last_steps
+):
+    expected = [set(range(5, last + 1)) for last in last_steps]
+    assert compare(framework, *features, own_steps=4) == ([], expected)
+
+
+@pytest.mark.parametrize("feature", CHANGES)
+def test_change_during_own_steps_is_sent_with_a_further_pending_job(compare, feature):
+    _, jobs = compare("loop", feature, own_steps=7)
+    assert jobs
 
 
 @pytest.mark.boundary
@@ -140,3 +165,8 @@ def test_effect_of_a_step_returns_or_is_refused(call, tmp_path, statement, accum
 @pytest.mark.parametrize("seed", seeds("0:3"))
 def test_composed_script_has_pythons_result(compare, framework, seed):
     compare(framework, *composition(seed))
+
+
+@pytest.mark.parametrize("seed", seeds("0:3"))
+def test_composed_script_has_pythons_result_if_it_begins_alone(compare, framework, seed):
+    compare(framework, *composition(seed), own_steps=1 + 5 * seed % 13)

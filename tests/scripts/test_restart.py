@@ -1,9 +1,11 @@
 """A script that is killed and restarted ends like one that is not, with a stub as its job."""
 
+import contextlib
 import copy
 import io
 import shutil
 import tempfile
+import time
 from collections import defaultdict
 from importlib import import_module
 from pathlib import Path
@@ -39,7 +41,8 @@ def planned_optimizer(recipe, step):
 class Job:
     """A job whose loss and weights are the number of the step."""
 
-    allows_local_sgd = False
+    allows_local_sgd, return_step = False, None
+    own_time_s, excluding_time = staticmethod(time.monotonic), contextlib.nullcontext
 
     def __init__(self, directory, kills=(), *, is_full=False):
         self.directory, self.kills, self.is_full = directory, list(kills), is_full
@@ -62,7 +65,10 @@ class Job:
     def requested_checkpoint(self, _step):
         return ""
 
-    def end_job(self):
+    def note_own_steps(self, count, _step_s):
+        assert not count
+
+    def end_job(self, _own_steps, _total):
         pass
 
     def reach(self, place):
@@ -76,7 +82,9 @@ class Job:
             recipe.settings, 5
         )
         changes = scripts("script_changes").ScriptChanges(recipe)
-        return scripts("remote_training").RemoteTraining(recipe, self, self, changes)
+        training = scripts("remote_training").RemoteTraining(recipe, self, changes)
+        training.follow(self)
+        return training
 
     def run(self, script):
         """Run a script until it ends; return its result and its files."""

@@ -22,8 +22,11 @@ def running_ranks(node: NodeDetails) -> RunStatus | None:
 
 
 def notable_runs(node: NodeDetails) -> list[RunStatus]:
-    """Return the runs that have not ended, that of the newest job, and a newest with ranks."""
-    newest = [run_of_newest_job(node), *(run for run in node.runs[-1:] if run.ranks)]
+    """Return the runs that have not ended, that of the newest job, and a newest without one."""
+    newest = [
+        run_of_newest_job(node),
+        *(run for run in node.runs[-1:] if run.ranks or run.own_steps),
+    ]
     return [run for run in node.runs if not run.has_ended or run in newest]
 
 
@@ -39,6 +42,8 @@ def run_note(run: RunStatus) -> str:
     """Return what a run waits for, how to continue it, or its time; may be empty."""
     if run.waits_for:
         return f"waits for {run.waits_for}"
+    if run.state is RunState.RUNNING and (own := run.own_steps) is not None:
+        return f"its script computes the steps itself: {own.done:,} of {own.total:,} are done"
     if run.state is RunState.FINISHING:
         return "waits for its script to evaluate and save"
     if run.state is RunState.STARTING:

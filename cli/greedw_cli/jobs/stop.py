@@ -56,6 +56,9 @@ def _default_run(known: NodeDetails) -> RunStatus | None:
     has_job = any(job.state.is_in_progress for job in known.jobs)
     if not has_job and (running := running_ranks(known)):
         return running
+    alone = [run for run in known.runs if run.own_steps and run.state is RunState.RUNNING]
+    if not has_job and len(alone) == 1:
+        return alone[0]
     if any(not job.state.has_ended for job in known.jobs):
         return known.run_named(choose_job(known.jobs, None).id)
     runs = [run for run in known.runs if not run.has_ended]

@@ -58,6 +58,9 @@ class TrainingOutcome(IntFlag):
     INTERRUPTED = auto()
     """The run and its job stay as they are, whatever the command's exit code is."""
 
+    ALONE = auto()
+    """The script has computed its last steps itself, and no job is running."""
+
 
 class CommandExecution:
     """One process's access to the shared files."""

@@ -8,9 +8,11 @@ import contextlib
 import math
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, NamedTuple, NoReturn, TypeVar
+
+from msgspec.structs import replace
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
@@ -27,17 +29,16 @@ from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.script_files import ScriptFiles, open_state
 from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.adapters.member import gradient_norm_in
-from greedw_p2p.adapters.recipe_summary import RecipeSummary
+from greedw_p2p.adapters.recipe_summary import RecipeSummary, with_kept_steps
 from greedw_p2p.adapters.step_values import RowLayout
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
-from greedw_p2p.log.history import RunTimes
 from greedw_p2p.node.status import JobStage, NodeState
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.stored_model import read_model_file
-from greedw_p2p.record import unpack
+from greedw_p2p.record import pack, unpack
 from greedw_p2p.snapshot import Snapshot
 
 _POLL_S: Final = 0.05
@@ -50,6 +51,9 @@ _REPORT_AFTER_S: Final = 5.0
 _LOST_AFTER_S: Final = 60.0
 """Time after which a result counts as lost if all members are connected and none has it. The time
 to write and transfer a large state is added."""
+
+_RETURN_MS_MIN: Final = 20_000
+"""The least remaining time for which a script takes the steps back from this machine's worker."""
 
 _NO_DAEMON: Final = "the daemon on this machine, which is not running (greedw up starts it)"
 
@@ -74,7 +78,7 @@ class RemoteJob:
 
     def __init__(self, directory: RunDirectory, job: str, recipe_summary: RecipeSummary) -> None:
         record = directory.read()
-        self.recipe_summary: Final = recipe_summary
+        self.recipe_summary = recipe_summary
         self.allows_local_sgd: Final = bool(record.job_options.get("fastest"))
         self._directory, self._run, self._job = directory, record.id, job
         self._client = ControlClient(directory.state_dir, _CALL_TIMEOUT_S, starting_s=0)
@@ -100,6 +104,13 @@ class RemoteJob:
         self.is_abandoned = False
         """Whether the script has given up waiting, although it has not failed itself."""
 
+        self.may_return = self._should_return = False
+        """Whether the script takes the steps back if this machine would compute them alone."""
+
+        self.return_step: int | None = None
+        self.round_us = 0
+        """The job's newest known time per step on several machines."""
+
     @staticmethod
     def of_restart(directory: RunDirectory) -> "RemoteJob":
         """Return the job that a run has submitted earlier."""
@@ -108,6 +119,12 @@ class RemoteJob:
         job.keeps_job = True
         return job
 
+    def start_after(self, step: int) -> None:
+        """Note that the job has started from the script's own state after a step."""
+        settings = replace(self.recipe_summary.settings, first_step=step)
+        self.recipe_summary = replace(self.recipe_summary, settings=settings)
+        self._directory.update(recipe_summary=pack(self.recipe_summary))
+
     @property
     def is_trained(self) -> bool:
         """Whether the script has taken its last step."""
@@ -115,8 +132,9 @@ class RemoteJob:
 
     @property
     def settings(self) -> ScriptSettings:
-        """The settings with which the job was submitted."""
-        return self.recipe_summary.settings
+        """The settings with which the job was submitted. The step of a return is kept too."""
+        settings = self.recipe_summary.settings
+        return with_kept_steps(settings, self.return_step) if self.return_step else settings
 
     def loss_of(self, step: int) -> float:
         """Return the loss of a step.
@@ -132,7 +150,18 @@ class RemoteJob:
             causes = "" if job is None else "; ".join(skip.text for skip in job.skips)
             raise DaemonError(f"step {step:,} has failed: {causes or 'its loss is not finite'}")
         self._last_step = self._steps_taken = step
+        if self._should_return:
+            self._stop_for_return(step)
         return loss
+
+    def _stop_for_return(self, step: int) -> None:
+        """Stop the job. The script continues from its last state, which is ``step`` or later."""
+        self.may_return = self._should_return = False
+        with contextlib.suppress(DaemonError):  # the job has ended, or continues on the worker
+            self._client.send(calls.Stop(self._job))
+        with contextlib.suppress(DaemonError):
+            if (job := self._status()) is not None and job.state is JobStage.STOPPED:
+                self.return_step = job.steps_done
 
     def values_of(self, step: int) -> Mapping[str, float]:
         """Return the other values of a step whose loss has been read, as far as they are known.
@@ -223,14 +252,10 @@ class RemoteJob:
                 return job.steps_done
         return 0
 
-    def times(self, followed: Sequence["RemoteJob"], *, is_restart: bool) -> RunTimes | None:
-        """Return ``ScriptClock.times`` for the jobs of this process; None if it is unknown."""
-        try:
-            jobs = [job for job in read_status(self._client).jobs if job.run == self._run]
-        except DaemonError:
-            return None
-        steps = [(one._job, one._steps_taken - one.settings.first_step) for one in followed]  # noqa: SLF001
-        return self.clock.times(jobs, steps, is_restart=is_restart)
+    @property
+    def followed_steps(self) -> tuple[str, int]:
+        """The job's id, and the number of steps that the script has taken from it."""
+        return self._job, self._steps_taken - self.settings.first_step
 
     def _stop_early(self) -> None:
         if not (self.is_trained or self.keeps_job or self.is_abandoned):
@@ -394,6 +419,13 @@ class RemoteJob:
         job = known.continuation_of(self._job)
         self._job = self._job if job is None else job.id
         self._steps_done = self.settings.steps if job is None else job.steps_done
+        if job is not None and job.state is JobStage.RUNNING and (mode := job.mode) is not None:
+            self.round_us = round(1e3 * mode.active_ms)
+            # A job also trains alone for a trial. States of local SGD lack the optimizer's.
+            alone_ms = 1e3 * self.clock.step_s or mode.solo_ms
+            is_alone = mode.solo_trainer == known.name and mode.active_ms >= alone_ms
+            has_time = (self.settings.steps - job.steps_done) * alone_ms > _RETURN_MS_MIN
+            self._should_return = self.may_return and is_alone and has_time and not job.local_steps
         return job
 
     def _report_wait(self, waits_for: str) -> None:

@@ -7,13 +7,14 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from greedw_cli.console import print_stderr
+from greedw_cli.console import print_json, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
 from greedw_cli.jobs.credentials import require_credentials
-from greedw_cli.jobs.job_choice import choose_job, current_runs, known_jobs
+from greedw_cli.jobs.job_choice import choose_job, current_runs
 from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
 from greedw_cli.jobs.jobs import (
     PREPARE_TIMEOUT_S,
+    SCHEMA,
     Detach,
     NoQueue,
     Without,
@@ -154,7 +155,12 @@ def resume(
         return
     code = 0 if attachment is None else attachment.follow(uses_stdout=not as_json)
     if attachment is None or (as_json and code != Exit.INTERRUPTED):
-        reattach(client, choose_job(known_jobs(client), response.job), as_json=as_json)
+        known = current_runs(client)
+        if (after := known.run_named(run.id)) is None or after.own_steps is None:
+            name = response.job if after is None else after.job or response.job
+            reattach(client, choose_job(known.jobs, name), as_json=as_json)
+        elif as_json:
+            print_json({"schema": SCHEMA, "job": known.job_of(after), "run": after})
     raise typer.Exit(code)
 
 

@@ -3,7 +3,8 @@
 The estimate is the command's time, minus the time that only greedw causes, plus the best machine's
 time for the same steps. The script's loading, evaluations and saving therefore count on both sides.
 Left out are the submission, the script's loop between kept steps, whose batches the step time
-includes, and the script's waits for a CPU core, which it shares with the worker.
+includes, and the script's waits for a CPU core, which it shares with the worker. This machine's
+time per step is that of the script's own steps, if it has computed some.
 
 The run's time budget is the sum of its jobs' budgets. Its start-up lasts until the first job has
 been submitted, and its end has the rest. A script that has left a job or has had several also works
@@ -38,6 +39,18 @@ class ScriptClock:
         self.queued_s = 0.0
         """The wait for a place in a full queue."""
 
+        self._depth = self._own_steps = 0
+        self.machine, self.step_s = "", 0.0
+        """This machine's name, and the script's own time per step; empty and 0 if unknown."""
+
+    def own_time_s(self) -> float:
+        """Return a clock that counts only the script's own time."""
+        return ((self._paused_ns or self._now_ns()) - self._excluded_ns) / 1e9
+
+    def note_own_steps(self, count: int, step_s: float) -> None:
+        """Add steps that the script has computed itself."""
+        self._own_steps, self.step_s = self._own_steps + count, step_s or self.step_s
+
     def pause(self) -> None:
         """Stop counting the time as the script's own."""
         if self._paused_ns is None:
@@ -53,11 +66,14 @@ class ScriptClock:
     def excluding(self) -> Generator[None]:
         """Return a context whose time is not the script's own."""
         self.pause()
+        self._depth += 1
         try:
             yield
         finally:
-            self.resume()
-            if self._submitted_ns is None:  # the first such context submits the first job
+            self._depth -= 1
+            if not self._depth:
+                self.resume()
+            if self._submitted_ns is None and not self._depth:  # the first one starts the training
                 self._submitted_ns = time.monotonic_ns()
 
     def times(
@@ -70,6 +86,8 @@ class ScriptClock:
         Otherwise, the budget's start-up counts from the origin of the monotonic clock.
         """
         known = [job.timing for job in jobs if job.timing is not None and job.timing.best]
+        if not steps:  # a job that the members have started in vain does not count
+            return None if is_restart else self._times_alone()
         if not known or len(known) < len(jobs):
             return None
         fastest = min(known, key=lambda timing: timing.alone_step_ms)
@@ -83,22 +101,39 @@ class ScriptClock:
             sum(count * step_ms.get(JobId(job), fastest.alone_step_ms) for job, count in steps)
             / 1e3
         )
+        best = fastest.best
+        if self.step_s and (best == self.machine or 1e3 * self.step_s <= fastest.alone_step_ms):
+            best, alone_s = self.machine, sum(count for _, count in steps) * self.step_s
+        elif self.step_s and not is_restart:  # the best machine would also take the own steps
+            alone_s -= self._own_steps * (self.step_s - fastest.alone_step_ms / 1e3)
         total_us, alone_us, queued_us = (max(int(1e6 * s), 0) for s in (total_s, alone_s, queued_s))
         parts = _summed_parts(known)
         if parts is not None and is_restart:
             parts = fitted(parts, total_us)
         elif parts is not None:
             followed = sum(count for _, count in steps)
-            has_own_steps = len(jobs) > 1 or jobs[0].first_round + followed < jobs[0].steps
+            has_own_steps = (
+                self._own_steps > 0
+                or len(jobs) > 1
+                or jobs[0].first_round + followed < jobs[0].steps
+            )
             parts = self._with_script(parts, known[0], queued_us, has_own_steps=has_own_steps)
-        return RunTimes(total_us, alone_us, queued_us, fastest.best, is_restart, parts)
+        return RunTimes(total_us, alone_us, queued_us, best, is_restart, parts)
+
+    def _times_alone(self) -> RunTimes | None:
+        """Return the times of a script that has computed all its steps."""
+        self.resume()
+        greedw_us = (self._excluded_ns + self._run_queue_ns()) // 1_000
+        return RunTimes(greedw_us, 0, 0, self.machine) if self.machine else None
 
     def _with_script(
         self, parts: TimeParts, first: JobTiming, queued_us: int, *, has_own_steps: bool
     ) -> TimeParts:
         """Add the time before the first job's start, and that of the script's own steps."""
         submitted_us = (self._submitted_ns or 0) // 1_000 - int(1e6 * self.queued_s)
-        further_us = max(parts.start_up_us - round(1e6 * first.start_up_seconds), 0)
+        # The script has waited for the first job's start, unless it has begun with its own steps.
+        included_us = 0 if self._own_steps else round(1e6 * first.start_up_seconds)
+        further_us = max(parts.start_up_us - included_us, 0)
         parts = replace(parts, start_up_us=max(submitted_us, 0) + further_us)
         if not has_own_steps:
             return parts

@@ -6,9 +6,10 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Container, Generator, Iterable, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from greedw_cli.console import print_stderr
 from greedw_cli.isolation import daemon_environment
@@ -17,6 +18,7 @@ from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files, upl
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.submitted_files import START_PREFIX
 from greedw_cli.waiting import WaitingClient
+from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import SubmitTraining
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.replies import SubmissionReply
@@ -41,7 +43,7 @@ from greedw_p2p.shipping.script_imports import script_imports
 _SAMPLES_READ: Final = 16
 """Number of evenly spaced samples that are read to find the files of a data set."""
 
-_SUBMIT_TIMEOUT_S: Final = 3600.0
+SUBMIT_TIMEOUT_S: Final = 3600.0
 """The local worker repeats the set-up and computes several steps, possibly on a laptop's CPU."""
 
 _QUEUE_WAIT: Final = "a place in the queue, which is full"
@@ -53,6 +55,38 @@ class EarlierTrainings(NamedTuple):
 
     generator_states: Sequence[bytes]
     parameters: Container[int]
+
+
+@dataclass(frozen=True, slots=True)
+class PackedJob:
+    """A job that needs none of the script's objects any more. ``files`` removes its start file."""
+
+    program: PackedProgram
+    options: dict[str, Any]
+    training: dict[str, Any]
+    files: ExitStack
+
+    def upload(self, client: ControlClient) -> JobRequest:
+        """Send the files to the daemon, and return the submission; raises GreedwError."""
+        uploaded = upload_program(client, self.program)
+        return JobRequest.parse({**self.options, **uploaded, **self.training})
+
+    def close(self) -> None:
+        """Remove the temporary files."""
+        self.files.close()
+
+
+def batch_of(recipe: Recipe) -> int:
+    """Return the number of samples per step."""
+    return min(recipe.orders.batch_size * recipe.settings.accumulate, recipe.orders.samples)
+
+
+def print_choice_note(reply: SubmissionReply) -> None:
+    """Say what the chosen mode means for the script, if anything."""
+    if reply.mode_choice and reply.mode_choice.best is ModeName.LOCAL_SGD:
+        print_stderr(
+            "The script gets each round's mean loss, and its checkpoints have no optimizer state."
+        )
 
 
 class ScriptSubmission:
@@ -79,52 +113,52 @@ class ScriptSubmission:
         Raises:
             GreedwError: the job has been refused.
         """
+        client = WaitingClient(self._directory.state_dir, SUBMIT_TIMEOUT_S)
+        with closing(self.pack(recipe, recipe_summary, changes)) as packed:
+            request = packed.upload(client)
+        call = SubmitTraining(request)
+        # The record names the submission first, in case this process dies before the response.
+        self._directory.update(request=json.dumps(call.arguments()).encode())
+        if not request.is_repeated:
+            self._directory.update(recipe_summary=pack(recipe_summary), program=request.program)
+        with DEVICE_TURN.released():
+            response = self._send(client, call)
+        self._directory.update(job=response.job, waits_for="")
+        print_choice_note(response)
+        steps = recipe_summary.settings.steps
+        print_stderr(f"Job {response.job}: {steps:,} steps of {request.batch:,} samples.")
+        return response.job, request.program
+
+    def pack(self, recipe: Recipe, recipe_summary: RecipeSummary, changes: bytes) -> PackedJob:
+        """Select the job's files and options; raises GreedwError."""
         is_further = bool(recipe_summary.settings.result_offset)
         self._recorder.start()
         self._read_samples(recipe)
         self._recorder.stop()
-        client = WaitingClient(self._directory.state_dir, _SUBMIT_TIMEOUT_S)
-        with self._start_file(recipe, changes) as start:
+        with ExitStack() as files:
+            start = files.enter_context(self._start_file(recipe, changes))
             program = self._pack(recipe_summary, start)
-            uploaded = upload_program(client, program)
-        # A restart repeats the command's own assignments.
-        names = *program.launch.inherited_variables(os.environ), *program.launch.variables
-        self._record_variables(filter(self._is_inherited, names))
-        if not is_further and (
-            note := program.shell_note(daemon_environment(self._directory.state_dir))
-        ):
-            print_stderr(f"note: {note}")
-        settings, orders = recipe_summary.settings, recipe.orders
-        options = self._record.job_options
-        if options.get("local_steps") and (obstacle := recipe.local_sgd_obstacle()):
-            print_stderr(f"--local-steps is not used, and the training is exact: {obstacle}.")
-            options = {n: options[n] for n in options.keys() - {"fastest", "local_steps"}}
-        training = {
-            "program_name": self._invocation.name,
-            "run": self._record.id,
-            "steps": settings.steps,
-            "batch": min(orders.batch_size * settings.accumulate, orders.samples),
-            "precision": settings.precision,
-            "seed": recipe_summary.seed,
-            "is_repeated": is_further,
-        }
-        request = JobRequest.parse({**options, **uploaded, **training})
-        call = SubmitTraining(request)
-        # The record names the submission first, in case this process dies before the response.
-        self._directory.update(request=json.dumps(call.arguments()).encode())
-        if not is_further:
-            self._directory.update(recipe_summary=pack(recipe_summary), program=request.program)
-        with DEVICE_TURN.released():
-            response = self._send(client, call)
-        job, choice = response.job, response.mode_choice
-        self._directory.update(job=job, waits_for="")
-        if choice and choice.best is ModeName.LOCAL_SGD:
-            print_stderr(
-                "The script gets each round's mean loss, and its checkpoints have no optimizer "
-                "state."
-            )
-        print_stderr(f"Job {job}: {settings.steps:,} steps of {request.batch:,} samples.")
-        return job, request.program
+            # A restart repeats the command's own assignments.
+            names = *program.launch.inherited_variables(os.environ), *program.launch.variables
+            self._record_variables(filter(self._is_inherited, names))
+            if not is_further and (
+                note := program.shell_note(daemon_environment(self._directory.state_dir))
+            ):
+                print_stderr(f"note: {note}")
+            settings, options = recipe_summary.settings, self._record.job_options
+            if options.get("local_steps") and (obstacle := recipe.local_sgd_obstacle()):
+                print_stderr(f"--local-steps is not used, and the training is exact: {obstacle}.")
+                options = {n: options[n] for n in options.keys() - {"fastest", "local_steps"}}
+            training = {
+                "program_name": self._invocation.name,
+                "run": self._record.id,
+                "steps": settings.steps,
+                "batch": batch_of(recipe),
+                "precision": settings.precision,
+                "seed": recipe_summary.seed,
+                "is_repeated": is_further,
+            }
+            return PackedJob(program, options, training, files.pop_all())
 
     def _record_variables(self, names: Iterable[str]) -> None:
         """Store variables for a restart, but only the names of credentials."""

@@ -23,6 +23,7 @@ from greedw_cli.scripts.execution import (
     checksum_of,
     stdin_identity,
 )
+from greedw_cli.scripts.own_restart import choose_resume_point
 from greedw_cli.scripts.script_clock import finish_times
 from greedw_cli.scripts.submitted_files import changed_files
 from greedw_cli.scripts.user_command import UserCommand, start_error
@@ -50,6 +51,7 @@ class _Supervisor:
     def __init__(self, directory: RunDirectory) -> None:
         """Start the command; raises OSError."""
         self._directory = directory
+        choose_resume_point(directory)
         record = self._record = directory.read()
         self._command, self._imports = UserCommand.of(record), tuple[str, ...]()
         changed = self._changed_files() if record.job else {}
@@ -99,7 +101,7 @@ class _Supervisor:
         # Many scripts turn an exception into code 1. Another code after the training is a result.
         has_raised = code in {Exit.FAILED, Exit.INTERRUPTED} or self._execution.is_marked("failed")
         has_failed = has_raised or (code != 0 and not is_trained)
-        if self._record.job and TrainingOutcome.JOB_FAILED not in outcome:
+        if self._record.job and not outcome & (TrainingOutcome.JOB_FAILED | TrainingOutcome.ALONE):
             if has_failed or not has_job:
                 return
             if not is_trained:

@@ -12,15 +12,19 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from greedw_cli.console import print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S, read_status
 from greedw_cli.scripts.execution import CommandExecution, TrainingOutcome, stdin_identity
+from greedw_cli.scripts.pending_job import RemotePendingJob
 from greedw_cli.scripts.preemption import PLAIN_SUFFIX
 from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.submission import EarlierTrainings, ScriptSubmission
 from greedw_cli.scripts.training_call import RunJobs, TrainingCall, changes_path
+from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_daemon.runs.run_times import write_times
 from greedw_p2p.adapters.invocation import Invocation
+from greedw_p2p.adapters.own_states import OWN_STATE
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.remote_training import RemoteTraining
@@ -28,7 +32,9 @@ from greedw_p2p.adapters.script_changes import ScriptChanges, apply_changes
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.start_state import load_start
 from greedw_p2p.adapters.write_checks import check_step_writes
-from greedw_p2p.errors import GreedwError, StateDirError
+from greedw_p2p.errors import CheckpointError, DaemonError, GreedwError, StateDirError
+from greedw_p2p.log.hand_over import LOADING_US
+from greedw_p2p.node.status import JobStatus
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.tensors import Tensor
 from greedw_p2p.record import unpack
@@ -52,9 +58,9 @@ class TrainingProcess:
         self._invocation, self._seed, self._recorder = invocation, seed, recorder
         self._session, self._record, self._id = session, self._directory.read(), os.getpid()
         submission = None if execution.settings.submitted else self._submission
-        self._run = RunJobs(self._directory, ScriptClock(), submission)
-        self._is_restart = execution.settings.is_restart and not self._record.has_trained_again
         self._trained: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+        self._run = RunJobs(self._directory, ScriptClock(), submission, self._trained)
+        self._is_restart = execution.settings.is_restart and not self._record.has_trained_again
         self._notes: set[str] = set()
         self.has_begun = self._has_exited = False
         atexit.register(self._exit)
@@ -77,19 +83,28 @@ class TrainingProcess:
                 self._load_checkpoint(recipe)  # a new job continues a run of an earlier Slurm job
             changes = ScriptChanges(recipe)
             recipe.average_rules[:] = recipe.expected_average_rules()
+            job: RemoteJob | RemotePendingJob | None = None
             if not is_first:
                 job = self._start_later_training(call, recipe, changes)
-            elif self._is_restart:
+            elif not self._is_restart:
+                job = self._start_job(call, recipe, changes)
+            elif self._record.own_job is None:
                 call.adopt(job := self._find_job(recipe))
             else:
-                job = self._start_job(call, recipe, changes)
+                self._restart_alone(recipe)
+            training = RemoteTraining(recipe, call, changes)
+            if isinstance(job, RemotePendingJob):
+                training.begin_alone(job)
+            elif job is not None:
+                training.follow(job)
+            elif is_first:
+                training.watch_own_steps()
         # The script may now outlive the command, so only ``sys.stdin`` may read the terminal.
         if self._execution.settings.stdin == stdin_identity():
             os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         self.has_begun = True
         self._trained.update({id(parameter): parameter for parameter in recipe.optimized})
-        with self._run.clock.excluding():
-            return RemoteTraining(recipe, call, job, changes)
+        return training
 
     def note_end(self) -> None:
         """Note the end of a training call. A further one needs the files that are read from now."""
@@ -103,7 +118,9 @@ class TrainingProcess:
                 self._notes.add(note)
                 print_stderr(f"note: {note}")
 
-    def _start_job(self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges) -> RemoteJob:
+    def _start_job(
+        self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges
+    ) -> RemoteJob | RemotePendingJob:
         recipe.check_batched_reading()
         check_step_writes(recipe)
         self._directory.update(seed=self._seed, entry=os.fsencode(self._invocation.name))
@@ -113,13 +130,15 @@ class TrainingProcess:
         has_trained = recipe.settings.first_step or self.has_begun
         # A member may have drawn other random numbers before its lazy modules draw theirs.
         needs_state = has_trained or recipe.first_call.has_lazy_parameters
-        return call.submit(recipe, changes.encode(recipe) if needs_state else b"")
+        return call.begin(recipe, changes.encode(recipe) if needs_state else b"")
 
     def _start_later_training(
         self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges
-    ) -> RemoteJob | None:
+    ) -> RemoteJob | RemotePendingJob | None:
         """Submit a job for a training that has no resume points; None if it is refused."""
-        self._directory.update(has_trained_again=True, resume_step=0, resume_path=b"")
+        self._directory.update(
+            has_trained_again=True, resume_step=0, resume_path=b"", own_points=()
+        )
         self._directory.remove_restart_files()
         if self._record.shared:
             with contextlib.suppress(StateDirError):
@@ -127,7 +146,9 @@ class TrainingProcess:
                     resume_step=0, resume_path=b""
                 )
         earlier = self._run.jobs[-1:] or (
-            [RemoteJob.of_restart(self._directory)] if self._record.job else []
+            [RemoteJob.of_restart(self._directory)]
+            if self._record.job and self._record.own_job is None
+            else []
         )
         for job in earlier:
             job.keeps_job = False
@@ -142,7 +163,9 @@ class TrainingProcess:
 
     def _find_job(self, recipe: Recipe) -> RemoteJob:
         job = RemoteJob.of_restart(self._directory)
-        if offset := job.settings.result_offset:
+        if self._load_own_state(recipe):
+            job.start_after(recipe.settings.first_step)
+        elif offset := job.settings.result_offset:
             apply_changes(recipe, changes_path(self._directory, offset).read_bytes())
         recipe.average_rules[:] = job.recipe_summary.average_rules
         self._check_restart(job.recipe_summary, recipe)
@@ -150,6 +173,30 @@ class TrainingProcess:
         if not self._record.results_end:  # version 0.3
             self._directory.update(results_end=job.settings.steps + 1)
         return job
+
+    def _restart_alone(self, recipe: Recipe) -> None:
+        """Continue from the script's own newest state, or from the start if it has saved none."""
+        self._load_own_state(recipe)
+        self._check_restart(
+            unpack(self._record.recipe_summary, RecipeSummary), recipe, is_alone=True
+        )
+        self._run.has_had_job, self._run.is_trained_alone = True, False
+        self._run.start_s = LOADING_US / 1e6
+
+    def _load_own_state(self, recipe: Recipe) -> bool:
+        """Load the state of the resume point, unless a job has it; raises GreedwError."""
+        checkpoint = self._session.restart_checkpoint
+        if checkpoint is None or not checkpoint.has(OWN_STATE):
+            return False
+        try:
+            load_start(recipe, checkpoint.path / OWN_STATE)
+        except GreedwError:
+            raise
+        except Exception as error:  # PyTorch decides what is raised
+            raise CheckpointError(
+                f"the script cannot be restarted from {checkpoint.path / OWN_STATE}: {error}"
+            ) from error
+        return True
 
     def _submission(self) -> ScriptSubmission:
         variables = portable_variables(self._invocation.variables)
@@ -162,9 +209,12 @@ class TrainingProcess:
             self._execution.settings.is_inherited,
         )
 
-    def _check_restart(self, recipe_summary: RecipeSummary, recipe: Recipe) -> None:
+    def _check_restart(
+        self, recipe_summary: RecipeSummary, recipe: Recipe, *, is_alone: bool = False
+    ) -> None:
         try:
-            recipe_summary.check_structure(recipe)
+            if not is_alone:  # the script may have changed its training since that summary
+                recipe_summary.check_structure(recipe)
             recipe_summary.check_samples(recipe)
         except ProgramError as error:
             raise ProgramError(
@@ -184,7 +234,7 @@ class TrainingProcess:
                 hint=f"undo the change, or delete {os.fsdecode(self._record.shared)}",
             ) from error
         if path.name.startswith(CHECKPOINT_PREFIX) and path.suffix == PLAIN_SUFFIX:
-            load_start(recipe, path, with_model=True)
+            load_start(recipe, path)
 
     def _terminate(self, number: int, _frame: object) -> None:
         """Exit without ending the job: the machine may be shutting down."""
@@ -200,6 +250,31 @@ class TrainingProcess:
         self._execution.wait_for_end()
         os.kill(self._id, signal.SIGKILL)
 
+    def _end_training(self, job: RemoteJob | None) -> TrainingOutcome:
+        outcome, is_trained_alone = TrainingOutcome.HAS_JOB, self._run.is_trained_alone
+        if is_trained_alone is not None:
+            outcome |= TrainingOutcome.ALONE
+        if is_trained_alone or (is_trained_alone is None and job is not None and job.is_trained):
+            outcome |= TrainingOutcome.TRAINED
+        if job is not None and (job.is_trained or job.has_failed or not job.keeps_job):
+            job.close()
+        if job is not None and job.has_failed:
+            return outcome | TrainingOutcome.JOB_FAILED
+        with contextlib.suppress(DaemonError):
+            self._write_times()
+        return outcome
+
+    def _write_times(self) -> None:
+        steps, jobs = [job.followed_steps for job in self._run.jobs], list[JobStatus]()
+        if steps:
+            node = read_status(
+                ControlClient(self._directory.state_dir, CALL_TIMEOUT_S, starting_s=0)
+            )
+            jobs += (job for job in node.jobs if job.run == self._record.id)
+            self._run.clock.machine = node.name
+        if times := self._run.clock.times(jobs, steps, is_restart=self._is_restart):
+            write_times(self._execution.path, times)
+
     def _exit(self) -> None:
         """Record the outcome for the supervisor, and end the job unless a restart may need it."""
         if os.getpid() != self._id or self._has_exited:
@@ -212,18 +287,8 @@ class TrainingProcess:
         is_ended = self._run.is_terminated or self._execution.is_marked("terminated")
         if is_ended or self._directory.is_stopped or (job is not None and job.is_abandoned):
             outcome |= TrainingOutcome.INTERRUPTED
-        elif job is not None:
-            outcome |= TrainingOutcome.HAS_JOB
-            if job.has_failed:
-                outcome |= TrainingOutcome.JOB_FAILED
-            if job.is_trained:
-                outcome |= TrainingOutcome.TRAINED
-            if job.is_trained or job.has_failed or not job.keeps_job:
-                job.close()
-            if not job.has_failed and (
-                times := job.times(self._run.jobs, is_restart=self._is_restart)
-            ):
-                write_times(self._execution.path, times)
+        elif job is not None or self._run.is_trained_alone is not None:
+            outcome |= self._end_training(job)
         # Python stores an uncaught exception here. A launcher may ignore the exit code.
         if hasattr(sys, "last_value") and os.getppid() != self._execution.settings.supervisor:
             self._execution.mark("failed")

@@ -6,11 +6,17 @@ from typing import Annotated, Any, Generic, Self, TypeVar, get_args
 import msgspec
 
 from greedw_daemon.control.call import Call, EmptyReply, ReplyT_co
-from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
+from greedw_daemon.jobs.job_request import (
+    AllReduceRequest,
+    JobRequest,
+    PageRankRequest,
+    given_fields,
+)
+from greedw_daemon.jobs.pending.records import PendingStatus, PendingUpdate, SavedState
 from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
 from greedw_daemon.jobs.resumption import ResumeRequest
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.ids import JobId
+from greedw_p2p.ids import JobId, JobIdField
 from greedw_p2p.shipping.bundle import PACKED_BYTES_MAX
 
 _RequestT_co = TypeVar("_RequestT_co", bound=msgspec.Struct, covariant=True)
@@ -29,12 +35,8 @@ class SubmissionCall(Call[ReplyT_co], Generic[_RequestT_co, ReplyT_co], frozen=T
     may_queue: bool = True
 
     def arguments(self) -> dict[str, Any]:
-        """Omit the default values, because an older daemon rejects options that it lacks."""
-        given = {
-            field.encode_name: msgspec.to_builtins(value)
-            for field in msgspec.structs.fields(self.request)
-            if (value := getattr(self.request, field.name)) != field.default
-        }
+        """Return the request's own options, and ``queue`` unless that has its default."""
+        given = given_fields(self.request)
         return given if self.may_queue else given | {"queue": False}
 
     @classmethod
@@ -112,3 +114,45 @@ class ProvideCredentials(Call[EmptyReply], frozen=True):
 
     digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
     values: dict[str, bytes]
+
+
+class UpdatePendingJob(Call[PendingStatus], frozen=True):
+    """Begin or keep the pending job of a script that computes its own steps."""
+
+    NAME = "pending_update"
+
+    update: PendingUpdate
+
+
+class HandOver(Call[SubmissionReply], frozen=True):
+    """Start a pending job from its script's state; None stands for the job's own start."""
+
+    NAME = "pending_start"
+    WAIT_REASON = "the members are fetching the script's state"
+    SUBMITS_JOB = True
+    CANCELS_ON_DISCONNECT = True
+
+    job: JobIdField
+    state: SavedState | None = None
+
+
+class WithdrawPendingJob(Call[EmptyReply], frozen=True):
+    """End a pending job, also if the members have started it."""
+
+    NAME = "pending_withdraw"
+
+    job: JobIdField
+
+
+class JobStartReply(msgspec.Struct, frozen=True):
+    """The step after which a script's job has started; None if it has not."""
+
+    first_step: int | None
+
+
+class GetJobStart(Call[JobStartReply], frozen=True):
+    """Ask whether the members have started a pending job. This fails without a quorum."""
+
+    NAME = "pending_outcome"
+
+    job: JobIdField

@@ -95,6 +95,9 @@ class ActiveJob:
         self.rounding_signature = 0
         """Signature of the optimizer's floating-point rounding (``Replica.rounding_signature``)."""
 
+        self.is_pending = False
+        """Whether the job's script computes its own steps, and the node does not know the job."""
+
         self.announcement: JobExpected | None = None
         self.environment = JobEnvironment(job, context)
         self._load_request: LoadJob | None = None
@@ -137,6 +140,11 @@ class ActiveJob:
     def memory(self) -> JobMemory | None:
         """The job's shared memory and its layout; None before ``start`` and after ``stop``."""
         return self._memory
+
+    @property
+    def machine_warning(self) -> str:
+        """A warning about this machine for the job's user, which follows the machine's name."""
+        return self._machine_warning
 
     @property
     def progress(self) -> int:
@@ -212,6 +220,19 @@ class ActiveJob:
         await self._open(spec, self._context.me.node, initialise=False)
         self._commit_state(snapshot)
 
+    async def take_over(self, spec: JobSpec, script_state: Path | None) -> StateDigest:
+        """Give a pending job its final spec, and return the digest of its initial state.
+
+        Raises:
+            WorkerError, DataSetError: the script's state cannot be loaded.
+        """
+        self.is_pending = False
+        if spec != self.spec:
+            self.dispatch(ev.Loaded(await self._change_mode(spec, script_state)))
+        if not self.state:
+            raise WorkerError(f"the worker of job {self.id} has no state to start from")
+        return self.state
+
     async def load(self) -> str:
         """Load the requested job or change its mode, and notify the node.
 
@@ -224,8 +245,11 @@ class ActiveJob:
         try:
             if self.spec is None:
                 await self._load_with_state(self._request)
+            elif self.is_pending:
+                self.is_pending, spec = False, self._request.spec
+                await self._obtain_state(spec, await self._change_mode(spec))
             while self.spec != self._request.spec:
-                await self._change_mode(self._request.spec)
+                self.dispatch(ev.Loaded(await self._change_mode(self._request.spec)))
         except (DataSetError, WorkerError, PeerError) as error:
             refusal = refusal_reason(error)
             if self.lacks_program and isinstance(error, DataSetError):
@@ -245,6 +269,7 @@ class ActiveJob:
         """Set the request for ``load``. If the job is loaded already, notify the node again."""
         self._load_request = request
         if request.spec == self.spec and not self._is_loading:
+            self.is_pending = False
             self.dispatch(request)
 
     async def finish_snapshots(self) -> None:
@@ -602,6 +627,9 @@ class ActiveJob:
         own_state = await self._open(
             spec, request.holder, initialise=_can_initialize_locally(request)
         )
+        await self._obtain_state(spec, own_state)
+
+    async def _obtain_state(self, spec: JobSpec, own_state: StateDigest | None) -> None:
         request = self._request  # the job may have started while its data was being fetched
         if request.state in {NO_STATE, own_state}:
             self.dispatch(ev.Loaded(request.state))
@@ -618,8 +646,8 @@ class ActiveJob:
         else:
             self._commit_state(snapshot)
 
-    async def _change_mode(self, spec: JobSpec) -> None:
-        """Give the worker another execution mode, with new memory and a new executor."""
+    async def _change_mode(self, spec: JobSpec, script_state: Path | None = None) -> StateDigest:
+        """Open the job with new memory and a new executor, and return the state that it has."""
         local_spec = await self._localize_spec(spec)
         await self.finish_snapshots()
         worker, old_memory, has_state = self._worker, self._require_memory(), bool(self.state)
@@ -629,9 +657,9 @@ class ActiveJob:
         old_memory.close()
         self._snapshots.clear()
         self.spec = spec
-        state = await worker.change_mode(local_spec, self._memory)
+        state = await worker.change_mode(local_spec, self._memory, script_state)
         self._notify_opened(spec, worker)
-        self.dispatch(ev.Loaded(state if has_state else NO_STATE))
+        return state if has_state else NO_STATE
 
     async def _open(self, spec: JobSpec, holder: NodeId, *, initialise: bool) -> StateDigest | None:
         """Load and compile a job, fetching its data if needed; see ``Worker.prepare``."""

@@ -86,6 +86,15 @@ RequestT = TypeVar("RequestT", bound=msgspec.Struct)
 NumberT = TypeVar("NumberT", int, float)
 
 
+def given_fields(request: msgspec.Struct) -> dict[str, Any]:
+    """Return a request as JSON values. An older daemon rejects options that it lacks."""
+    return {
+        field.encode_name: msgspec.to_builtins(value)
+        for field in msgspec.structs.fields(request)
+        if (value := getattr(request, field.name)) != field.default
+    }
+
+
 class JobRequest(JobOptions, frozen=True):
     """A request for a training job: the user's options, and the values that commands add.
 

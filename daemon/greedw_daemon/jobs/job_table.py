@@ -4,12 +4,13 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Collection, Container
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from greedw_daemon.history.job_timer import JobStart
-from greedw_daemon.jobs.active_job import ActiveJob
+from greedw_daemon.jobs.active_job import ActiveJob, refusal_reason
 from greedw_daemon.jobs.announcements import AnnouncedJob, Announcer
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
@@ -22,6 +23,7 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.job_memory import JobMemory
+from greedw_daemon.worker.resources import resolve_threads
 from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.description.kinds import ALLREDUCE, PROGRAM
 from greedw_p2p.description.program_settings import ProgramOptions
@@ -100,7 +102,7 @@ class JobTable:
         permission to run it or to install its packages, was missing. These can still arrive."""
 
         self._deferred_loads: dict[JobId, LoadJob] = {}
-        """Load requests for jobs whose previous worker is still shutting down."""
+        """Load requests for jobs whose previous worker is still exiting, or is loading them."""
 
         self._final_state_fetch: tuple[JobId, asyncio.Task[None]] | None = None
         """Id of an ended job, and the task that fetches its final state."""
@@ -148,6 +150,57 @@ class JobTable:
             data_info = await active_job.probe_data(request.kind, data_dir, request.data_use())
             spec = msgspec.structs.replace(request.spec(job, data_info), continued_run=run)
             return spec, await active_job.initialise(spec), data_info.description
+
+    async def prepare_pending(
+        self, job: JobId, request: JobRequest, holder: NodeId
+    ) -> tuple[JobSpec, tuple[str, ...]]:
+        """Load, inspect and time a pending job. ``holder`` is the machine of its script.
+
+        Returns:
+            The spec, and the notes for the user.
+
+        Raises:
+            DaemonError: preparation failed; the job has been discarded.
+        """
+        digest = ContentDigest(bytes.fromhex(request.program))
+        message = JobExpected(job, PROGRAM, None, digest, request.program_bytes)
+        async with self._registered(job, PROGRAM, is_pending=True) as active_job:
+            main = await self._context.programs.prepare_announced(message, holder)
+            data_info = await active_job.probe_data(PROGRAM, main, request.data_use())
+            run = None if job == request.run else request.run
+            spec = msgspec.structs.replace(request.spec(job, data_info), continued_run=run)
+            await active_job.initialise(spec)
+        if (deferred := self._deferred_loads.pop(job, None)) is not None:
+            self.load(deferred)
+        return spec, data_info.description
+
+    def pending(self, job: JobId) -> ActiveJob | None:
+        """Return a pending job, until the node asks for it."""
+        active_job = self._jobs.get(job)
+        return active_job if active_job is not None and active_job.is_pending else None
+
+    def discard_pending(self, job: JobId) -> None:
+        """Stop the worker of a pending job, or the one that has only imported its libraries."""
+        self._announced.discard(job)
+        if self.pending(job) is not None:
+            self.unload(job)
+
+    async def take_over(self, spec: JobSpec, script_state: Path | None) -> StateDigest:
+        """Prepare a pending job for its submission; raises DaemonError, and then discards it."""
+        if (active_job := self.pending(spec.id)) is None:
+            raise DaemonError(f"the worker of job {spec.id} has ended")
+        self._first_seen_us[spec.id] = monotonic_us()  # the script has trained until now
+        try:
+            return await active_job.take_over(spec, script_state)
+        except BaseException as error:
+            await self.discard(spec.id)
+            if isinstance(error, DataSetError | WorkerError):
+                raise DaemonError(refusal_reason(error)) from error
+            raise
+
+    def end_announcement(self, job: JobId) -> None:
+        """Stop announcing the imports of a script whose job is pending."""
+        self._announcer.end(job)
 
     async def prepare_all_reduce(
         self, request: AllReduceRequest, units: int
@@ -240,12 +293,12 @@ class JobTable:
         """Load a job, or change its mode. A job that needs neither reports its readiness again."""
         job = request.spec.id
         self._cancel_recheck(job)
-        if job in self._ending_jobs:
-            self._deferred_loads[job] = (
-                request  # the node would not repeat the request for a long time
-            )
+        known, is_pending = self._jobs.get(job), self.pending(job) is not None
+        if job in self._ending_jobs or (is_pending and job in self._preparations):
+            self._deferred_loads[job] = request  # the node would not repeat it for a long time
             return
-        known = self._jobs.get(job)
+        if is_pending:
+            self._first_seen_us[job] = monotonic_us()
         if known is not None:
             known.request_load(request)
             if job not in self._load_tasks and known.spec not in {None, request.spec}:
@@ -463,7 +516,12 @@ class JobTable:
 
     @contextlib.asynccontextmanager
     async def _registered(
-        self, job: JobId, kind: str, excluded_nodes: Collection[str] = ()
+        self,
+        job: JobId,
+        kind: str,
+        excluded_nodes: Collection[str] = (),
+        *,
+        is_pending: bool = False,
     ) -> AsyncGenerator[ActiveJob]:
         """Register a job while a user's command prepares it; discard the job on failure."""
         if len(self._jobs.keys() - self._ending_jobs) >= ACTIVE_JOBS_MAX:
@@ -473,8 +531,10 @@ class JobTable:
                 exit_code=Exit.REFUSED,
             )
         active_job = self._jobs[job] = self._announced.take(JobExpected(job, kind))
-        self._kinds[job] = kind
-        self._announcer.announce(JobExpected(job, kind), excluded_nodes)
+        active_job.is_pending = is_pending
+        if not is_pending:
+            self._kinds[job] = kind
+            self._announcer.announce(JobExpected(job, kind), excluded_nodes)
         timeout, ended = asyncio.timeout(None), asyncio.Event()
         try:
             async with timeout:
@@ -507,7 +567,9 @@ class JobTable:
 
     def _send_announcement(self, message: JobExpected, without: Collection[str]) -> None:
         self._context.announce(message, without)
-        self.on_announcement(message, self._context.me.node)
+        # Early imports would take a script's only core, and it may never need a local worker.
+        if message.imports is None or resolve_threads(0) > 1:
+            self.on_announcement(message, self._context.me.node)
 
     def _output_tail(self, job: JobId) -> str:
         """Return the last output of a program that failed to start, for the error message.

@@ -9,6 +9,7 @@ import contextlib
 import os
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -56,6 +57,7 @@ from greedw_p2p.node.effects import Reply, Severity
 from greedw_p2p.node.scheduling.exclusions import exclusion_error
 from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
 from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
+from greedw_p2p.plan.mode_records import ChosenMode
 from greedw_p2p.shipping.launch import is_secret_variable
 from greedw_p2p.wire.messages import ScriptImports
 
@@ -117,7 +119,7 @@ class JobSubmitter:
         # The submission reports a wrong name, and has no limits for the variables.
         with contextlib.suppress(DaemonError, msgspec.ValidationError):
             imports = msgspec.convert((modules, tuple(variables.items())), ScriptImports)
-            excluded = self._resolve_excluded(without) if without else ()
+            excluded = self.resolve_excluded(without) if without else ()
             self._jobs.announce_script(run, imports, excluded, is_alive)
 
     async def train(
@@ -135,7 +137,7 @@ class JobSubmitter:
         self, request: JobRequest | PageRankRequest, *, may_queue: bool
     ) -> SubmissionReply:
         if isinstance(request, JobRequest):
-            excluded = self._resolve_excluded(request.without)
+            excluded = self.resolve_excluded(request.without)
             members = self._count_participants(excluded)
             request = msgspec.structs.replace(request, without=excluded, members=max(members, 1))
             request.check_members(members)
@@ -143,21 +145,29 @@ class JobSubmitter:
         self._results.pin(spec)
         self._history.set_data_description(spec.id, description)
         chosen = (await self._submit(spec, state, may_queue=may_queue)).chosen
-        if chosen is None or spec.mode.choice is None:
-            return SubmissionReply(
-                spec.id, description, recommended_speedup(chosen) if chosen else None
-            )
-        if with_mode(spec, chosen).mode.micro_batch_size >= spec.batch:
-            advice = f"--micro-batch {spec.batch} "  # the chosen mode follows it already
-            description = tuple(note for note in description if advice not in note)
-            self._history.set_data_description(spec.id, description)
         names = {member.id: member.name for member in self._status().members}
         queue = () if self._node.ledger is None else self._node.ledger.entry.queue
         has_to_wait = any(job.spec.id == spec.id for job in queue)
-        choice = msgspec.structs.replace(
-            describe_choice(chosen, spec, names), is_forecast=has_to_wait
-        )
-        return SubmissionReply(spec.id, description, None, choice)
+        reply = reply_for(spec, description, chosen, names, is_forecast=has_to_wait)
+        if reply.data_description != description:
+            self._history.set_data_description(spec.id, reply.data_description)
+        return reply
+
+    async def take_over(
+        self,
+        spec: JobSpec,
+        script_state: Path | None,
+        late_nodes: tuple[NodeId, ...] = (),
+        alone_us: int = 0,
+    ) -> None:
+        """Start a pending job that this node has loaded; return and raise as ``train`` does.
+
+        ``alone_us`` is the script's measured time per step on this machine, if it is known.
+        """
+        await self._provisional.wait_for_commit()
+        state = await self._jobs.take_over(spec, script_state)
+        self._results.pin(spec)
+        await self._submit(spec, state, may_queue=True, late_nodes=late_nodes, alone_us=alone_us)
 
     async def all_reduce(self, request: AllReduceRequest) -> tuple[JobId, list[str]]:
         """Start an all-reduce benchmark on all members.
@@ -249,7 +259,7 @@ class JobSubmitter:
     def _with_exclusions(self, spec: JobSpec, request: ResumeRequest) -> JobSpec:
         before = () if request.all_members else spec.excluded_nodes
         return msgspec.structs.replace(
-            spec, excluded_nodes=self._resolve_excluded(request.without, before)
+            spec, excluded_nodes=self.resolve_excluded(request.without, before)
         )
 
     def output_after(self, job: str, after: int) -> dict[str, Any]:
@@ -291,7 +301,7 @@ class JobSubmitter:
         """Return the number of members that are alive and not excluded."""
         return sum(m.state == "alive" and m.id not in excluded for m in self._status().members)
 
-    def _resolve_excluded(
+    def resolve_excluded(
         self, names_or_ids: Sequence[str], previously_excluded: Collection[NodeId] = ()
     ) -> tuple[NodeId, ...]:
         """Return the nodes to exclude from a job; raise DaemonError if the choice is invalid."""
@@ -301,13 +311,25 @@ class JobSubmitter:
             names_or_ids, previously_excluded, self._status().members, config
         )
 
-    async def _submit(self, spec: JobSpec, state: StateDigest, *, may_queue: bool) -> Reply:
+    async def _submit(
+        self,
+        spec: JobSpec,
+        state: StateDigest,
+        *,
+        may_queue: bool,
+        late_nodes: tuple[NodeId, ...] = (),
+        alone_us: int = 0,
+    ) -> Reply:
         """Propose a prepared job to the log. On failure, make sure that it does not run."""
 
         def event(number: int) -> events.Event:
             step_time, device = self._jobs.step_time_of(spec.id), self._jobs.device_of(spec.id)
             signature = self._jobs.rounding_signature_of(spec.id)
-            return events.SubmitJob(number, spec, state, step_time, signature, device, may_queue)
+            if alone_us and spec.mode.local is None:
+                step_time = msgspec.structs.replace(step_time, solo_us=alone_us)
+            return events.SubmitJob(
+                number, spec, state, step_time, signature, device, may_queue, late_nodes
+            )
 
         is_proposed = False
         try:
@@ -356,6 +378,25 @@ class JobSubmitter:
                 _require_ended(job)
         elif ledger is not None and len(ledger.entry.queue) >= QUEUE_LENGTH_MAX:
             raise DaemonError(QUEUE_FULL, hint="greedw jobs lists them", exit_code=Exit.REFUSED)
+
+
+def reply_for(
+    spec: JobSpec,
+    description: tuple[str, ...],
+    chosen: ChosenMode | None,
+    names: Mapping[NodeId, str],
+    *,
+    is_forecast: bool = False,
+) -> SubmissionReply:
+    """Describe a job and its mode for the user. ``spec`` is the job before the choice."""
+    if chosen is None or spec.mode.choice is None:
+        speedup = None if chosen is None else recommended_speedup(chosen)
+        return SubmissionReply(spec.id, description, speedup)
+    if with_mode(spec, chosen).mode.micro_batch_size >= spec.batch:
+        advice = f"--micro-batch {spec.batch} "  # the chosen mode follows it already
+        description = tuple(note for note in description if advice not in note)
+    choice = msgspec.structs.replace(describe_choice(chosen, spec, names), is_forecast=is_forecast)
+    return SubmissionReply(spec.id, description, None, choice)
 
 
 def _require_handed_over(job: JobStatus) -> None:

@@ -3,9 +3,11 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from greedw_daemon.control import calls
+from greedw_daemon.control import calls, job_calls
 from greedw_daemon.control.call import CallRoute, EmptyReply
 from greedw_daemon.control.calls import StepResult
+from greedw_daemon.jobs.pending.records import PendingStatus
+from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.wire.messages import StatesReleased
 
@@ -28,7 +30,24 @@ class RunCalls:
             calls.FetchStepResult.handled_by(self._script_fetch),
             calls.ReleaseStates.handled_by(self._script_release),
             calls.StopRun.handled_by(self._stop_script),
+            job_calls.UpdatePendingJob.handled_by(self._update_pending_job),
+            job_calls.HandOver.handled_by(self._hand_over),
+            job_calls.WithdrawPendingJob.handled_by(self._withdraw_pending_job),
+            job_calls.GetJobStart.handled_by(self._get_job_start),
         ]
+
+    async def _update_pending_job(self, call: job_calls.UpdatePendingJob) -> PendingStatus:
+        return self._require_runtime().pending.update(call.update)
+
+    async def _hand_over(self, call: job_calls.HandOver) -> SubmissionReply:
+        return await self._require_runtime().pending.hand_over(call.job, call.state)
+
+    async def _withdraw_pending_job(self, call: job_calls.WithdrawPendingJob) -> EmptyReply:
+        await self._require_runtime().pending.withdraw(call.job)
+        return EmptyReply()
+
+    async def _get_job_start(self, call: job_calls.GetJobStart) -> job_calls.JobStartReply:
+        return job_calls.JobStartReply(self._require_runtime().pending.first_step_of(call.job))
 
     async def _expect_job(self, call: calls.ExpectJob) -> EmptyReply:
         submissions = self._require_runtime().submissions

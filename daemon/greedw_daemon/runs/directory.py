@@ -14,6 +14,7 @@ import shlex
 import shutil
 import signal
 import tempfile
+import threading
 import time
 from pathlib import Path
 from typing import Any, Final, Self
@@ -26,7 +27,7 @@ from greedw_daemon.store.entries import ALL_STEPS, Kind, list_entries, program_e
 from greedw_p2p.errors import DaemonError, Exit, MalformedMessageError, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import TEXT_CHARS_MAX
-from greedw_p2p.log.history import RankStatus, RunState
+from greedw_p2p.log.history import OwnSteps, RankStatus, RunState
 from greedw_p2p.ranks.records import RankOptions
 from greedw_p2p.record import Record, pack, unpack
 
@@ -58,6 +59,9 @@ _START_S_MAX: Final = 60.0
 """Age below which a run is not deleted: its command may not have taken the lock yet."""
 
 _POLL_S: Final = 0.02
+
+_UPDATING: Final = threading.Lock()
+"""A script's process also updates its record in a thread."""
 
 
 class RunRecord(Record, frozen=True):
@@ -120,6 +124,13 @@ class RunRecord(Record, frozen=True):
     ranks: RankOptions | None = None
     rank_status: RankStatus | None = None
     """The options of a run with ranks, and its status from the daemon's acceptance on."""
+
+    own_steps: OwnSteps | None = None
+    own_job: str | None = None
+    """These two are as in ``RunSummary``."""
+
+    own_points: tuple[tuple[int, bytes], ...] = ()
+    """The steps after which members could start ``own_job``, with their restart checkpoints."""
 
     @property
     def job_options(self) -> dict[str, Any]:
@@ -221,7 +232,14 @@ class RunDirectory:
 
     def update(self, **fields: object) -> None:
         """Change fields of the record. This needs the lock."""
-        self.write(msgspec.structs.replace(self.read(), **fields))
+        with _UPDATING:
+            self.write(msgspec.structs.replace(self.read(), **fields))
+
+    def record_program(self, job: str, program: str) -> None:
+        """Record a pending job's files, if a restart would use that job."""
+        with _UPDATING:
+            if (record := self.read()).own_job == job:
+                self.write(msgspec.structs.replace(record, program=program))
 
     def program_directory(self) -> Path | None:
         """Return the store's directory of the submitted program; None if it is unknown."""
@@ -259,7 +277,9 @@ class RunDirectory:
         """Return an unused path for a file or directory from which the script can restart."""
         return self.path / f"{_RESTART_PREFIX}{step}-{secrets.token_hex(4)}"
 
-    def record_resume_point(self, step: int, path: str, result_offset: int = 0) -> None:
+    def record_resume_point(
+        self, step: int, path: str, result_offset: int = 0, /, **fields: object
+    ) -> None:
         """Record durably from where a restart continues; raises OSError and StateDirError."""
         file = Path(path)
         for written in (file, *file.rglob("*")) if file.is_relative_to(self.path) else ():
@@ -271,13 +291,20 @@ class RunDirectory:
         lost_after = self.read().lost_after
         if lost_after is not None and result_offset + step > lost_after:
             lost_after = None  # a member that had the results is back
-        self.update(resume_step=step, resume_path=os.fsencode(path), lost_after=lost_after)
+        self.update(
+            resume_step=step, resume_path=os.fsencode(path), lost_after=lost_after, **fields
+        )
         self.remove_restart_files(keep=file)
 
     def remove_restart_files(self, keep: Path | None = None) -> None:
-        """Delete the files at restart paths, except those that contain ``keep``."""
+        """Delete the files at restart paths, except ``keep`` and then also ``own_points``."""
+        kept = (
+            []
+            if keep is None
+            else [keep, *(Path(os.fsdecode(p)) for _, p in self.read().own_points)]
+        )
         for path in self.path.glob(f"{_RESTART_PREFIX}*"):
-            if keep is None or not keep.is_relative_to(path):
+            if not any(one.is_relative_to(path) for one in kept):
                 shutil.rmtree(path, ignore_errors=True)
                 path.unlink(missing_ok=True)
 

@@ -192,6 +192,8 @@ class RunRegistry:
                         time.time_ns() // 1_000_000,
                         times=read_times(directory.path),
                         ranks=record.rank_status,
+                        own_steps=record.own_steps,
+                        own_job=record.own_job,
                     )
                 unread.discard(directory.path.name)
         return runs, not unread

@@ -8,6 +8,7 @@ A *result number* is a step plus the ``result_offset`` of its job.
   stopped job. It is usually a hard link to its checkpoint.
 - ``values-<offset>-<block>`` has the other values of ``_BLOCK_STEPS`` steps: the size of a row, and
   then the rows. An all-zero row is unknown. A block is deleted when all its steps are released.
+- ``own-<job>-<step>`` is a state that the script has computed itself, while its job is pending.
 - ``released`` holds the result number before which no state is needed any more.
 """
 
@@ -25,6 +26,8 @@ from greedw_p2p.disk_limit import growth_bytes
 from greedw_p2p.ids import JobId
 from greedw_p2p.reduction.parts import STEP_VALUES_MAX
 from greedw_p2p.snapshot import Snapshot
+
+OWN_STATE_PREFIX: Final = "own-"
 
 _UNKNOWN: Final = bytes(LOSS.size)
 _BLOCK_STEPS: Final = 1024

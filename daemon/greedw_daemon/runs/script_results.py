@@ -19,7 +19,13 @@ from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.history.metrics_log import RoundMetrics
 from greedw_daemon.runs.checkpoint_space import CheckpointSpace
 from greedw_daemon.runs.reservations import checkpoint_bytes
-from greedw_daemon.runs.script_files import ScriptFiles, open_state, read_losses, read_rows
+from greedw_daemon.runs.script_files import (
+    OWN_STATE_PREFIX,
+    ScriptFiles,
+    open_state,
+    read_losses,
+    read_rows,
+)
 from greedw_daemon.runs.step_losses import stored_losses, stored_means, stored_rows
 from greedw_daemon.store.entries import (
     ALL_STEPS,
@@ -372,6 +378,8 @@ class ScriptResults:
                 self._store.delete(files.entry, path.name)
         if step >= ALL_STEPS:
             self._store.release(_owner(run))
+            for path in files.directory.glob(f"{OWN_STATE_PREFIX}*"):  # left by a crash
+                self._store.delete(files.entry, path.name)
         if step > files.released_step() and files.directory.is_dir():
             self._store.put(files.entry, RELEASED, str(step).encode(), is_record=True)
 

@@ -31,6 +31,13 @@ class RankDetails(msgspec.Struct, frozen=True):
         return cls(status.machines, status.lost, status.restarts, **pace)
 
 
+class OwnProgress(msgspec.Struct, frozen=True):
+    """The fields of ``OwnSteps``, by name."""
+
+    done: int
+    total: int
+
+
 class RunStatus(msgspec.Struct, frozen=True):
     """One run. ``job`` is its newest job, and ``started`` is Unix time in seconds.
 
@@ -53,6 +60,8 @@ class RunStatus(msgspec.Struct, frozen=True):
     """None until the script has ended without an error."""
 
     ranks: RankDetails | None = None
+    own_steps: OwnProgress | None = None
+    """None unless the script has computed its newest steps itself."""
 
     @property
     def has_ended(self) -> bool:
@@ -63,7 +72,7 @@ class RunStatus(msgspec.Struct, frozen=True):
 def run_statuses(
     runs: Collection[RunSummary], jobs: Sequence[JobStatus], me: NodeId, peers: Collection[NodeId]
 ) -> list[RunStatus]:
-    """Describe the runs, oldest first, except those that are closed and have no job.
+    """Describe the runs, oldest first, except those that are closed and have not trained.
 
     ``jobs`` are status entries, in which ended jobs are in order. ``peers`` are connected.
     """
@@ -79,13 +88,14 @@ def run_statuses(
         # A restarted node may know only a job that an earlier stop has ended.
         if job is not None and run.job not in known and not (_is_active(job) or run.is_closed):
             job = None
-        if job is None and run.is_closed:
+        if job is None and run.is_closed and run.own_steps is None:
             continue
         state, is_local, waits_for = _state_of(run, job), run.origin == me, ""
         needs_job = job is None or (
             not (_is_active(job) or job.state is JobStage.FINISHED)
             or (run.lost_after is not None and job.id == run.job)
         )
+        needs_job &= run.own_job is None or run.own_job in known
         if state is RunState.INTERRUPTED:
             command = "greedw resume" if needs_job else "greedw run --attach"
             waits_for = f"a restart of its script on {run.machine}: {command} {run.id}"
@@ -99,7 +109,11 @@ def run_statuses(
         identity = run.id, state, run.command, run.machine, is_local, run.started_s
         job_id = None if job is None else job.id
         timing = None if run.times is None else TimeComparison.of_run(run.times)
-        statuses.append(RunStatus(*identity, job_id, waits_for, run.is_closed, needs_job, timing))
+        own = (
+            None if run.own_steps is None else OwnProgress(*msgspec.structs.astuple(run.own_steps))
+        )
+        details = waits_for, run.is_closed, needs_job, timing
+        statuses.append(RunStatus(*identity, job_id, *details, own_steps=own))
     return statuses
 
 
@@ -122,13 +136,19 @@ def _is_active(job: JobStatus) -> bool:
     return not job.state.has_ended
 
 
+def _running_state_of(run: RunSummary, job: JobStatus | None) -> RunState:
+    if (own := run.own_steps) is not None:
+        return RunState.RUNNING if own.done < own.total else RunState.FINISHING
+    if job is None or job.state is JobStage.PREPARING:
+        return RunState.STARTING
+    if job.state is JobStage.QUEUED:
+        return RunState.QUEUED
+    return RunState.RUNNING if _is_active(job) else RunState.FINISHING
+
+
 def _state_of(run: RunSummary, job: JobStatus | None) -> RunState:
     if run.state is RunState.RUNNING:
-        if job is None or job.state is JobStage.PREPARING:
-            return RunState.STARTING
-        if job.state is JobStage.QUEUED:
-            return RunState.QUEUED
-        return RunState.RUNNING if _is_active(job) else RunState.FINISHING
+        return _running_state_of(run, job)
     if run.is_closed:
         return RunState.STOPPED if run.state is RunState.INTERRUPTED else run.state
     # Another machine may have resumed the training, or the job has outlived a stop.

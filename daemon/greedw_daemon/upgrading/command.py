@@ -8,6 +8,7 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.upgrading.readiness import MemberBuild, Readiness, UpgradeStatus, check_trials
 from greedw_daemon.upgrading.upgrader import Trial, Upgrader
 from greedw_p2p.config import Config, Member
+from greedw_p2p.description.kinds import RESERVATION
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import EntryIndex, NodeId
 from greedw_p2p.log.ledger import Ledger
@@ -109,7 +110,8 @@ class ClusterUpgrade:
             DaemonError: a member is not ready, so no member restarts.
         """
         config = self._ledger().config
-        if run := next((j.spec.id for j in self._ledger().waiting_jobs if j.is_reservation), None):
+        specs = (job.spec for job in self._ledger().waiting_jobs)
+        if run := next((spec.id for spec in specs if spec.kind == RESERVATION), None):
             raise DaemonError(
                 f"a restart of the daemons would end the ranks of {run}",
                 hint=f"wait for that run, or end it: greedw stop {run}",

@@ -4,6 +4,7 @@ In a lab, this module wraps the job to slow it down. No other worker code knows 
 """
 
 import gc
+import os
 import sys
 import time
 from collections.abc import Callable, Generator
@@ -187,8 +188,11 @@ class JobLoader:
         add, is_finite = self._compile(replica, spec.kind)
         cost = self._time(replica, spec, memory.own_sum, is_finite)
         memory.release_sum()
+        if request.script_state:
+            with self._programs.starting_from(Path(os.fsdecode(request.script_state))):
+                replica.initialize()
         # A snapshot lacks the local optimizer's state.
-        if request.initialise or spec.mode.local is not None:
+        elif request.initialise or spec.mode.local is not None:
             replica.initialize()
         digest = replica.digest() if request.initialise else NO_STATE
         emulated, run_queue = _emulate_machine(replica, spec, cost)

@@ -384,12 +384,20 @@ class JobRunner:
         # Only local SGD has another state. A state without a snapshot was created by this worker.
         snapshot, is_plain = self._initial or (None, None)
         has_same_state = is_plain == (request.spec.mode.local is None)
-        initialise = has_state and not has_same_state
+        initialise, scripts = has_state and not has_same_state, (before.spec, request.spec)
+        if len({one.script and one.script.first_step for one in scripts}) > 1:
+            self._initial, snapshot, initialise = None, None, bool(request.script_state)
         self._share_computer = self._state = None
         os.close(self._memory_descriptor)
         self._memory_descriptor = request.memory
         opened = self._open(
-            OpenJob(request.spec, initialise, before.directory, before.device_losses)
+            OpenJob(
+                request.spec,
+                initialise,
+                before.directory,
+                before.device_losses,
+                request.script_state,
+            )
         )
         if opened is None:
             return

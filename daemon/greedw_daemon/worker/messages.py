@@ -128,12 +128,14 @@ class OpenJob(Record, frozen=True, tag="open-job"):
         directory: the encoded path of the directory for large snapshots. If it is empty, all
             snapshots are in memory.
         device_losses: the rounds of this job in which earlier workers lost their device.
+        script_state: as for ``ChangeMode``.
     """
 
     spec: JobSpec
     initialise: bool
     directory: bytes = b""
     device_losses: tuple[DeviceLost, ...] = ()
+    script_state: bytes = b""
 
 
 class ReopenJob(Record, frozen=True, tag="reopen-job"):
@@ -158,6 +160,9 @@ class ChangeMode(Record, frozen=True, tag="change-mode"):
 
     spec: JobSpec
     memory: int = -1
+    script_state: bytes = b""
+    """The path of a script's own state. A job that gets a later first step starts from this file,
+    and has no state without it."""
 
 
 class PassKeptStep(Record, frozen=True, tag="pass-kept-step"):
@@ -420,6 +425,6 @@ class Inbox:
         if descriptor is None:
             return request
         if isinstance(request, ChangeMode):
-            return ChangeMode(request.spec, descriptor)
+            return msgspec.structs.replace(request, memory=descriptor)
         self._snapshots.append((request, open_snapshot(descriptor)))
         return request

@@ -9,7 +9,8 @@ Rules:
 3. The ready members must be a quorum, and the start waits for all reachable members that the job
    does not exclude. After ``DATA_WAIT_US``, it no longer waits for a member that lacks the job's
    files, or is still loading an immediate built-in job that permits single-node mode. Such a member
-   catches up later.
+   catches up later. So does a member that needs ``SET_UP_WAIT_US`` for a script, and one that was
+   still loading a pending job.
 4. A refusal fails an immediate job, whose user can exclude the member. A job that has waited starts
    without that member, and fails only if the others are not a quorum. So does any job if the
    member lacks only disk space or a suitable device.
@@ -33,6 +34,7 @@ from greedw_p2p.node.scheduling.job_data import DATA_WAIT_US, JobDataFetcher
 from greedw_p2p.node.scheduling.queue_changes import QueueChanges
 from greedw_p2p.node.scheduling.refusals import Refusals, needs_all_answers
 from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
+from greedw_p2p.plan.costs.snapshots import transfer_allowance_us
 from greedw_p2p.plan.mode_choice import first_reports
 from greedw_p2p.plan.mode_records import ChosenMode, StepTime
 from greedw_p2p.view import RoundReport
@@ -41,6 +43,9 @@ from greedw_p2p.wire.messages import JobPrepared, PrepareJob
 NEW_LINKS_WAIT_US: Final = 10_000_000
 """Maximum wait for the first measurements of new links. Plans adapt to later measurements, but the
 number format and the local steps are fixed for the job."""
+
+SET_UP_WAIT_US: Final = 60_000_000
+"""Maximum wait for a member that is running a script's set-up, which may download a model."""
 
 
 class Preparation:
@@ -192,11 +197,15 @@ class Preparation:
 
     def _awaited(self) -> tuple[MemberId, ...]:
         """Return the members that the start is waiting for, even if the others are a quorum."""
-        spec, members = self.job.spec, self._unanswered()
+        spec, waited_us = self.job.spec, self._context.now_us - self._started_us
+        members = tuple(m for m in self._unanswered() if m.node not in self.job.late_nodes)
         if self._chosen is not None:
             members = tuple(member for member in members if member.node in self._times)
-        if self._context.now_us - self._started_us < DATA_WAIT_US:
+        if waited_us < DATA_WAIT_US:
             return members
+        fetching_us = transfer_allowance_us(spec.state_bytes) if spec.first_round else 0
+        if spec.script is not None and waited_us >= SET_UP_WAIT_US + fetching_us:
+            return ()
         if not self.job.is_immediate:
             members = tuple(m for m in members if m in self._queue.holders(spec.id))
         elif spec.kind != PROGRAM and spec.allows_solo:

@@ -4,7 +4,8 @@ Rules:
 
 1. A requested job is appended if the queue has room. The request must come from a node that knows
    the newest change of the queue, so that a delayed request cannot append a job a second time. An
-   immediate job is appended only on an idle cluster, and rules 2 and 4 do not apply to it.
+   immediate job is appended only on an idle cluster, or replaces its own reservation at the head.
+   Rules 2 and 4 do not apply to it.
 2. A job is marked as replicated when the members that have stored it are a quorum. They must be all
    reachable members that take part, or after ``ALL_MEMBERS_WAIT_TICKS`` at least two.
 3. A waiting job is dropped if a user stops it, if a member refuses it before it is replicated, or
@@ -22,7 +23,7 @@ import msgspec
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import EntryIndex, JobId, MemberId
 from greedw_p2p.limits import QUEUE_LENGTH_MAX, TICK_US
-from greedw_p2p.log.job_queue import JobQueue, QueuedJob, without_job
+from greedw_p2p.log.job_queue import JobQueue, QueuedJob, has_turn, without_job
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.scheduling.job_data import DATA_WAIT_US
@@ -140,8 +141,9 @@ class QueueChanges:
             if not job.may_start and self._is_replicated(job, ledger):
                 marked = msgspec.structs.replace(job, is_replicated=True)
                 return QueueChange(tuple(marked if other == job else other for other in queue))
-        appended = self._job_to_append(ledger)
-        return None if appended is None else QueueChange((*queue, appended))
+        if (appended := self._job_to_append(ledger)) is None:
+            return None
+        return QueueChange((appended, *queue[1:]) if appended.is_immediate else (*queue, appended))
 
     def _job_to_append(self, ledger: Ledger) -> QueuedJob | None:
         if self._requested is None:
@@ -149,8 +151,9 @@ class QueueChanges:
         job, known = self._requested
         is_current = ledger.queue_changed_at <= known
         is_new = not ledger.has_job(job.spec.id) and ledger.queued(job.spec.id) is None
-        is_idle = ledger.running_job is None and not ledger.entry.queue
-        has_room = is_idle if job.is_immediate else len(ledger.entry.queue) < QUEUE_LENGTH_MAX
+        queue = ledger.entry.queue
+        is_idle = ledger.running_job is None and (not queue or has_turn(queue, job.spec.id))
+        has_room = is_idle if job.is_immediate else len(queue) < QUEUE_LENGTH_MAX
         if is_current and is_new and has_room:
             return job
         self._requested = None

@@ -25,7 +25,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import QUEUE_LENGTH_MAX, TEXT_CHARS_MAX, TICK_US
 from greedw_p2p.log.job_mode import choose_job_mode
-from greedw_p2p.log.job_queue import QueuedJob
+from greedw_p2p.log.job_queue import QueuedJob, has_turn
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Reply, UnloadJob
@@ -84,12 +84,12 @@ class QueueRequests:
         """Return the error of a job's failed submission; empty if it has not failed."""
         return self._withdrawn.get(job, "")
 
-    def job_ahead(self) -> str:
+    def job_ahead(self, job: JobId) -> str:
         """Describe the job that a new one would have to wait for; empty on an idle cluster."""
         ledger = self._context.ledger
         if ledger is not None and ledger.running_job is not None:
             return f"job {ledger.running_job.spec.id} is running; stop it first"
-        if queue := self._context.queue:
+        if (queue := self._context.queue) and not has_turn(queue, job):
             state = "running" if queue[0].is_reservation else "about to start"
             return f"job {queue[0].spec.id} is {state}; wait for it or stop it"
         return ""
@@ -97,7 +97,7 @@ class QueueRequests:
     def submit(self, event: SubmitJob) -> None:
         """Accept a job that a local worker has loaded."""
         fields = event.spec, event.state, self._context.me.node
-        job = QueuedJob(*fields, is_immediate=True)
+        job = QueuedJob(*fields, is_immediate=True, late_nodes=event.late_nodes)
         self._withdrawn.pop(job.spec.id, None)
         self._loading.add_submitted(job, event.step_time, event.rounding_signature)
         request = self._requests[job.spec.id] = _QueueRequest(event, job)
@@ -178,12 +178,12 @@ class QueueRequests:
     def _propose(self, request: _QueueRequest) -> None:
         """Ask for the place that the job can get in the queue, as far as this node knows it."""
         context, job, spec = self._context, request.job, request.job.spec
-        ledger, ahead = context.ledger, self.job_ahead()
+        ledger, ahead = context.ledger, self.job_ahead(spec.id)
         if ledger is None or request.is_storing:
             return
         if ahead and not request.event.may_queue:
             self.withdraw(spec.id, RequestFault.BUSY, ahead)
-        elif len(ledger.entry.queue) >= QUEUE_LENGTH_MAX:
+        elif ahead and len(ledger.entry.queue) >= QUEUE_LENGTH_MAX:
             self.withdraw(spec.id, RequestFault.BUSY, QUEUE_FULL)
         elif error := exclusion_error(ledger.config, spec.excluded_nodes, context.name_of):
             self.withdraw(spec.id, RequestFault.USAGE, error)

@@ -81,7 +81,7 @@ class Refusals:
         self, context: Context, spec: JobSpec, origin: MemberId, awaited: Sequence[MemberId]
     ) -> str:
         """Return the refusal for the job's user; the ``awaited`` members have not answered."""
-        groups = _grouped(sorted((context.name_of(m.node), r) for m, r in self.reasons.items()))
+        groups = grouped(sorted((context.name_of(m.node), r) for m, r in self.reasons.items()))
         ending = _exclusion_hint(context, spec, origin, self.reasons)
         ending = ending or self._device_hint(context, spec)
         if awaited and needs_all_answers(spec):
@@ -111,7 +111,7 @@ class Refusals:
         )
 
 
-def _grouped(reasons: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
+def grouped(reasons: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
     """Merge (name, reason) pairs that differ only in the member's name or directory."""
     plain = [_PROGRAM_DIRECTORY.sub("", reason) for _, reason in reasons]
     groups: dict[str, list[tuple[str, str]]] = {}

@@ -1,16 +1,17 @@
-"""The places of runs with ranks in the job queue.
+"""The places in the job queue of runs with ranks, and of scripts that compute their own steps.
 
-Such a run has no rounds and no replicated state, so it never becomes the log's running job. It runs
-while its *reservation* is at the head of the queue, which keeps later jobs waiting. Reservations
-are not stored. Their node asks for a missing one, and removes one whose run has ended.
+Such a run has no rounds and no replicated state, so it is not the log's running job. It runs while
+its *reservation* is at the head of the queue, which keeps later jobs waiting. A script's pending
+job replaces its reservation when it takes over. Reservations are not stored. Their node asks for a
+missing one, and removes one whose run has ended.
 """
 
 from collections.abc import Sequence
 
-from greedw_p2p.description.kinds import RESERVATION
+from greedw_p2p.description.kinds import RESERVATION, SCRIPT_TURN
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId, NodeId
-from greedw_p2p.log.job_queue import QueuedJob
+from greedw_p2p.log.job_queue import QueuedJob, turn_id
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.peers.reachability import reachable_through
 from greedw_p2p.ranks.effects import ClusterFacts
@@ -18,17 +19,24 @@ from greedw_p2p.ranks.records import RankLinks
 from greedw_p2p.wire.messages import Propose, RequestKind
 
 
-def keep_reservations(context: Context, runs: Sequence[JobId]) -> None:
+def keep_reservations(
+    context: Context, rank_runs: Sequence[JobId], pending_jobs: Sequence[JobId]
+) -> None:
     """Ask the leader to make this node's reservations equal to its runs."""
     ledger, me = context.ledger, context.me.node
-    if ledger is None or not (runs or ledger.waiting_jobs) or (leader := context.leader) is None:
+    if ledger is None or (leader := context.leader) is None:
         return
+    kinds = dict.fromkeys(rank_runs, RESERVATION) | {
+        turn_id(job): SCRIPT_TURN
+        for job in pending_jobs
+        if ledger.queued(job) is None and not ledger.has_job(job)
+    }
     for job in ledger.waiting_jobs:
-        if job.is_reservation and job.origin == me and job.spec.id not in runs:
+        if job.is_reservation and job.origin == me and job.spec.id not in kinds:
             context.out.send(leader, Propose(RequestKind.STOP_JOB, job.spec.id, "it has ended"))
-    for run in [run for run in runs if ledger.queued(run) is None][:1]:
-        job = QueuedJob(JobSpec(run, RESERVATION, "", NO_CONTENT, 1, 0, 1, 1, None), NO_STATE, me)
-        context.out.send(leader, Propose(RequestKind.QUEUE_JOB, run, "", job, ledger.index))
+    for name in [name for name in kinds if ledger.queued(name) is None][:1]:
+        job = QueuedJob(JobSpec(name, kinds[name], "", NO_CONTENT, 1, 0, 1, 1, None), NO_STATE, me)
+        context.out.send(leader, Propose(RequestKind.QUEUE_JOB, name, "", job, ledger.index))
 
 
 def is_up(context: Context, node: NodeId) -> bool:

@@ -152,6 +152,11 @@ class ReplicatedTensors:
         if self._slots:
             self.stored.copy_(_encoded(self._current))
 
+    def keep_current(self) -> None:
+        """Store the values that the tensors have now."""
+        self._read()
+        self.keep_last()
+
     def warn(self) -> None:
         """Warn once about each tensor with an unexpected write or with too large integers."""
         is_relevant = self._unexpected_mask is not None or self._overflow_mask is not None

@@ -31,6 +31,10 @@ class RecordingProgram(Protocol):
         """The number of steps before the initial state."""
         ...
 
+    def load_own_state(self) -> bool:
+        """Write a script's own state into the model, and return whether there is one."""
+        ...
+
     def checks_outcome(self, step: int) -> bool:
         """Return whether the step after this many needs ``add_outcome``."""
         ...
@@ -77,6 +81,9 @@ class Trainer:
         self.begin()
         self.optimizer.clear()
         self.state.restore_initial()
+        if self._recording is not None and self._recording.load_own_state():
+            self.state.buffers.keep_current()
+            self.state.capture()
         self.optimizer.reset()
         self.is_intact = True
         if self._recording is not None:  # here, the first outcome delays no timed step

@@ -317,14 +317,16 @@ class Worker:
         self._record_timing(opened)
         return opened.state if initialise else None
 
-    async def change_mode(self, spec: JobSpec, memory: JobMemory) -> StateDigest:
+    async def change_mode(
+        self, spec: JobSpec, memory: JobMemory, script_state: Path | None = None
+    ) -> StateDigest:
         """Open the job again in new memory, as for ``ChangeMode``; raises as ``prepare`` does.
 
         Returns:
             The digest of the initial state in the new mode; empty if the worker has no state.
         """
         self.memory = memory
-        opened = await self._open(ChangeMode(spec))
+        opened = await self._open(ChangeMode(spec, script_state=os.fsencode(script_state or "")))
         self._record_timing(opened)
         return opened.state
 

@@ -1,0 +1,74 @@
+"""What a script and its daemon tell each other about a pending job. Commands import this module."""
+
+from typing import Annotated, Any
+
+import msgspec
+
+from greedw_daemon.jobs.replies import SubmissionReply
+from greedw_p2p.ids import Counter, JobIdField
+
+
+class SavedState(msgspec.Struct, frozen=True):
+    """A script's own state after ``step`` steps: a file in the directory of its run."""
+
+    step: Counter
+    path: bytes
+    is_published: bool = False
+    """Whether the members get it now. Otherwise they do only if the script dies."""
+
+
+class PendingUpdate(msgspec.Struct, frozen=True):
+    """All that the daemon needs to know, so that it can restart at any time.
+
+    Attributes:
+        without: the names of the excluded members.
+        state_bytes: an estimate, until a member has loaded the job.
+        request: the submission; None until the job's files are uploaded.
+        step_us: the script's time per step; 0 if it is not measured yet.
+        state: the newest state from which the job could start.
+        wants_worker: whether this machine is to load the job too.
+    """
+
+    job: JobIdField
+    run: JobIdField
+    without: tuple[str, ...] = ()
+    state_bytes: Counter = 0
+    request: dict[str, Any] | None = None
+    steps_done: Counter = 0
+    step_us: Annotated[int, msgspec.Meta(ge=0, lt=2**40)] = 0
+    state: SavedState | None = None
+    wants_worker: bool = False
+
+
+class Forecast(msgspec.Struct, frozen=True):
+    """The job's time per step, and the script's. ``reply`` has the notes for the user."""
+
+    step_us: int
+    alone_us: int
+    reply: SubmissionReply
+
+
+class PendingStatus(msgspec.Struct, frozen=True):
+    """A pending job as the daemon sees it.
+
+    Attributes:
+        has_turn: whether the job's reservation is the head of the queue.
+        must_wait: whether another run is ahead in the queue, or this machine is excluded.
+        transfer_us: the predicted time to send the script's state to the members.
+        refusal: why the job cannot start, with the remedy.
+        forecast: None until enough members have loaded the job.
+        wants_state: whether the members are due to get a newer state.
+        has_started: whether the members have started the job, because the script seemed dead.
+    """
+
+    machine: str = ""
+    has_turn: bool = False
+    must_wait: bool = False
+    transfer_us: int = 0
+    refusal: str = ""
+    warnings: tuple[str, ...] = ()
+    loading: tuple[str, ...] = ()
+    forecast: Forecast | None = None
+    has_worker: bool = False
+    wants_state: bool = False
+    has_started: bool = False

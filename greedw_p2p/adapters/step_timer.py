@@ -1,0 +1,58 @@
+"""Measures the time per step of a script that computes its own steps."""
+
+from collections import deque
+from collections.abc import Callable
+from statistics import fmean, median
+from typing import Final
+
+_WINDOW_STEPS: Final = 256
+_OUTLIER_FACTOR: Final = 3
+"""A step that takes this many times the median has included other work, such as an evaluation."""
+
+_STEPS_MIN: Final = 4
+_ENOUGH_S: Final = 10.0
+"""Fewer steps count as a measurement if they have taken this long."""
+
+
+class StepTimer:
+    """A step includes the loading of its batches and its logging, but no work at a kept step."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        """``now_s`` is a clock that stands still during greedw's own work."""
+        self._now_s = now_s
+        self._began_s: float | None = None
+        self._first_s = 0.0
+        """The first step, which also allocates memory and compiles kernels."""
+
+        self._steps_s: Final = deque[float](maxlen=_WINDOW_STEPS)
+
+    def begin(self) -> None:
+        """Note a step's first batch."""
+        if self._began_s is None:
+            self._began_s = self._now_s()
+
+    def end(self, *, is_kept: bool) -> None:
+        """Note the end of a step."""
+        now_s = self._now_s()
+        if self._began_s is not None and self._first_s:
+            self._steps_s.append(now_s - self._began_s)
+        elif self._began_s is not None:
+            self._first_s = now_s - self._began_s
+        self._began_s = None if is_kept else now_s
+
+    def interrupt(self) -> None:
+        """Leave the current step out."""
+        self._began_s = None
+
+    @property
+    def step_s(self) -> float:
+        """The mean time of the newest steps; 0 before the first one."""
+        if not self._steps_s:
+            return self._first_s
+        limit_s = _OUTLIER_FACTOR * median(self._steps_s)
+        return fmean([one for one in self._steps_s if one <= limit_s] or self._steps_s)
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether ``step_s`` is reliable."""
+        return len(self._steps_s) >= _STEPS_MIN or self._first_s + sum(self._steps_s) >= _ENOUGH_S

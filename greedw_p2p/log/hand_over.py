@@ -1,0 +1,91 @@
+"""Estimates for a pending job, which takes over the steps that a script computes itself."""
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from greedw_p2p.config import Config
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.ids import NodeId
+from greedw_p2p.limits import MIB
+from greedw_p2p.log.job_mode import choose_job_mode, with_mode
+from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
+from greedw_p2p.plan.costs.network import network_of
+from greedw_p2p.plan.costs.snapshots import snapshot_interval_us
+from greedw_p2p.plan.followers import SEGMENT_US_MAX
+from greedw_p2p.plan.mode import is_faster
+from greedw_p2p.plan.mode_records import ChosenMode, StepTime
+from greedw_p2p.view import View
+
+LOADING_US: Final = 20_000_000
+"""The assumed time in which a machine loads a script."""
+
+HAND_OVER_US: Final = 5_000_000
+COPIED_BYTES_PER_US: Final = 50
+"""The costs of a job's start and end besides its transfer. A state is copied about six times."""
+
+PUBLICATION_US_MIN: Final = 10_000_000
+SERVING_US_PER_MIB: Final = 500_000
+"""Time between a script's published states per MiB and member. Serving them takes 1 % of it."""
+
+
+def after_steps(spec: JobSpec, steps: int) -> JobSpec:
+    """Return a pending job's spec for a start after this many steps of its script."""
+    program, script = spec.program, spec.script
+    assert program is not None, "a pending job has a program"
+    assert program.findings is not None, "the program is inspected"
+    assert script is not None, "the program is a script"
+    findings = replace(program.findings, script=replace(script, first_step=steps))
+    return replace(spec, first_round=steps).with_task(program=replace(program, findings=findings))
+
+
+def scaled_time(reference: StepTime, alone_us: int) -> StepTime:
+    """Return the timing of a machine without a worker, whose script takes ``alone_us`` per step."""
+    known_us = max(reference.solo_us or reference.step_us, 1)
+    step_us, fixed_us, compression_us = (
+        us * alone_us // known_us
+        for us in (reference.step_us, reference.fixed_us, reference.compression_us)
+    )
+    return StepTime(step_us, fixed_us, alone_us, 0, compression_us)
+
+
+def planned_job(
+    spec: JobSpec,
+    view: View,
+    config: Config,
+    times: Mapping[NodeId, StepTime],
+    signatures: Mapping[NodeId, int],
+    origin: NodeId,
+) -> tuple[JobSpec, ChosenMode]:
+    """Return a pending job's spec in its final mode, and the estimates behind that mode.
+
+    The leader cannot choose the mode later, because only one member has the script's state.
+    """
+    rounding = rounding_signatures_of(signatures, times, spec.payload_bytes)
+    chosen = choose_job_mode(spec, view, config, times, origin, rounding)
+    assert chosen is not None, "a pending job has no option that fixes its mode"
+    return spec if spec.mode.choice is None else with_mode(spec, chosen), chosen
+
+
+def transfer_us(view: View, holder: NodeId, receivers: Collection[NodeId], nbytes: int) -> int:
+    """Return the predicted time until all receivers have fetched a state."""
+    network = network_of(view)
+    if holder not in network.nodes:
+        return 0
+    position = network.nodes.index(holder)
+    ends = zip(network.nodes, network.download, network.slow_rows[position], strict=True)
+    costs = [max(down, slow) for node, down, slow in ends if node in receivers and node != holder]
+    return max([len(costs) * network.upload[position], *costs]) // 1_000 * nbytes // MIB
+
+
+def publication_us(sending_us: int, receivers: int, nbytes: int) -> int:
+    """Return the interval at which a script sends its state, given its ``transfer_us``."""
+    serving_us = min(SERVING_US_PER_MIB * receivers * nbytes // MIB, SEGMENT_US_MAX)
+    return max(PUBLICATION_US_MIN, 2 * sending_us, serving_us, snapshot_interval_us(nbytes))
+
+
+def is_worthwhile(alone_us: int, job_us: int, steps: int, sending_us: int, nbytes: int) -> bool:
+    """Return whether a job would finish the remaining steps clearly sooner than the script."""
+    cost_us = HAND_OVER_US + sending_us + nbytes // COPIED_BYTES_PER_US
+    return is_faster(job_us, alone_us) and 2 * steps * (alone_us - job_us) > 3 * cost_us

@@ -1,0 +1,230 @@
+"""A script trains by itself from its first step, and a job takes over, on real daemons.
+
+``GREEDW_SCRIPT_SEEDS=0:10`` tries more moments for each kill.
+"""
+
+import os
+import random
+import re
+import signal
+import time
+from pathlib import Path
+
+import pytest
+
+from greedw_cli.scripts.training_call import WAITING_VARIABLE
+from greedw_daemon.harness.cluster import LocalCluster
+from greedw_daemon.runs.directory import RunDirectory
+from tests.scripts.compositions import seeds
+from tests.scripts.conftest import ENVIRONMENT, WAIT_S, Reference
+from tests.shell.conftest import closing
+from tests.support.forked_process import ForkedPopen
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+
+pytestmark = pytest.mark.slow
+
+HANDED_OVER = re.compile(r"The job continues the training after step (\d+)")
+
+
+class Home:
+    """Three daemons. The user is on ``desk``, and only its script is slow."""
+
+    def __init__(self, cluster, gates, greedw, start_greedw):
+        self.cluster, self._gates, self._greedw, self._start = cluster, gates, greedw, start_greedw
+        self.desk, self.member = cluster.daemons["desk"], cluster.daemons["second"]
+        self.framework = "loop"
+
+    def set(self, *names):
+        for name in names:
+            (self._gates / name).touch()
+
+    def clear(self, *names):
+        for name in names:
+            (self._gates / name).unlink(missing_ok=True)
+
+    def greedw(self, *words):
+        return self._greedw("--state-dir", self.desk.state_dir, *words, limit_s=WAIT_S)
+
+    def submit(self, *options, output="out"):
+        words = "run", *options, "--env", f"GATES={self._gates}", "paced.py", output, self.framework
+        return self._start("--state-dir", self.desk.state_dir, *words)
+
+    def wait(self, condition, description):
+        return self.cluster.wait_for(condition, WAIT_S, description)
+
+    @property
+    def run(self):
+        return self.wait(lambda: RunDirectory.all(self.desk.state_dir), "the run")[0][0]
+
+    def messages(self):
+        path = self.run.outputs[1]
+        return path.read_text() if path.exists() else ""
+
+    def wait_for_message(self, text):
+        self.wait(lambda: text in self.messages() or self.run.read().exit_code is not None, text)
+        assert text in self.messages()
+
+    def jobs(self, daemon=None):
+        return (daemon or self.member).status()["jobs"]
+
+    def wait_for_published_state(self):
+        self.wait(lambda: list(self.member.state_dir.glob("scripts/*/own-*")), "a published state")
+
+    def kill_script(self):
+        os.killpg(int((self.run.path / "process").readlink().name), signal.SIGKILL)
+        self.wait(lambda: not self.run.is_running(), "the script's end")
+
+    def restart(self, daemon):
+        self.cluster.start(daemon.name)
+        self.cluster.wait_for_members(self.cluster.daemons, WAIT_S)
+
+    def finish(self, viewer, output="out"):
+        """Let the script end, and compare all that it has saved with python's."""
+        self.clear("pace")
+        reference = Reference.start("paced.py", "alone", self.framework)
+        errors = viewer.communicate(timeout=WAIT_S)[1]
+        assert viewer.returncode == 0, errors
+        reference.output()
+        saved = [{p.name: torch.load(p) for p in Path(d).glob("*.pt")} for d in (output, "alone")]
+        assert len(saved[0]) == 16
+        torch.testing.assert_close(*saved, rtol=0, atol=1e-4)
+        return errors
+
+    def attach(self):
+        return self._start(
+            "--state-dir", self.desk.state_dir, "run", "--attach", self.run.read().id
+        )
+
+
+@pytest.fixture
+def home(_fork, fork_scripts, project, tmp_path, monkeypatch, greedw, start_greedw):
+    monkeypatch.delenv(WAITING_VARIABLE)
+    (gates := tmp_path / "gates").mkdir()
+    cluster = LocalCluster(["second", "third", "desk"], popen=ForkedPopen, environment=ENVIRONMENT)
+    with closing(cluster):
+        cluster.start()
+        cluster.form()
+        found = Home(cluster, gates, greedw, start_greedw)
+        found.set("pace")
+        try:
+            yield found
+        finally:
+            for directory, _ in RunDirectory.all(found.desk.state_dir):
+                print(*(p.read_text() for p in directory.outputs if p.exists()))  # noqa: T201
+                directory.stop()
+
+
+@pytest.mark.boundary(cases=1)
+@pytest.mark.parametrize("framework", ["loop", "trainer", "lightning"])
+def test_job_takes_over_without_a_slow_member_which_joins_later(home, framework):
+    if framework != "loop":
+        pytest.importorskip({"trainer": "accelerate"}.get(framework, framework))
+    home.framework = framework
+    home.set("third")
+    viewer = home.submit()
+
+    home.wait_for_message("The job continues the training")
+    home.clear("third")
+    errors = home.finish(viewer)
+
+    assert "warning" not in errors
+    (job,) = home.jobs()
+    assert (job["state"], job["first_round"]) == ("finished", int(HANDED_OVER.search(errors)[1]))
+    assert job["first_round"] > 3
+    assert "Estimate for" in errors
+    home.wait(lambda: not list(home.cluster.make_directory().glob("*/scripts/*/own-*")), "space")
+
+
+def test_script_that_ends_before_the_members_are_ready_needs_no_worker(home):
+    home.set("second", "third")
+    home.clear("pace")
+
+    errors = home.finish(home.submit())
+
+    assert "warning" not in errors
+    assert "Estimate for desk alone" in errors
+    (run,) = home.wait(lambda: [r for r in home.member.status()["runs"] if r["is_closed"]], "end")
+    assert (run["state"], run["own_steps"]) == ("finished", {"done": 600, "total": 600})
+    assert not home.jobs()
+    home.wait(lambda: not home.member.children(), "the workers' end")
+
+
+def test_failed_check_is_a_warning_with_its_remedy(home):
+    home.set("other")
+    viewer = home.submit()
+
+    home.wait_for_message("warning: the script continues on this machine only")
+    errors = home.finish(viewer)
+
+    assert "its initial weights differ" in errors
+    assert "--ignore-checks" in errors
+    assert not home.jobs()
+
+
+def test_second_run_waits_in_the_queue_for_a_script_that_trains_alone(home):
+    home.set("second", "third")
+    first = home.submit()
+    home.wait_for_message("trains by itself")
+    directory = home.run
+    second = home.submit("--together", output="later")
+    home.wait(lambda: any(job["position"] for job in home.jobs(home.desk)), "a queued job")
+    assert directory.is_running()
+    assert not Path("later/40.pt").exists()
+
+    home.finish(first)
+    home.clear("second", "third")
+    home.finish(second, "later")
+
+
+def test_stopped_script_resumes_from_its_own_state(home):
+    home.set("second", "third")
+    viewer = home.submit()
+    home.wait(lambda: home.run.read().resume_step, "a resume point")
+    assert "its script computes the steps itself" in home.greedw("jobs").out
+
+    assert "greedw resume" in home.greedw("stop").out
+    viewer.communicate(timeout=WAIT_S)
+    Path("out/40.pt").rename("first.pt")
+    home.clear("pace")
+    resumed = home.greedw("resume")
+
+    assert (resumed.code, Path("out/40.pt").exists()) == (0, False), resumed
+    Path("first.pt").rename("out/40.pt")
+    home.finish(home.attach())
+
+
+@pytest.mark.parametrize("seed", seeds("0:1"))
+@pytest.mark.parametrize("victim", ["script", "submitter", "member"])
+@pytest.mark.parametrize("phase", ["before", "during", "after"])
+def test_run_ends_with_pythons_weights_after_a_kill(home, phase, victim, seed):
+    rng = random.Random(f"{phase} {victim} {seed}")  # noqa: S311
+    home.set(*["desk"] * (phase == "before"))  # the hand-over needs this machine's worker
+    viewer = home.submit()
+    if phase == "before":
+        home.wait_for_published_state()
+    elif phase == "during":
+        home.wait(lambda: home.jobs(home.desk), "the job's submission")
+    else:
+        home.wait_for_message("The job continues the training")
+    time.sleep(rng.uniform(0, 0.2 if phase == "during" else 3))
+
+    if victim == "member":
+        home.member.kill()
+        home.clear("desk")
+        home.wait_for_message("The job continues the training")
+        home.finish(viewer)
+        return
+    if victim == "submitter":
+        home.desk.kill()
+    home.kill_script()
+    home.clear("desk")
+    if phase != "during":  # then the job may be lost, and the script continues by itself
+        home.wait(lambda: any(job["state"] == "finished" for job in home.jobs()), "the members")
+        assert home.jobs()[-1]["first_round"] > 3
+    if victim == "submitter":
+        home.restart(home.desk)
+    viewer.communicate(timeout=WAIT_S)
+    home.finish(home.attach())
+    if phase != "during":
+        assert home.run.read().own_steps is None
