@@ -13,6 +13,7 @@ from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId, JobId, NodeId, StateDigest, short
 from greedw_p2p.log.entry import Entry
+from greedw_p2p.log.job_queue import has_turn
 from greedw_p2p.node.effects import Reply
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.oracle_history import Require, running_job
@@ -76,6 +77,9 @@ class QueueOracle:
         ):
             ended.append(entry.job)  # it leaves the queue when it starts
         old, new = _ids(before), _ids(entry)
+        if new and has_turn(before.queue, new[0]):  # a pending job has replaced its reservation
+            self._queued = [new[0] if job == old[0] else job for job in self._queued]
+            old = [new[0], *old[1:]]
         kept = [job for job in old if all(job != other.spec.id for other in ended)]
         self._require(new[: len(kept)] == kept, f"{label} loses or reorders a queued job")
         self._ended.update(job for job in old if job not in kept)

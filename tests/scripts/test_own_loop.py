@@ -87,7 +87,7 @@ class Home:
         assert viewer.returncode == 0, errors
         reference.output()
         saved = [{p.name: torch.load(p) for p in Path(d).glob("*.pt")} for d in (output, "alone")]
-        assert len(saved[0]) == 16
+        assert len(saved[0]) == 17
         torch.testing.assert_close(*saved, rtol=0, atol=1e-4)
         return errors
 
@@ -145,8 +145,9 @@ def test_script_that_ends_before_the_members_are_ready_needs_no_worker(home):
     assert "warning" not in errors
     assert "Estimate for desk alone" in errors
     (run,) = home.wait(lambda: [r for r in home.member.status()["runs"] if r["is_closed"]], "end")
-    assert (run["state"], run["own_steps"]) == ("finished", {"done": 600, "total": 600})
+    assert (run["state"], run["own_steps"]) == ("finished", {"done": 320, "total": 320})
     assert not home.jobs()
+    assert "has computed the steps itself" in home.greedw("export", "-o", "model.pt").err
     home.wait(lambda: not home.member.children(), "the workers' end")
 
 
@@ -162,19 +163,24 @@ def test_failed_check_is_a_warning_with_its_remedy(home):
     assert not home.jobs()
 
 
-def test_second_run_waits_in_the_queue_for_a_script_that_trains_alone(home):
-    home.set("second", "third")
+def test_second_run_waits_in_the_queue_and_takes_its_steps_back_from_the_worker(home):
+    home.set("second", "third", "slow")
     first = home.submit()
     home.wait_for_message("trains by itself")
     directory = home.run
-    second = home.submit("--together", output="later")
+    second = home.submit(output="later")
     home.wait(lambda: any(job["position"] for job in home.jobs(home.desk)), "a queued job")
     assert directory.is_running()
-    assert not Path("later/40.pt").exists()
+    assert not Path("later/20.pt").exists()
 
     home.finish(first)
     home.clear("second", "third")
-    home.finish(second, "later")
+    errors = home.finish(second, "later")
+
+    (job,) = home.jobs()
+    assert job["state"] == "stopped"
+    assert f"note: after step {job['round']} the script computes its own steps" in errors
+    assert "warning" not in errors
 
 
 def test_stopped_script_resumes_from_its_own_state(home):
@@ -185,12 +191,12 @@ def test_stopped_script_resumes_from_its_own_state(home):
 
     assert "greedw resume" in home.greedw("stop").out
     viewer.communicate(timeout=WAIT_S)
-    Path("out/40.pt").rename("first.pt")
+    Path("out/20.pt").rename("first.pt")
     home.clear("pace")
     resumed = home.greedw("resume")
 
-    assert (resumed.code, Path("out/40.pt").exists()) == (0, False), resumed
-    Path("first.pt").rename("out/40.pt")
+    assert (resumed.code, Path("out/20.pt").exists()) == (0, False), resumed
+    Path("first.pt").rename("out/20.pt")
     home.finish(home.attach())
 
 

@@ -51,6 +51,7 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
     """
     damaged: dict[str, str] = {}
     store, known = CheckpointStore(directory), _known_jobs(directory)
+    _require_job_weights(directory, job, known)
     job = job and _resolve(job, known, store.jobs())
     loaded = _load_newest(store, ResumeRequest(job=job or ""), damaged)
     for reason in damaged.values():
@@ -69,15 +70,40 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
     return loaded
 
 
+def _require_job_weights(directory: Path, given: str | None, known: Sequence[JobStatus]) -> None:
+    """Raise DaemonError if the user means a run whose script has computed all its steps."""
+    records = sorted((one for _, one in RunDirectory.all(directory)), key=lambda r: r.started_s)
+    if given is not None:
+        is_job = any(job.id.startswith(given) for job in known)
+        records = [] if is_job else [one for one in records if one.id.startswith(given)]
+    if not records or (record := records[-1]).own_steps is None:
+        return
+    checkpoints = CheckpointStore(directory).list_checkpoints(on_damaged=lambda _path, _error: None)
+    if given is None and any(one.manifest.written_s >= record.started_s for one in checkpoints):
+        return
+    raise DaemonError(
+        f"greedw has no weights of {record.id}, because its script has computed the steps itself",
+        hint="use the files that the script has saved, or name another job. With greedw run "
+        "--together, a job computes the steps",
+    )
+
+
 def uncommitted_warnings(directory: Path, saved: JobState) -> Iterator[str]:
     """Yield a warning if a script has read a later state than that of its job's checkpoint."""
     if (run := saved.spec.run) is None:
         return
-    steps = [record.resume_step for _, record in RunDirectory.all(directory) if record.id == run]
+    records = [record for _, record in RunDirectory.all(directory) if record.id == run]
+    steps = [max(one.resume_step, one.own_steps.done if one.own_steps else 0) for one in records]
     released = ScriptFiles(directory, run).released_step()
-    if saved.spec.result_number(saved.spec.rounds) < released < ALL_STEPS:
+    is_alone = any(one.own_steps for one in records)
+    if not is_alone and saved.spec.result_number(saved.spec.rounds) < released < ALL_STEPS:
         return  # the steps are those of a later job, of which ``outdated_warnings`` tells
-    seen = max([*steps, released - saved.spec.result_offset if released < ALL_STEPS else 0])
+    seen = max(
+        [
+            *steps,
+            released - saved.spec.result_offset if released < ALL_STEPS and not is_alone else 0,
+        ]
+    )
     if seen > (step := saved.spec.steps_before(saved.next_round)):
         yield f"these weights are from step {step:,}, but the script has reached step {seen:,}"
 

@@ -52,6 +52,9 @@ _LOST_AFTER_S: Final = 60.0
 """Time after which a result counts as lost if all members are connected and none has it. The time
 to write and transfer a large state is added."""
 
+_RETURN_FACTOR: Final = 1.15
+"""A script whose own steps are this much slower than the worker's keeps following."""
+
 _RETURN_MS_MIN: Final = 20_000
 """The least remaining time for which a script takes the steps back from this machine's worker."""
 
@@ -422,9 +425,9 @@ class RemoteJob:
         if job is not None and job.state is JobStage.RUNNING and (mode := job.mode) is not None:
             self.round_us = round(1e3 * mode.active_ms)
             # A job also trains alone for a trial. States of local SGD lack the optimizer's.
-            alone_ms = 1e3 * self.clock.step_s or mode.solo_ms
-            is_alone = mode.solo_trainer == known.name and mode.active_ms >= alone_ms
-            has_time = (self.settings.steps - job.steps_done) * alone_ms > _RETURN_MS_MIN
+            is_alone = mode.solo_trainer == known.name and mode.active_ms >= mode.solo_ms
+            is_alone &= 1e3 * self.clock.step_s <= _RETURN_FACTOR * mode.solo_ms
+            has_time = (self.settings.steps - job.steps_done) * mode.solo_ms > _RETURN_MS_MIN
             self._should_return = self.may_return and is_alone and has_time and not job.local_steps
         return job
 

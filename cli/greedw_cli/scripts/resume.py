@@ -126,7 +126,7 @@ def resume(
     )
     client = connect(context, state_dir, PREPARE_TIMEOUT_S)
     known = current_runs(client)
-    run = known.run_named(job or (known.jobs[-1].id if known.jobs else ""))
+    run = known.run_named(job) if job else _newest_run(known)
     if run is not None and run.ranks is not None:
         raise DaemonError(
             f"greedw has no checkpoint of {run.id}, because its ranks run the script's own loop",
@@ -162,6 +162,13 @@ def resume(
         elif as_json:
             print_json({"schema": SCHEMA, "job": known.job_of(after), "run": after})
     raise typer.Exit(code)
+
+
+def _newest_run(known: NodeDetails) -> RunStatus | None:
+    """Return the newest run if it needs no job to continue, and otherwise the newest job's."""
+    if known.runs and (run := known.runs[-1]).own_steps is not None and not run.is_closed:
+        return run
+    return known.run_named(known.jobs[-1].id) if known.jobs else None
 
 
 def _continue_training(

@@ -2,6 +2,7 @@
 
 In the directory GATES, the file ``pace`` slows the script's own process down. A member's set-up
 waits while a file has the name of its state directory, and builds other weights for ``other``.
+With ``slow``, only the member ``desk`` computes at a useful speed.
 """
 
 import os
@@ -17,7 +18,7 @@ import greedw
 
 OUTPUT, FRAMEWORK = Path(sys.argv[1]), sys.argv[2]
 GATES, IS_MEMBER = os.environ.get("GATES"), "GREEDW_MEMBER" in os.environ
-STEPS, EPOCH_STEPS = 600, 40
+STEPS, EPOCH_STEPS = 320, 20
 
 
 def is_set(name):
@@ -26,7 +27,7 @@ def is_set(name):
 
 def after_step(number):
     if is_set("pace"):
-        time.sleep(0.25)
+        time.sleep(0.5)
     if number == 3:  # a job must not start from a state that lacks this, and keep the result
         with torch.no_grad():
             model[0].weight[0].zero_()
@@ -36,7 +37,7 @@ def after_step(number):
 
 def loss_of(_, batch):
     if IS_MEMBER:
-        time.sleep(0.02)
+        time.sleep(0.02 if not is_set("slow") else 0.15 if "desk" in Path.cwd().parts else 2)
     return (model(batch[0]) - batch[1]).square().mean()
 
 

@@ -1,0 +1,33 @@
+"""The estimates for a job that takes over a script's own steps."""
+
+import pytest
+
+from greedw_p2p.log.hand_over import is_worthwhile, publication_us, scaled_time
+from greedw_p2p.plan.mode_records import StepTime
+
+SECOND_US = 1_000_000
+
+
+@pytest.mark.parametrize(
+    ("job_us", "steps", "sending_s", "expected"),
+    [
+        (500_000, 100, 0, True),
+        (950_000, 100_000, 0, False),  # within the error of a forecast
+        (500_000, 10, 0, False),
+        (500_000, 100, 60, False),
+        (500_000, 1_000, 60, True),
+        (500_000, -5, 0, False),  # the script ends before this machine has loaded the job
+    ],
+)
+def test_hand_over_must_gain_more_than_it_costs(job_us, steps, sending_s, expected):
+    assert is_worthwhile(SECOND_US, job_us, steps, sending_s * SECOND_US, 10**6) is expected
+
+
+def test_machine_without_a_worker_gets_a_members_timing_at_its_scripts_speed():
+    member = StepTime(1_200, 300, solo_us=1_000, load_us=7, compression_us=100)
+    assert scaled_time(member, 500) == StepTime(600, 150, 500, 0, 50)
+
+
+def test_states_leave_a_slow_link_idle_for_half_of_the_time():
+    assert publication_us(300 * SECOND_US, 3, 32 * 10**6) == 600 * SECOND_US
+    assert publication_us(0, 1, 1_000) == 10 * SECOND_US
