@@ -50,7 +50,7 @@ _TURN_INTERVAL_S: Final = 30.0
 _REPORT_INTERVAL_S: Final = 0.25
 
 
-class JobStart(NamedTuple):
+class StartedJob(NamedTuple):
     """A job to follow, with the arguments of ``JobFollower``."""
 
     recipe: Recipe
@@ -95,7 +95,7 @@ class OwnLoop:
         """Whether a job may still take over."""
         return self._pending is not None or self._watch is not None
 
-    def begin(self, pending: PendingJob) -> JobStart | None:
+    def begin(self, pending: PendingJob) -> StartedJob | None:
         """Begin with a pending job, and return it if it takes over before the first step."""
         step = self._recipe.settings.first_step
         if not self._guard(pending, step):
@@ -109,7 +109,7 @@ class OwnLoop:
         if math.isfinite(self._run.start_seconds()):
             self._watch = OwnStepWatch(self._recipe, self._changes.ignored)
 
-    def begin_step(self, step: int) -> JobStart | None:
+    def begin_step(self, step: int) -> StartedJob | None:
         """Note the start of a step, and return the job that computes it, if any."""
         saved, self._for_hand_over = self._for_hand_over, None
         start = None
@@ -241,7 +241,7 @@ class OwnLoop:
             self._withdraw()
             self.watch(step)
 
-    def _hand_over(self, step: int, saved: _SavedState | None) -> JobStart | None:
+    def _hand_over(self, step: int, saved: _SavedState | None) -> StartedJob | None:
         assert self._pending is not None, "a job is pending"
         pending, guard = self._pending
         with self._run.excluding_time():
@@ -257,14 +257,14 @@ class OwnLoop:
                 self.note_change(step, Divergence("lost its job"), is_ending=is_refused)
                 return None
         self._pending = None
-        return self._started(JobStart(self._recipe, job, (step, guard.inputs)))
+        return self._started(StartedJob(self._recipe, job, (step, guard.inputs)))
 
-    def _started(self, start: JobStart) -> JobStart:
+    def _started(self, start: StartedJob) -> StartedJob:
         self._recipe, self._watch = start.recipe, None
         self._timer.interrupt()
         return start
 
-    def _consider_further_job(self, watch: OwnStepWatch, step: int) -> JobStart | None:
+    def _consider_further_job(self, watch: OwnStepWatch, step: int) -> StartedJob | None:
         recipe, settings, run = self._recipe, self._recipe.settings, self._run
         if (started_s := time.monotonic()) < self._next_watch_s:
             return None
@@ -295,7 +295,7 @@ class OwnLoop:
             with run.excluding_time():
                 changes = self._changes.encode(further)
                 if not run.prefers_own_steps:
-                    return self._started(JobStart(further, run.submit(further, changes)))
+                    return self._started(StartedJob(further, run.submit(further, changes)))
                 pending, self._recipe = run.offer(further, changes), further
                 self._saved_step = step
                 self._guard(pending, step)

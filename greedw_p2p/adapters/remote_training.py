@@ -20,7 +20,7 @@ from typing import Final
 from greedw_p2p.adapters.gradient_access import USES_GRADIENTS
 from greedw_p2p.adapters.job_follower import Divergence, JobFollower
 from greedw_p2p.adapters.loader_layers import base_of
-from greedw_p2p.adapters.own_loop import JobStart, OwnLoop
+from greedw_p2p.adapters.own_loop import OwnLoop, StartedJob
 from greedw_p2p.adapters.own_variables import WRITES_VARIABLE
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.restart import RestartCheckpoint
@@ -81,7 +81,7 @@ class RemoteTraining:
 
     def follow(self, job: ScriptJob) -> None:
         """Follow a job, whose first step may be earlier than the recipe's."""
-        self._follow(JobStart(self._recipe, job))
+        self._follow(StartedJob(self._recipe, job))
 
     def begin_alone(self, pending: PendingJob) -> None:
         """Compute the steps until a pending job takes over."""
@@ -276,7 +276,7 @@ class RemoteTraining:
 
     # -- changing between the job and the script's own steps ---------------------------------------
 
-    def _follow(self, start: JobStart | None) -> None:
+    def _follow(self, start: StartedJob | None) -> None:
         if start is None:
             return
         self._recipe, self._job, self._first_step = start.recipe, start.job, self.step

@@ -57,6 +57,26 @@ WIRE_FORMAT = {
         "failures waits_for",
     ),
     "script_release": ({"job": "a", "step": 2**40}, ""),
+    "pending_update": (
+        {
+            "update": {
+                "job": "a",
+                "run": "a",
+                "without": ("pi",),
+                "state_bytes": 1,
+                "request": {"kind": "program"},
+                "steps_done": 2,
+                "step_us": 3,
+                "state": {"step": 2, "path": "/w==", "is_published": True},
+                "wants_worker": False,
+            }
+        },
+        "machine has_turn must_wait transfer_us refusal warnings loading forecast has_worker "
+        "wants_state has_started",
+    ),
+    "pending_start": ({"job": "a", "state": None}, "job about"),
+    "pending_withdraw": ({"job": "a"}, ""),
+    "pending_outcome": ({"job": "a"}, "first_step"),
     "explain": ({"node": None}, "plan"),
     "foresee": ({"changes": ["drop=pi"]}, "after"),
     "burden": ({}, "burden"),

@@ -11,8 +11,9 @@ from tests.scripts.forked_jobs import printed_in_fork
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 COUNTING = """
-import torch
+import multiprocessing, torch
 from torch.utils.data import DataLoader
+multiprocessing.current_process().daemon = False  # the test's pool would forbid loader workers
 
 class Counts(torch.nn.Module):  # each sample adds 1 to its weight
     def __init__(self):

@@ -100,7 +100,10 @@ def test_script_trains_on_three_bare_machines(tmp_path: Path, groups: dict[str, 
                 for group in groups.values():
                     group.limit(min(1.0, len(os.sched_getaffinity(0)) / len(groups)))
             shown[line] = type_line(attic, line)
-        assert float(re.findall(r"(?m)^accuracy: (\S+)", shown["greedw run --together train.py"])[0]) > 0.5
+        assert (
+            float(re.findall(r"(?m)^accuracy: (\S+)", shown["greedw run --together train.py"])[0])
+            > 0.5
+        )
         assert (attic.files / "nouns" / "model" / "model.safetensors").exists()
         assert "2 of 3 members" in shown["greedw status"]
         computed = re.findall(r"(\w+): [1-9][\d,]* \w+ \(", shown["greedw jobs audit"])

@@ -64,6 +64,7 @@ class RemotePendingJob:
         self._next_load_s = self._next_progress_s = 0.0
         self._notices: set[str] = set()
         self._packed: PackedJob | None = None
+        self._thread: threading.Thread | None = None
         self._ended, self._calling = threading.Event(), threading.Lock()
         with contextlib.suppress(DaemonError):  # ``wait_for_turn`` tries again
             self._call()
@@ -84,7 +85,10 @@ class RemotePendingJob:
     def offer(self, packed: PackedJob, *, waits: bool) -> None:
         """Upload the job in the background. If the script ``waits``, this machine loads it too."""
         self._packed, self._is_waiting, self._wants_worker = packed, waits, waits
-        threading.Thread(target=self._serve, args=(packed,), name="greedw", daemon=True).start()
+        self._thread = threading.Thread(
+            target=self._serve, args=(packed,), name="greedw", daemon=True
+        )
+        self._thread.start()
 
     @contextlib.contextmanager
     def waiting_at_start(self) -> Generator[None]:
@@ -153,6 +157,8 @@ class RemotePendingJob:
         """End the thread's calls."""
         with self._calling:
             self._ended.set()
+        if self._thread is not None:  # it must not write while the interpreter shuts down
+            self._thread.join(_INTERVAL_S)
         if self._packed is not None:
             self._packed.close()
 
@@ -242,6 +248,8 @@ class RemotePendingJob:
         cause = "The cluster would not be clearly faster"
         if is_worthwhile(forecast.alone_us, forecast.step_us + self.error_us, 2**40, 0, 0):
             cause = f"The cluster would need {job}, but too few steps are left for a hand-over"
+        elif self.status.loading:
+            cause += f" without {formatting.listing(self.status.loading)}, which may still join"
         print_stderr(
             f"Machines: {self.status.machine}. Mode: single-node. A step takes {alone}. {cause}."
         )

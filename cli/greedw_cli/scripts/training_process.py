@@ -21,6 +21,7 @@ from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.submission import EarlierTrainings, ScriptSubmission
 from greedw_cli.scripts.training_call import RunJobs, TrainingCall, changes_path
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.job_calls import WithdrawPendingJob
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_daemon.runs.run_times import write_times
 from greedw_p2p.adapters.invocation import Invocation
@@ -33,6 +34,7 @@ from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.start_state import load_start
 from greedw_p2p.adapters.write_checks import check_step_writes
 from greedw_p2p.errors import CheckpointError, DaemonError, GreedwError, StateDirError
+from greedw_p2p.ids import JobId
 from greedw_p2p.log.hand_over import LOADING_US
 from greedw_p2p.node.status import JobStatus
 from greedw_p2p.program_errors import ProgramError
@@ -182,6 +184,9 @@ class TrainingProcess:
         )
         self._run.has_had_job, self._run.is_trained_alone = True, False
         self._run.start_s = LOADING_US / 1e6
+        client = ControlClient(self._directory.state_dir, CALL_TIMEOUT_S, starting_s=0)
+        with contextlib.suppress(DaemonError):  # a member may have started it after all
+            client.send(WithdrawPendingJob(JobId(self._record.job)))
 
     def _load_own_state(self, recipe: Recipe) -> bool:
         """Load the state of the resume point, unless a job has it; raises GreedwError."""

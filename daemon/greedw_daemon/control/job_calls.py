@@ -130,7 +130,6 @@ class HandOver(Call[SubmissionReply], frozen=True):
     NAME = "pending_start"
     WAIT_REASON = "the members are fetching the script's state"
     SUBMITS_JOB = True
-    CANCELS_ON_DISCONNECT = True
 
     job: JobIdField
     state: SavedState | None = None

@@ -54,16 +54,21 @@ class MemberAnswers:
         if not is_valid or sender.node in self._excluded:
             return False
         is_first, self._answers[sender] = sender not in self._answers, message
-        if not self._complete_us and not message.refusal:
-            now_us = monotonic_us()
-            self._complete_us = now_us + GRACE_US + (now_us - self._asked_us) // 2
+        if not message.refusal:
+            self._begin_grace()
         return is_first
+
+    def _begin_grace(self) -> None:
+        now_us = monotonic_us()
+        delay_us = now_us - (self._asked_us or now_us)
+        self._complete_us = self._complete_us or now_us + GRACE_US + delay_us // 2
 
     def add_own(self, spec: JobSpec, notes: tuple[str, ...]) -> None:
         """Record that this machine has loaded the job."""
         jobs = self._services.jobs
         timing = jobs.step_time_of(spec.id), jobs.rounding_signature_of(spec.id)
         self.own = PendingJobLoaded(spec.id, "", spec, *timing, notes)
+        self._begin_grace()
 
     def refuse_here(self, error: DaemonError) -> None:
         """Record that this machine's worker cannot run the job."""
@@ -82,7 +87,7 @@ class MemberAnswers:
         return tuple(sorted(name for name, one in self._peers().values() if one is None))
 
     def late_nodes(self) -> tuple[NodeId, ...]:
-        """Return the members that have not loaded the job, except those that refuse it at once."""
+        """Return the members that are still loading the job."""
         return tuple(sorted(node for node, (_, one) in self._peers().items() if one is None))
 
     def have_fetched(self, step: int) -> bool:
@@ -110,7 +115,7 @@ class MemberAnswers:
         return tuple(dict.fromkeys(found))
 
     def forecast(self, steps_done: int, alone_us: int, now_us: int) -> Forecast | None:
-        """Return the forecast; None until the members with the job are a quorum."""
+        """Return the forecast; None until enough members have loaded the job."""
         services, spec, ledger = self._services, self.spec, self._services.node.ledger
         if spec is None or spec.script is None or ledger is None or self.refusal():
             return None
@@ -120,11 +125,13 @@ class MemberAnswers:
             return None
         ready = {services.me.node, *self._loaded()}
         config = config_for_job(ledger.config, self._excluded)
-        if not config.is_quorum(member for member in config.ids if member.node in ready):
-            return None
         times = self._times(alone_us)
         if services.me.node not in times:
             return None
+        if not config.is_quorum(member for member in config.ids if member.node in ready):
+            if self.own is None:
+                return None
+            times = {services.me.node: times[services.me.node]}  # a waiting script must begin
         step = min(max(steps_done, spec.script.first_step), spec.script.steps - 1)
         _, chosen, reply = self._plan(step, times)
         step_ns = chosen.default_ns if spec.mode.choice is None else chosen.mode.progress_ns

@@ -148,7 +148,8 @@ class PendingOrigin:
         services = self._services
         if reason := services.node.submission_blocker(monotonic_us()):
             raise DaemonError(reason, exit_code=Exit.UNREACHABLE)
-        if (ledger := services.node.ledger) is not None and ledger.queued(name) is not None:
+        ledger, job = services.node.ledger, self._jobs.get(name)
+        if (ledger is not None and ledger.queued(name)) or (job is not None and job.is_starting):
             raise DaemonError(f"the job {name} is starting", exit_code=Exit.UNREACHABLE)
         states = *services.history.states(), *(one.state for one in services.node.records())
         scripts = (state.spec.script for state in states if state.spec.id == name)
@@ -174,7 +175,7 @@ class PendingOrigin:
                 is_over = state is not RunState.RUNNING
             else:
                 is_over = state is not RunState.INTERRUPTED or now_us - job.died_us > ABANDONED_US
-                is_over |= job.request is None or not job.answers.has_candidates()
+                is_over |= not _can_continue(job)
             if is_over or services.is_in_log(name):
                 self._drop(name)
             else:
@@ -279,6 +280,7 @@ class PendingOrigin:
         if (job := self._jobs.pop(name, None)) is None:
             return
         job.pins.close()
+        services.jobs.end_announcement(job.update.run)
         if not services.is_in_log(name):
             self._send(JobPending(name), job.excluded)
             if job.worker is not None:
@@ -286,6 +288,12 @@ class PendingOrigin:
             services.jobs.discard_pending(name)
         delete = partial(delete_states, services.context.store, job.update.run, name)
         asyncio.get_running_loop().run_in_executor(None, delete)
+
+
+def _can_continue(job: _Job) -> bool:
+    """Return whether a member could start the job of a dead script."""
+    has_start = job.request is not None and (job.update.state or not job.request.is_repeated)
+    return bool(has_start) and job.answers.has_candidates()
 
 
 def _is_of(spec: JobSpec, update: PendingUpdate) -> bool:
