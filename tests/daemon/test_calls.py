@@ -71,8 +71,7 @@ WIRE_FORMAT = {
                 "wants_worker": False,
             }
         },
-        "machine has_turn must_wait transfer_us refusal warnings loading forecast has_worker "
-        "wants_state has_started",
+        "has_turn must_wait transfer_us refusal forecast has_worker wants_state has_started",
     ),
     "pending_start": ({"job": "a", "state": None}, "job about"),
     "pending_withdraw": ({"job": "a"}, ""),

@@ -22,7 +22,7 @@ from greedw_cli.console import print_stderr
 from greedw_cli.jobs.time_text import comparison_text
 from greedw_daemon.history.time_budget import fitted
 from greedw_daemon.runs.run_times import read_times, write_times
-from greedw_daemon.worker.run_queue import RunQueueWait
+from greedw_daemon.worker.run_queue import ProgramRunQueueWait
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.history import RunTimes, TimeParts
 from greedw_p2p.node.status import JobStatus, JobTiming, TimeComparison
@@ -32,7 +32,7 @@ class ScriptClock:
     """Sums the time that the training process spends only because of greedw."""
 
     def __init__(self) -> None:
-        self._run_queue = RunQueueWait()
+        self._run_queue = ProgramRunQueueWait()
         self._excluded_ns = self._waited_ns = 0
         self._paused_ns: int | None = None
         self._submitted_ns: int | None = None
