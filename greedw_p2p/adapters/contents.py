@@ -5,8 +5,8 @@ Nothing here runs the script's code.
 
 import dataclasses
 import pickle
-from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import partial
@@ -76,18 +76,11 @@ def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401
     return parts
 
 
-def table_reader(value: object) -> Callable[[Any], Mapping[Any, Any]] | None:
-    """Return a function that gives ``parts_of`` without a copy; None if the value has no table."""
+def has_only_attributes(value: object) -> bool:
+    """Return whether all parts of a value are in its ``__dict__``."""
     kind = type(value)
-    if kind in {dict, OrderedDict, set}:
-        return _items_of
     is_special = kind in _FIELDS or is_a(value, (*CONTAINERS, type, FunctionType))
-    return None if is_special or _slots_of(kind) else attributes_of
-
-
-def _items_of(value: Any) -> Any:  # noqa: ANN401
-    items: Any = dict[Any, None].fromkeys(value) if is_a(value, set) else value
-    return items
+    return not (is_special or _slots_of(kind))
 
 
 _FIELDS: Final[dict[type, tuple[str, ...]]] = {

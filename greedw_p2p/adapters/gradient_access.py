@@ -8,7 +8,7 @@ and the optimizer's step or the training call. The names of the script's functio
 """
 
 import inspect
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from enum import Enum, auto
 from functools import partial
@@ -63,41 +63,42 @@ class _Function(NamedTuple):
     """Whether it belongs to the script, or to a library that is no framework."""
 
     is_reset: bool
+    is_export: bool
 
 
-_FUNCTIONS: Final[dict[CodeType, _Function | None]] = {}
-"""None stands for the functions that watch the access. Each step makes thousands of accesses."""
+_FUNCTIONS: Final[dict[int, tuple[CodeType, _Function | None]]] = {}
+"""By the id of the code, because each step makes thousands of look-ups, and the hash of a code
+object is not cached. None stands for the functions that watch the access."""
 
 
 def current_accessor() -> Accessor:
     """Return the accessor for the calling listener."""
-    is_reset = is_export = False
-    callers = _callers()
-    for code, function in callers:
-        if function.is_unrelated:
-            return Accessor.FRAMEWORK
-        if function.is_boundary:
-            break
-        is_export |= function.is_of_optimizer and code.co_name == "state_dict"
-        is_reset |= function.is_reset
-        if function.is_of_script:
-            outer = next((f for _, f in callers if f.is_boundary or f.is_of_framework), function)
-            if outer.is_boundary and outer.is_of_optimizer:  # a helper of the optimizer
+    is_reset = is_export = is_script = False
+    frame = inspect.currentframe()
+    while frame is not None:
+        if (known := _FUNCTIONS.get(id(frame.f_code))) is None:
+            known = _FUNCTIONS[id(frame.f_code)] = frame.f_code, _function_of(frame)
+        frame, function = frame.f_back, known[1]
+        if function is None:
+            continue
+        if is_script:
+            if function.is_boundary or function.is_of_framework:
+                # A function below an optimizer's step is a helper of that optimizer.
+                is_script = not (function.is_boundary and function.is_of_optimizer)
                 break
-            return Accessor.SCRIPT_RESET if is_reset else Accessor.SCRIPT
+        elif function.is_unrelated:
+            return Accessor.FRAMEWORK
+        elif function.is_boundary:
+            break
+        else:
+            is_export |= function.is_export
+            is_reset |= function.is_reset
+            is_script = function.is_of_script
+    if is_script:
+        return Accessor.SCRIPT_RESET if is_reset else Accessor.SCRIPT
     if is_export:  # a framework that saves a checkpoint needs the values too
         return Accessor.SCRIPT
     return Accessor.FRAMEWORK_RESET if is_reset else Accessor.FRAMEWORK
-
-
-def _callers() -> Iterator[tuple[CodeType, _Function]]:
-    frame = inspect.currentframe()
-    while frame is not None:
-        if (code := frame.f_code) not in _FUNCTIONS:
-            _FUNCTIONS[code] = _function_of(frame)
-        if (function := _FUNCTIONS[code]) is not None:
-            yield code, function
-        frame = frame.f_back
 
 
 def _function_of(frame: FrameType) -> _Function | None:
@@ -116,6 +117,7 @@ def _function_of(frame: FrameType) -> _Function | None:
         is_of_framework=is_known and package not in {"contextlib", "torch"},
         is_of_script=not (is_known or is_of_optimizer),
         is_reset=code.co_name == "zero_grad" and (is_of_optimizer or not is_own),
+        is_export=code.co_name == "state_dict" and is_of_optimizer,
     )
 
 

@@ -60,7 +60,9 @@ class ScheduleGuard:
 
     def check(self) -> str:
         """Check the settings for the current step."""
-        if any(parameter.requires_grad != flag for parameter, flag in self.trainable):
+        with torch._C.DisableTorchFunction():  # noqa: SLF001 - the parameters may be watched
+            is_refrozen = any(parameter.requires_grad != flag for parameter, flag in self.trainable)
+        if is_refrozen:
             return "frozen or unfrozen a parameter"
         if list(map(id, self._recipe.optimized)) != self._optimized:
             return "changed the optimizer's parameters"
@@ -99,6 +101,7 @@ class ScheduleGuard:
             for group, own in zip(groups, planned, strict=True)
             for name, value in own.items()
             if name not in {"params", "fused", "foreach", "capturable"}
+            and group.get(name, value) is not value
         )
 
     def advance(self, steps_done: int) -> None:

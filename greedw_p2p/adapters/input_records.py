@@ -1,7 +1,7 @@
 """The recorded value of one input of a training step, its changes, and its path."""
 
 import sys
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from operator import is_
@@ -75,7 +75,6 @@ class Input:
     keys: frozenset[Any] | None = None
     """The compared parts; None for all."""
 
-    read_table: Callable[[Any], Mapping[Any, Any]] | None = None
     content: Any = None
     digest: int = 0
     version: int = 0
@@ -87,15 +86,6 @@ class Input:
         self.version = version_of(value) if is_a(value, torch.Tensor) else 0
         is_copied = not is_a(value, torch.nn.Parameter) and not self.is_large_array()
         self.content = copy_content(value) if is_copied else None
-
-    def is_untouched(self, parts: Mapping[Any, Any]) -> bool:
-        """Return whether a quick test shows the recorded parts. Each step tests thousands."""
-        if (read := self.read_table) is None:
-            return False
-        now = read(self.value)
-        return len(now) == len(parts) and (
-            not now or (all(map(is_, now.values(), parts.values())) and all(map(is_, now, parts)))
-        )
 
     def has_changed(self, *, is_thorough: bool) -> bool:
         """Return whether data has changed. Unless ``is_thorough``, only a quick test is made."""

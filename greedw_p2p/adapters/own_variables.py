@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 
-from greedw_p2p.adapters.contents import MISSING, is_a, parts_of, table_reader, version_of
+from greedw_p2p.adapters.contents import MISSING, is_a, parts_of, version_of
 from greedw_p2p.adapters.input_records import Input, InputChange, assign
 from greedw_p2p.adapters.input_rules import is_own_input
 from greedw_p2p.adapters.own_code import ReadNames
@@ -49,9 +49,7 @@ class OwnVariables:
             if one.parts is None:
                 one.record()
         for name, value in controls.items():
-            one = Input((name,), value, is_direct=True, parts=parts_of(value))
-            one.read_table = table_reader(value)
-            inputs.inputs.append(one)
+            inputs.inputs.append(Input((name,), value, is_direct=True, parts=parts_of(value)))
         self._ignored: Final = set[object]()
 
     @property

@@ -26,7 +26,6 @@ from greedw_p2p.adapters.contents import (
     is_a,
     memory_of,
     parts_of,
-    table_reader,
 )
 from greedw_p2p.adapters.framework_counters import counters_of
 from greedw_p2p.adapters.input_records import (
@@ -49,6 +48,7 @@ from greedw_p2p.adapters.input_rules import (
     library_classes,
     unnamed_place,
 )
+from greedw_p2p.adapters.input_tables import InputTables
 from greedw_p2p.adapters.own_code import ReadNames, is_own_module
 from greedw_p2p.pytorch.tensors import torch
 
@@ -80,6 +80,7 @@ class StepInputs:
         """Search the inputs. Each function of the script that is found adds to ``names``."""
         self.roots, self._names = roots, names
         self.inputs: list[Input] = []
+        self._tables: Final = InputTables()
         self.is_complete = True
         """False if the search has ended after ``OBJECTS_MAX`` objects."""
 
@@ -96,10 +97,9 @@ class StepInputs:
     def changes(self, *, is_thorough: bool = True) -> list[InputChange]:
         """Return the differences from the recorded values."""
         changes: list[InputChange] = []
-        for found in self.inputs:
+        for found in self._tables.suspects(self.inputs):
             if found.parts is not None:
-                if not found.is_untouched(found.parts):
-                    changes += self._changed_parts(found, found.parts)
+                changes += self._changed_parts(found, found.parts)
             elif found.has_changed(is_thorough=is_thorough):
                 unnamed = () if found.unnamed is None else (found.unnamed,)
                 changes.append(InputChange(found, MISSING, found.is_direct, unnamed))
@@ -152,7 +152,12 @@ class StepInputs:
             for key in ({**before, **now} if found.keys is None else found.keys)
             if not are_equal(before.get(key, MISSING), now.get(key, MISSING))
         ]
-        direct = self._direct_keys(found, {**before, **now}) if keys else ()
+        if not keys:
+            return []
+        parts = {**before, **now}
+        if not is_a(found.value, CONTAINERS):  # an attribute is direct regardless of the others
+            parts = {key: parts[key] for key in (*keys, "__self__") if key in parts}
+        direct = self._direct_keys(found, parts)
         counters = counters_of(class_of(found.value))
         places = {
             # A placeholder would hide that a variable has been deleted.
@@ -167,7 +172,7 @@ class StepInputs:
             ]
         unnamed = tuple(filter(None, places.values())) if all(places.values()) else ()
         is_direct = any(key in direct for key in keys)
-        return [InputChange(found, MISSING, is_direct, unnamed)] if keys else []
+        return [InputChange(found, MISSING, is_direct, unnamed)]
 
     def _direct_keys(self, found: Input, parts: Mapping[Any, Any]) -> set[Any]:
         value, names = found.value, self._names
@@ -212,7 +217,7 @@ class StepInputs:
                     yield found
                 continue
             parts = found.parts = parts_of(value)
-            found.keys, found.read_table = self._compared_keys(found, parts), table_reader(value)
+            found.keys = self._compared_keys(found, parts)
             if is_new:
                 yield found
             pending.extend(self._children(found, parts, depth))
