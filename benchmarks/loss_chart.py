@@ -3,7 +3,8 @@
     python benchmarks/wall_clock.py --rows lm
     python benchmarks/loss_chart.py
 
-The chart shows the cells that wall_clock.py has stored for the language model.
+The chart shows the cells that wall_clock.py has stored for the language model: those of
+``python``, greedw, DDP with equal batches, and the best peer at a loss within 2 %.
 """
 
 import argparse
@@ -18,7 +19,7 @@ from contest.cells import Cell, Results
 from contest.rows import ROWS
 from network.peers import ROOT
 from report import output_path
-from wall_clock import OUTPUT
+from wall_clock import CELLS
 
 PICTURE: Final = ROOT / "docs" / "loss-against-time.png"
 TITLE: Final = "A small language model on four emulated GPUs, scaled to GPT-2 over 1 Gbit/s"
@@ -26,7 +27,10 @@ LINES: Final = {
     "fastest": ("greedw run --fastest", "#009e73", "o"),
     "python": ("python, best machine alone", "#555555", "s"),
     "greedw": ("greedw run", "#0072b2", "^"),
-    "ddp": ("torchrun, DDP with gloo", "#d55e00", "D"),
+    "ddp-equal": ("torchrun, DDP with equal batches", "#d55e00", "D"),
+    "ddp": ("torchrun, DDP with balanced batches", "#cc79a7", "v"),
+    "powersgd": ("torchrun, DDP with PowerSGD", "#cc79a7", "v"),
+    "diloco": ("torchft DiLoCo", "#cc79a7", "v"),
 }
 """The label, color and marker of each contender."""
 
@@ -53,12 +57,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--cells", type=Path, default=OUTPUT, help="default: build/wall-clock")
+    parser.add_argument("--cells", type=Path, default=CELLS, help="default: benchmarks/cells")
     parser.add_argument("--output", type=output_path, default=PICTURE, help="default: in docs")
     options = parser.parse_args()
     cells: dict[str, Cell] = {}
-    for contender in LINES:
-        cell = Results(options.cells).load(ROWS["lm"], contender)
+    results, row = Results(options.cells), ROWS["lm"]
+    for contender in ("fastest", "python", "greedw", "ddp-equal", results.best_peer(row) or "ddp"):
+        cell = results.load(row, contender)
         if cell is None or cell.loss is None:
             sys.exit(f"{options.cells} has no result of {contender}; run wall_clock.py --rows lm")
         cells[contender] = cell

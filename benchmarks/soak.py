@@ -28,7 +28,7 @@ from typing import Final
 
 import psutil
 
-from contest.rows import MODELS
+from contest.rows import EMULATION, MODELS
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_p2p.errors import DaemonError
@@ -166,7 +166,7 @@ def run(minutes: float, every_s: float) -> list[ResourceSample]:
         cluster = stack.enter_context(LocalCluster(list(NAMES), environment=variables))
         project, output = (cluster.make_directory() / name for name in ("project", "output.txt"))
         project.mkdir()
-        for name in (SCRIPT, "emulated_gpu.py"):
+        for name in (SCRIPT, *EMULATION):
             shutil.copy(MODELS / name, project)
         in_project = {"cwd": project, "env": os.environ | {"OMP_NUM_THREADS": "1"}}
         expected = subprocess.check_output([sys.executable, *script], text=True, **in_project)  # noqa: S603

@@ -10,12 +10,15 @@
 Needs root, iproute2, two cores, transformers and accelerate, and for ``diloco`` a ``--peer-python``
 that also has torchft. docs/benchmarks.md describes the method.
 
-Each cell is stored in ``--output`` as soon as it is measured, with the command's output and its
-loss curve. The table shows the stored cells, so rows and contenders can be measured separately.
+Each cell is stored in benchmarks/cells as soon as it is measured, and the command's output and logs
+in build/wall-clock. The table shows the stored cells, so rows and contenders can be measured
+separately. With ``--length``, ``--seed``, ``--bursts`` or ``--output``, the cells are stored with
+the logs instead.
 
 Two more tables explain the cells of greedw. One counts the daemons' events after the first 20
 steps. Its rules hold if no member has fetched the state, the trees have changed at most twice, and
-the leader and the mode never. The other divides the command's time into its parts.
+the leader and the mode never. It also compares the closing line's estimate with the time of
+``python``. The other table divides the command's time into its parts.
 """
 
 import argparse
@@ -41,6 +44,7 @@ from network.programs import print_progress
 from report import failed
 
 OUTPUT: Final = Path(__file__).parent.parent / "build" / "wall-clock"
+CELLS: Final = Path(__file__).parent / "cells"
 PREPARATION_S: Final = 1800.0
 COMPILE_KERNELS: Final = """
 from greedw_daemon.worker.number_formats import load_worker_kernels
@@ -107,11 +111,11 @@ def measure(options: argparse.Namespace) -> list[str]:
     prepare_process()
     prepare(measurements)
     options.results.path.mkdir(parents=True, exist_ok=True)
-    for is_emulated, jobs in ((True, options.jobs), (False, 1)):
+    for is_scale_model, jobs in ((True, options.jobs), (False, 1)):
         tasks = {
             str(each.directory): partial(take, each, options.slot)
             for each in measurements
-            if each.row.is_emulated == is_emulated
+            if each.row.workload.is_scale_model == is_scale_model
         }
         with bursts(options.seed) if options.bursts else contextlib.nullcontext():
             failures += run_tasks(tasks, jobs)
@@ -159,7 +163,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     for row in options.rows:
         if not set(row.contenders) & set(options.contenders):
             parser.error(f"the row {row.name} has only the contenders {','.join(row.contenders)}")
-    options.results = Results(options.output.resolve())
+    is_varied = options.length != 1 or options.seed != 1 or options.bursts
+    published = None if is_varied or options.output != OUTPUT else CELLS
+    options.results = Results(options.output.resolve(), published)
     return options
 
 

@@ -13,18 +13,23 @@ import msgspec
 
 from contest.contention import Contention
 from contest.counts import Counts
-from contest.rows import CONTENDERS, Row
+from contest.rows import CONTENDERS, EXACT_PEERS, PEERS, Row
 from report import table
 
 CELL_FILE: Final = "cell.json"
+LOSS_RATIO_MAX: Final = 1.02
+"""The best peer is the fastest one whose loss is at most this multiple of that of ``python``."""
+
 PROJECTION_S: Final = 10.0
 """The shortest sequence of steps from which a total time is projected."""
 
+_STORED_STEPS: Final = 40
 _NOT_MEASURED: Final = "not measured"
 _LOSS_LINE: Final = re.compile(r"step (\d+) (training|held-out) (\S+) at (\d+\.\d{3})")
+_ESTIMATE: Final = re.compile(r"Estimate for .+ alone: (\d+\.\d) s\.")
 _DETAILS: Final = (
-    "command", "total", "first step", "held-out loss", "estimate for python",
-    "CPU time", "other load", "waited",
+    "command", "total", "first step", "held-out loss", "CPU time",
+    "other load", "waited",
 )  # fmt: skip
 
 
@@ -56,6 +61,8 @@ class Cell(msgspec.Struct):
     """The events in the daemons' logs; None without daemons, or with too few steps."""
 
     has_bursts: bool = False
+    estimate_s: float | None = None
+    """The time of the best machine alone, as printed in greedw's closing line."""
 
     @property
     def loss(self) -> float | None:
@@ -65,7 +72,10 @@ class Cell(msgspec.Struct):
     @property
     def step_s(self) -> float:
         """The median time of the later half of the steps, without warm-up and evaluations."""
-        return median(b.seconds - a.seconds for a, b in pairwise(self._later_steps()))
+        return median(
+            (b.seconds - a.seconds) / max(b.step - a.step, 1)
+            for a, b in pairwise(self._later_steps())
+        )
 
     @property
     def mean_step_s(self) -> float | None:
@@ -75,11 +85,16 @@ class Cell(msgspec.Struct):
         first, last = self.training[0], self.training[-1]
         return (last.seconds - first.seconds) / max(last.step - first.step, 1)
 
-    @property
-    def estimated_python_s(self) -> float | None:
-        """The time that greedw has estimated for the best machine alone, if any."""
-        runs = (self.status or {}).get("runs") or [{}]
-        return (runs[-1].get("timing") or {}).get("alone_seconds")
+    def shortened(self) -> "Cell":
+        """Return a small cell with the same tables and chart, without any of the host's paths."""
+        stride = max(len(self.training) // _STORED_STEPS, 1)
+        status = {
+            kind: [{"timing": entries[-1].get("timing")}]
+            for kind in ("runs", "jobs")
+            if (entries := (self.status or {}).get(kind))
+        }
+        training = [*self.training[:-1:stride], *self.training[-1:]]
+        return msgspec.structs.replace(self, training=training, notes=[], status=status, error="")
 
     def read_line(self, line: str, started_s: float) -> None:
         """Record a line of output from a command that started at this Unix time."""
@@ -90,6 +105,8 @@ class Cell(msgspec.Struct):
             )
         elif line.strip():
             self.notes.append(line.rstrip())
+            if found := _ESTIMATE.search(line):
+                self.estimate_s = float(found[1])
 
     def projected_s(self, steps: int, python_step_s: float) -> float | None:
         """Return the projected total if the first half of the steps is slower than under python."""
@@ -106,24 +123,42 @@ class Cell(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """A directory with a subdirectory for each cell."""
+    """The stored cells, and the full records of their commands."""
 
     path: Path
+    """Has a subdirectory for each command, with its whole cell, its output and its logs."""
+
+    published: Path | None = None
+    """Has the shortened cells, which the tables show. The default is ``path``."""
+
+    @property
+    def cells(self) -> Path:
+        """The directory of the shortened cells."""
+        return self.published or self.path
 
     def directory(self, row: Row, contender: str) -> Path:
-        """Return a cell's directory. Rows with the same workload share the cell of ``python``."""
+        """Return a command's directory.
+
+        Rows with the same workload share the command of ``python``. On equal machines, both kinds
+        of DDP are the same command.
+        """
         name = row.workload.name if contender == "python" else row.name
+        contender = "ddp" if contender == "ddp-equal" and len(set(row.speeds)) == 1 else contender
         return self.path / f"{name}-{contender}-{row.workload.steps}-steps-seed-{row.seed}"
+
+    def cell_file(self, row: Row, contender: str) -> Path:
+        """Return the file of a shortened cell."""
+        return self.cells / f"{self.directory(row, contender).name}.json"
 
     def load(self, row: Row, contender: str) -> Cell | None:
         """Return a stored cell, if any."""
-        path = self.directory(row, contender) / CELL_FILE
+        path = self.cell_file(row, contender)
         return _read_cell(path) if path.exists() else None
 
     def python_baseline(self, row: Row) -> Cell | None:
         """Return the finished cell of ``python`` whose number of steps is nearest to the row's."""
-        pattern = f"{row.workload.name}-python-*-steps-seed-{row.seed}/{CELL_FILE}"
-        cells = map(_read_cell, sorted(self.path.glob(pattern)))
+        pattern = f"{row.workload.name}-python-*-steps-seed-{row.seed}.json"
+        cells = map(_read_cell, sorted(self.cells.glob(pattern)))
         return min(
             (cell for cell in cells if cell.outcome == "finished" and cell.training),
             key=lambda cell: abs(cell.training[-1].step - row.workload.steps),
@@ -132,10 +167,29 @@ class Results:
 
     def save(self, row: Row, contender: str, cell: Cell) -> None:
         """Store a cell atomically, because concurrent tasks read the cells of ``python``."""
-        partial = self.directory(row, contender) / f"{CELL_FILE}.partial"
-        partial.parent.mkdir(parents=True, exist_ok=True)
-        partial.write_bytes(msgspec.json.encode(cell))
-        partial.replace(partial.with_name(CELL_FILE))
+        for path, stored in (
+            (self.directory(row, contender) / CELL_FILE, cell),
+            (self.cell_file(row, contender), cell.shortened()),
+        ):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.with_suffix(".partial").write_bytes(msgspec.json.encode(stored) + b"\n")
+            path.with_suffix(".partial").replace(path)
+
+    def best_peer(self, row: Row) -> str | None:
+        """Return the fastest peer at nearly the loss of ``python``, if any.
+
+        A projected cell has no loss, and counts only if its peer computes the same gradients.
+        """
+        if (python := self.load(row, "python")) is None or python.loss is None:
+            return None
+        times_s = {
+            name: cell.total_s
+            for name in PEERS
+            if (cell := self.load(row, name)) is not None
+            if (cell.outcome == "projected" and name in EXACT_PEERS)
+            or (cell.loss is not None and cell.loss <= LOSS_RATIO_MAX * python.loss)
+        }
+        return min(times_s, key=times_s.__getitem__, default=None)
 
     def summary(self, rows: Sequence[Row]) -> str:
         """Return the times and losses relative to the baseline, in a table per kind of row."""
@@ -143,8 +197,16 @@ class Results:
         for row in rows:
             baseline, *others = (self.load(row, contender) for contender in row.contenders)
             texts = cell_text(baseline), *(cell_text(cell, baseline) for cell in others)
-            lines[row.contenders].append([row.title, *texts])
+            lines[row.contenders].append([row.title, *texts, self._best_peer_text(row)])
         return "\n".join(_measured_table(names, lines[names]) for names in lines)
+
+    def _best_peer_text(self, row: Row) -> str:
+        python = self.load(row, "python") if "python" in row.contenders else None
+        if python is None or python.loss is None or not any(self.load(row, n) for n in PEERS):
+            return _NOT_MEASURED
+        if (name := self.best_peer(row)) is None:
+            return "none"
+        return f"{CONTENDERS[name]}: {cell_text(self.load(row, name), python)}"
 
     def details(self, rows: Sequence[Row]) -> str:
         """Return a table with a line for each command that has taken a step."""
@@ -154,7 +216,6 @@ class Results:
                 f"{cell.total_s:,.0f} s",
                 f"{cell.training[0].seconds:.0f} s",
                 "-" if cell.loss is None else f"{cell.loss:.4f}",
-                f"{cell.estimated_python_s:.0f} s" if cell.estimated_python_s else "-",
                 f"{cell.contention.cpu_s:.0f} s",
                 f"{cell.contention.other_cores:.2f} cores",
                 "-" if cell.contention.waited is None else f"{100 * cell.contention.waited:.0f} %",
@@ -172,7 +233,8 @@ def _read_cell(path: Path) -> Cell:
 
 def _measured_table(names: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
     """Return a table without the contenders that have no cell."""
-    columns = zip(["workload", *(CONTENDERS[name] for name in names)], *lines, strict=True)
+    titles = "workload", *(CONTENDERS[name] for name in names), "best peer within 2 %"
+    columns = zip(titles, *lines, strict=True)
     head, *rows = zip(*(one for one in columns if set(one[1:]) != {_NOT_MEASURED}), strict=True)
     return table(head, rows)
 

@@ -13,6 +13,7 @@ from report import table
 _COUNTS: Final = (
     "command", "tree changes", "leader changes", "share changes", "mode changes", "state fetches",
     "link checks", "rules hold", "step, relative to `python`", "host busy",
+    "estimate for one machine, relative to `python`",
 )  # fmt: skip
 _PARTS: Final = {
     "start_up": "start-up",
@@ -30,7 +31,8 @@ def diagnosis_tables(results: Results, rows: Sequence[Row]) -> list[str]:
     counts, budgets = list[list[str]](), list[list[str]]()
     for name, row, cell in _greedw_cells(results, rows):
         step = _step_text(cell, results.python_baseline(row), row.workload.steps)
-        counts.append([name, *_count_texts(cell), step, _busy_text(cell)])
+        estimate = _estimate_text(cell, results.load(row, "python"))
+        counts.append([name, *_count_texts(cell), step, _busy_text(cell), estimate])
         budgets.append([name, *_budget_texts(cell), f"{cell.total_s:,.1f} s"])
     head = "command", *_PARTS.values(), "total"
     return [table(_COUNTS, counts), table(head, budgets)] if counts else []
@@ -75,6 +77,14 @@ def _step_text(cell: Cell, python: Cell | None, steps: int) -> str:
     python_steps = python.training[-1].step
     note = "" if python_steps == steps else f" (`python` with {python_steps:,} steps)"
     return f"{step_s:.3f} s, {step_s / python_s:.2f}{note}"
+
+
+def _estimate_text(cell: Cell, python: Cell | None) -> str:
+    if cell.estimate_s is None:
+        return "-"
+    if python is None or python.outcome != "finished":
+        return f"{cell.estimate_s:.1f} s"
+    return f"{cell.estimate_s:.1f} s, {cell.estimate_s / python.total_s:.2f}"
 
 
 def _busy_text(cell: Cell) -> str:

@@ -101,11 +101,16 @@ class Measurement:
         return [path.read_text(encoding="utf-8", errors="replace") for path in paths]
 
     def _prefix(self, machine: int) -> list[str]:
-        """Return the command prefix that gives a process its machine's GPU or core."""
+        """Return the command prefix that gives a process its machine's GPU or core.
+
+        The daemon and the command of a machine get the same one, because either may train.
+        """
         if self.row.is_emulated:
             gpu = self.row.gpu(machine, self.directory / f"passes-{machine}.txt")
+            copies = ",".join(map(str, self.row.copies()))
+            emulation = f"BENCHMARK_GPU={gpu}", f"BENCHMARK_COPIES={copies}"
             # A worker's writes are private, except those to a cache.
-            return ["env", *VARIABLES, f"BENCHMARK_GPU={gpu}", f"TORCH_HOME={self.directory}"]
+            return ["env", *VARIABLES, *emulation, f"TORCH_HOME={self.directory}"]
         cores = sorted(os.sched_getaffinity(0))
         if len(cores) < len(self.row.speeds):
             raise DaemonError(f"the row {self.row.name} needs a core for each of its machines")
@@ -117,8 +122,7 @@ class Measurement:
         """Run the commands, fill in the cell, and return the Unix time of their start."""
         project, output = bed.scratch / "project", self.directory / "output.txt"
         project.mkdir()
-        scripts = {self.row.script(contender)[0] for contender in ("python", self.contender)}
-        for name in (*scripts, "emulated_gpu.py"):
+        for name in self.row.files(self.contender):
             shutil.copy(MODELS / name, project)
         with contextlib.ExitStack() as stack:
             sink = stack.enter_context(output.open("ab"))

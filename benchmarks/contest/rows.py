@@ -8,22 +8,33 @@ from network.topology import Node, Topology, load
 
 MODELS: Final = Path(__file__).parent.parent / "models"
 DISTRIBUTED_SCRIPT: Final = "distributed_training.py"
-UNEMULATED: Final = "minilm"
+EMULATION: Final = ("emulated_gpu.py", "emulated_copies.py")
+UNEMULATED, QUICK = "minilm", "quick"
 GPU_SPEEDS: Final = (1.0, 1.0, 0.5, 0.5)
 FIXED_FRACTION: Final = 0.05
 """The fixed cost of a pass on every emulated GPU, as a fraction of the best one's step."""
+
+QUICK_SLEEP_S: Final = 32 * 0.004
+"""The time that the emulated GPU adds to the CPU time of a whole step of ``quick``."""
+
+COPY_BYTES_PER_S: Final = 10e9
+"""The assumed speed of a real GPU's copies to and from its host: PCIe 3.0 with 16 lanes."""
 
 CONTENDERS: Final = {
     "python": "`python`",
     "greedw": "`greedw run`",
     "fastest": "`greedw run --fastest`",
     "ddp": "DDP",
+    "ddp-equal": "DDP with equal batches",
     "powersgd": "DDP with PowerSGD",
     "diloco": "torchft DiLoCo",
     "ranks": "`greedw run --ranks all`",
     "ranks-fastest": "`greedw run --ranks all --fastest`",
 }
-PEERS: Final = ("ddp", "powersgd", "diloco")
+EXACT_PEERS: Final = ("ddp", "ddp-equal")
+"""The peers that compute the gradients of ``python``."""
+
+PEERS: Final = (*EXACT_PEERS, "powersgd", "diloco")
 RUN_OPTIONS: Final = {
     "greedw": (),
     "fastest": ("--fastest",),
@@ -35,7 +46,7 @@ RUN_OPTIONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A training of five to eight minutes, and the real training that it stands for."""
+    """A training, and the real training that it stands for."""
 
     name: str
     title: str
@@ -50,6 +61,13 @@ class Workload:
     real_parameters: int
     checkpoints: int = 2
     """The number of evaluations, each with a checkpoint."""
+
+    real_frozen_bytes: int = 0
+
+    @property
+    def is_scale_model(self) -> bool:
+        """Whether it stands for a larger training, and needs little CPU time."""
+        return self.name not in {UNEMULATED, QUICK}
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +86,8 @@ class Row:
     may_project: bool = True
     """Whether a slow peer is stopped early, which leaves its loss unknown."""
 
+    machine_speeds: tuple[float, ...] = GPU_SPEEDS
+
     contenders: ClassVar[tuple[str, ...]] = ("python", "greedw", "fastest", *PEERS)
     """The columns of the row's table. The first is the baseline."""
 
@@ -76,7 +96,8 @@ class Row:
         """The row's name in tables."""
         mbit = self.real_mbit
         link = f"{mbit} Mbit/s" if mbit % 1000 else f"{mbit // 1000} Gbit/s"
-        return f"{self.workload.title}, {link}"
+        is_pair = self.workload.is_scale_model and len(self.speeds) == 2
+        return f"{self.workload.title}{' on two machines' if is_pair else ''}, {link}"
 
     @property
     def is_emulated(self) -> bool:
@@ -86,7 +107,7 @@ class Row:
     @property
     def speeds(self) -> tuple[float, ...]:
         """Each machine's speed, relative to the first."""
-        return GPU_SPEEDS if self.is_emulated else (1.0, 1.0)
+        return self.machine_speeds
 
     @property
     def mbit(self) -> float:
@@ -110,19 +131,40 @@ class Row:
             f"--checkpoints={work.checkpoints}",
         )
         if contender in PEERS or contender.startswith("ranks"):
+            method = contender if contender in PEERS and contender not in EXACT_PEERS else "ddp"
+            speeds = [1.0] * len(self.speeds) if contender == "ddp-equal" else self.speeds
             return [
-                DISTRIBUTED_SCRIPT, contender if contender in PEERS else "ddp", work.name, *options,
+                DISTRIBUTED_SCRIPT, method, work.name, *options,
                 f"--powersgd-rank={self.powersgd_rank}", f"--local-steps={self.diloco_steps}",
-                "--speeds", *map(str, self.speeds),
+                "--speeds", *map(str, speeds),
             ]  # fmt: skip
-        if self.is_emulated:
+        if work.is_scale_model:
             return ["scale_models.py", work.name, *options]
-        return ["minilm_trainer.py", *options]
+        return [f"{work.name}_trainer.py", *options]
+
+    def files(self, contender: str) -> set[str]:
+        """Return the files in ``MODELS`` that a contender needs."""
+        scripts = {self.script(name)[0] for name in ("python", contender)}
+        return {*scripts, *EMULATION, *(["minilm_trainer.py"] * (self.workload.name == QUICK))}
 
     def gpu(self, machine: int, log: Path) -> str:
         """Return a machine's setting for ``models/emulated_gpu.py``."""
+        if self.workload.name == QUICK:
+            return f"0,{QUICK_SLEEP_S},{log}"
         fixed_s = FIXED_FRACTION * self.workload.step_s
         return f"{fixed_s},{(self.workload.step_s - fixed_s) / self.speeds[machine]},{log}"
+
+    def copies(self) -> tuple[float, float]:
+        """Return the seconds to copy a byte, and the weights with AdamW's moments, from a GPU.
+
+        Like the links, the copies take the same fraction of a step as in the real training.
+        """
+        work = self.workload
+        if not work.is_scale_model:
+            return 0.0, 0.0
+        real_byte_s = work.step_s / work.real_step_s / COPY_BYTES_PER_S
+        state_bytes = work.real_frozen_bytes + 3 * 4 * work.real_parameters
+        return real_byte_s * work.real_parameters / work.parameters, real_byte_s * state_bytes
 
     def varied(self, length: float, seed: int) -> Self:
         """Return the row with a multiple of its steps, and another seed."""
@@ -161,14 +203,21 @@ class RanksRow(Row):
         """Return the network."""
         return load(self.network) if self.network else Row.topology(self)
 
+    def copies(self) -> tuple[float, float]:
+        """Return no time, because the unscaled gradient's copy would take under a millisecond."""
+        return 0.0, 0.0
+
 
 _MINILM: Final = Workload(
     UNEMULATED, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066, checkpoints=3
 )
 _FINETUNE: Final = Workload("finetune", "full fine-tune", 400, 1.05, 2_705_290, 0.16, 67_000_000)
-_LORA: Final = Workload("lora", "LoRA", 100, 3.0, 667_402, 3.0, 10_000_000)
+_LORA: Final = Workload(
+    "lora", "LoRA", 100, 3.0, 667_402, 3.0, 10_000_000, real_frozen_bytes=4 * 10**9
+)
 _LM: Final = Workload("lm", "language model", 300, 1.5, 944_000, 4.0, 124_000_000, checkpoints=10)
 _CNN: Final = Workload("cnn", "CNN", 400, 1.05, 688_874, 0.2, 25_600_000)
+_QUICK: Final = Workload(QUICK, "short steps on two machines", 300, 0.185, 44_218, 0.185, 44_218)
 _RANKS_LM: Final = replace(_LM, step_s=1.0)
 """The links of rows with ranks are not scaled, so a longer step would change their ratio."""
 
@@ -176,9 +225,27 @@ ROWS: Final = {
     row.name: row
     for row in (
         # A projection omits the evaluations, which are a fifth of this row's time.
-        Row("minilm", _MINILM, 1000, powersgd_rank=16, diloco_steps=20, may_project=False),
+        Row(
+            "minilm",
+            _MINILM,
+            1000,
+            powersgd_rank=16,
+            diloco_steps=20,
+            may_project=False,
+            machine_speeds=(1.0, 1.0),
+        ),
+        Row(
+            "quick",
+            _QUICK,
+            1000,
+            powersgd_rank=4,
+            diloco_steps=10,
+            may_project=False,
+            machine_speeds=(1.0, 1.0),
+        ),
         Row("finetune", _FINETUNE, 1000, powersgd_rank=4, diloco_steps=100),
         Row("lora", _LORA, 1000, powersgd_rank=8, diloco_steps=10),
+        Row("lora-two", _LORA, 1000, powersgd_rank=8, diloco_steps=10, machine_speeds=(1.0, 0.5)),
         Row("lora-slow", _LORA, 20, powersgd_rank=1, diloco_steps=50, delay_s=0.02),
         Row("lm", _LM, 1000, powersgd_rank=16, diloco_steps=30, may_project=False),
         Row("cnn", _CNN, 1000, powersgd_rank=4, diloco_steps=50),

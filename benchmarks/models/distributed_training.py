@@ -1,10 +1,11 @@
 """A training of ``wall_clock.py`` as a torchrun script: DDP, PowerSGD, or torchft's DiLoCo.
 
 The initial weights, batches, optimizer, schedule, evaluations and checkpoints are the script's.
-Each rank computes a part of every batch in proportion to its speed, and a part of each evaluation.
+Each rank computes a part of every batch in proportion to its ``--speeds``, and of each evaluation.
 """
 
 import argparse
+import importlib
 import math
 import os
 import socket
@@ -16,10 +17,11 @@ from itertools import chain, islice, repeat
 from types import SimpleNamespace
 from typing import Final
 
+import emulated_copies
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
 POWER_SGD_START: Final = 2
@@ -62,15 +64,14 @@ def main() -> None:
 
 
 def _build(workload: str, steps: int, seed: int, checkpoints: int) -> SimpleNamespace:
-    if workload != "minilm":
+    if workload not in {"minilm", "quick"}:
         import scale_models  # noqa: PLC0415
 
         return scale_models.build(workload, steps, seed, checkpoints)
-    import minilm_trainer  # noqa: PLC0415 - imports transformers
-
+    script = importlib.import_module(f"{workload}_trainer")
     # With these variables, Trainer would draw other batches than under python.
     hidden = {name: os.environ.pop(name) for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}
-    trainer = minilm_trainer.build(steps, seed, checkpoints)
+    trainer = script.build(steps, seed, checkpoints)
     os.environ.update(hidden)
     trainer.create_optimizer_and_scheduler(steps)
     held_out = list(trainer.get_eval_dataloader())
@@ -147,6 +148,10 @@ def _data_parallel(model: nn.Module, powersgd_rank: int) -> nn.Module:
         # PowerSGD runs three all-reduces for each bucket.
         bucket_cap_mb=2 * size_mb if powersgd_rank else size_mb / BUCKETS,
     )
+    if emulated_copies.BYTE_S:
+        emulated_copies.charge_all_reduces()
+        if not powersgd_rank:  # DDP's native all-reduce would not be charged
+            wrapped.register_comm_hook(None, default_hooks.allreduce_hook)
     if powersgd_rank:
         # Without the epsilon, a gradient of a lower rank can cause a division by zero.
         state = powerSGD_hook.PowerSGDState(
@@ -187,6 +192,7 @@ def _diloco(training: SimpleNamespace, local_steps: int) -> Generator[None]:
             init_sync=False,
         )
         stack.callback(manager.shutdown, wait=False)
+        manager.allreduce = emulated_copies.charged(manager.allreduce, lambda one: 2 * one.nbytes)
         # The fragment omits frozen parameters, which DiLoCo would otherwise send.
         trained = nn.ParameterList(_trained(training.model))
         # In so few rounds, plain averaging ends at a lower loss than the paper's Nesterov momentum.

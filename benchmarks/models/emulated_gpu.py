@@ -3,7 +3,8 @@
 The variable ``BENCHMARK_GPU`` holds the fixed seconds of a pass, the further seconds for a whole
 batch and optionally a log file, as in ``0.03,0.57``. Without it, nothing is delayed.
 
-A pass sleeps until deadlines, so its real CPU time does not add to the emulated time.
+A pass sleeps until deadlines, so its real CPU time does not add to the emulated time. The
+deadlines are on a clock that stands still during the thread's copies (emulated_copies.py).
 """
 
 import os
@@ -11,11 +12,15 @@ import threading
 import time
 from functools import partial
 
+import emulated_copies
 import torch
 from torch import nn
 
 GPU = os.environ.get("BENCHMARK_GPU", "")
 FORWARD = 1 / 3
+
+if emulated_copies.BYTE_S:
+    emulated_copies.install()
 
 
 class EmulatedSequential(nn.Sequential):
@@ -27,7 +32,7 @@ class EmulatedSequential(nn.Sequential):
         if not GPU or not torch.is_grad_enabled():
             return super().forward(hidden)
         fixed_s, batch_s, *log = GPU.split(",", 2)
-        start_s, waited_s, batches = time.monotonic(), run_queue_s(), len(hidden) / self.batch
+        start_s, waited_s, batches = now_s(), run_queue_s(), len(hidden) / self.batch
         pass_s = float(fixed_s) + float(batch_s) * batches
         outputs = []
         for layer in self:
@@ -44,8 +49,22 @@ class EmulatedSequential(nn.Sequential):
         return hidden
 
 
+def add_pass_time(batches):
+    """Sleep for the time of a pass, in addition to its real CPU time."""
+    if GPU and torch.is_grad_enabled():
+        fixed_s, batch_s, *log = GPU.split(",", 2)
+        deadline_s, waited_s = now_s() + float(fixed_s) + float(batch_s) * batches, run_queue_s()
+        sleep_until(deadline_s)
+        if log:
+            log_pass(log[0], batches, deadline_s, waited_s)
+
+
+def now_s():
+    return time.monotonic() - emulated_copies.copied_s()
+
+
 def sleep_until(deadline_s, _gradient=None):
-    time.sleep(max(deadline_s - time.monotonic(), 0))
+    time.sleep(max(deadline_s - now_s(), 0))
 
 
 def run_queue_s():
@@ -54,7 +73,7 @@ def run_queue_s():
         return int(file.read().split()[1]) / 1e9
 
 
-def log_pass(path, batches, deadline_s, waited_s, _gradient):
-    late_s = time.monotonic() - deadline_s
+def log_pass(path, batches, deadline_s, waited_s, _gradient=None):
+    late_s = now_s() - deadline_s
     with open(path, "a", encoding="ascii") as file:
         print(threading.get_native_id(), batches, late_s, waited_s, run_queue_s(), file=file)

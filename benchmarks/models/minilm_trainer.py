@@ -34,16 +34,22 @@ def build(steps, seed=1, checkpoints=CHECKPOINTS):
         {**tokenizer(text, truncation=True, max_length=48), "label": kinds.index(kind)}
         for kind, _, text in rows
     ]
+    model = transformers.AutoModelForSequenceClassification.from_pretrained(
+        PRETRAINED, num_labels=len(kinds)
+    )
+    splits = samples[HELD_OUT:], samples[:HELD_OUT]
+    return trainer_of(model, *splits, steps, seed, checkpoints, 5e-5, tokenizer)
+
+
+def trainer_of(model, train, held_out, steps, seed, checkpoints, rate, tokenizer=None):
     interval = -(-steps // checkpoints)
     trainer = transformers.Trainer(
-        model=transformers.AutoModelForSequenceClassification.from_pretrained(
-            PRETRAINED, num_labels=len(kinds)
-        ),
+        model=model,
         args=transformers.TrainingArguments(
             "finetuned",
             max_steps=steps,
             per_device_train_batch_size=32,
-            learning_rate=5e-5,
+            learning_rate=rate,
             warmup_steps=steps // 10,
             logging_steps=1,
             eval_strategy="steps",
@@ -53,8 +59,8 @@ def build(steps, seed=1, checkpoints=CHECKPOINTS):
             disable_tqdm=True,
             seed=seed,
         ),
-        train_dataset=samples[HELD_OUT:],
-        eval_dataset=samples[:HELD_OUT],
+        train_dataset=train,
+        eval_dataset=held_out,
         processing_class=tokenizer,
         callbacks=[LossPrinter()],
     )

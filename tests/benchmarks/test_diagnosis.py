@@ -6,12 +6,14 @@ import msgspec
 import pytest
 
 from contest.bursts import bursts
-from contest.cells import CELL_FILE, Cell, Point, Results
+from contest.cells import Cell, Point, Results
 from contest.contention import Contention
 from contest.counts import Counts, count_events, warm_up_end_s
 from contest.diagnosis import diagnosis_tables
 from contest.rows import ROWS
+from greedw_cli.jobs.time_text import comparison_text
 from greedw_daemon.history.metrics_log import RoundMetrics
+from greedw_p2p.node.status import TimeComparison
 
 
 def log(*events):
@@ -72,7 +74,7 @@ def test_tables_have_the_counts_and_a_budget_that_adds_up_to_the_total(tmp_path)
     results.save(row, "fastest", cell)
     counts, budgets = (text.splitlines()[2] for text in diagnosis_tables(results, [row]))
     assert counts.endswith(
-        "| yes | 0.500 s, 0.50 (`python` with 30 steps) | 50 % (command: 40 %) |"
+        "| yes | 0.500 s, 0.50 (`python` with 30 steps) | 50 % (command: 40 %) | - |"
     )
     assert budgets.endswith(
         "30.0 s | 100.1 s | 30.0 s | 10.0 s | 5.0 s | 4.0 s | 3.9 s | 183.0 s |"
@@ -81,12 +83,25 @@ def test_tables_have_the_counts_and_a_budget_that_adds_up_to_the_total(tmp_path)
 
 def test_cell_without_the_newer_fields_has_empty_columns(tmp_path):
     results, row = Results(tmp_path), ROWS["lm"]
-    results.directory(row, "greedw").mkdir()
     stored = '{"outcome": "finished", "total_s": 9, "contention": {}, "status": {"runs": [{}]}}'
-    (results.directory(row, "greedw") / CELL_FILE).write_text(stored)
+    results.cell_file(row, "greedw").write_text(stored)
     counts, budgets = diagnosis_tables(results, [row])
-    assert counts.endswith(f"| lm, greedw |{' - |' * 9}\n")
+    assert counts.endswith(f"| lm, greedw |{' - |' * 10}\n")
     assert budgets.endswith(f"| lm, greedw |{' - |' * 7} 9.0 s |\n")
+
+
+def test_closing_lines_estimate_is_compared_with_python_also_without_a_job(tmp_path):
+    results, row = Results(tmp_path), ROWS["quick"]
+    timing = TimeComparison(
+        seconds=63, alone_seconds=61.2, queued_seconds=0, best="node-0", training_only=False
+    )
+    cell = Cell("finished", 63, status={"jobs": [], "runs": [{"timing": None}]})
+    cell.read_line(comparison_text(timing), started_s=0)
+    results.save(row, "python", Cell("finished", 60))
+    results.save(row, "greedw", cell)
+    counts, budgets = diagnosis_tables(results, [row])
+    assert counts.endswith("| 61.2 s, 1.02 |\n")
+    assert budgets.endswith(f"|{' - |' * 7} 63.0 s |\n")
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
