@@ -45,6 +45,9 @@ WIDTH, EMPTY_WIDTH, LAYERS = 1000, 4, 40
 PLAIN, SOLO, LOCAL = "plain PyTorch loop", "single-node mode", "local SGD"
 PARALLEL, JOIN, RESUME = "data-parallel mode", "a machine joins", "the job resumes"
 BYTES_GOALS: Final = {SOLO: 22, LOCAL: 30, PARALLEL: 30, JOIN: 34, RESUME: 34}
+BUILT_IN_BYTES_GOALS: Final = BYTES_GOALS | {SOLO: 18, PARALLEL: 27}
+"""greedw's own optimizers need no copy of a mean gradient."""
+
 STEP_RATIO_GOAL: Final = 1.1
 GPT2_BYTES_GOAL: Final = 8e9
 
@@ -199,8 +202,8 @@ def memory(options: argparse.Namespace) -> bool:
     sys.stdout.write(table(["mode", "`torch.optim.AdamW`", "`--optimizer adamw`"], rows))
     return all(
         median(found[mode, is_own] or [0]) <= goal
-        for mode, goal in BYTES_GOALS.items()
-        for is_own in (True, False)
+        for is_own, goals in ((True, BYTES_GOALS), (False, BUILT_IN_BYTES_GOALS))
+        for mode, goal in goals.items()
     )
 
 

@@ -250,6 +250,7 @@ def test_solo_time_has_the_fixed_cost_but_none_of_the_costs_of_rounds() -> None:
 
     replica = SimpleNamespace(
         accumulates=True,
+        layout=None,
         begin_share=lambda *_, **__: None,
         compute=compute,
         apply=lambda *_: spend(100),

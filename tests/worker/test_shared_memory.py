@@ -12,6 +12,7 @@ from greedw_daemon.worker.shared_memory import (
     SharedMemory,
     create_memory,
     read_model_labels,
+    release_scratch,
     result_count,
 )
 from greedw_p2p.errors import JobError
@@ -83,6 +84,14 @@ def test_released_result_leaves_the_other_regions_intact(descriptor: int) -> Non
     assert resident_mib(descriptor) == 24
     assert memory.results[-2].all()
     assert memory.control.all()
+
+
+def test_released_scratch_vector_has_no_pages(descriptor: int) -> None:
+    memory = SharedMemory.allocate(descriptor, JobLayout(BucketLayout((6 * MIB,)), 72 * MIB))
+    memory.own_sum[:] = memory.results[0][:] = 1
+    release_scratch(memory.results[0], memory.layout)
+    assert resident_mib(descriptor) == 24
+    assert memory.own_sum.all()
 
 
 def test_small_job_keeps_its_sum_prefaulted(descriptor: int) -> None:

@@ -30,6 +30,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final
 
+from greedw_daemon.worker.shared_memory import release_scratch
 from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, PROGRAM, is_benchmark
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.cost import JobCost
@@ -280,10 +281,12 @@ def _time_solo(
     def train_ns() -> int:
         return timed(lambda: are_usable.append(replica.train(number).is_usable))
 
+    # The first step allocates the optimizer's state. The passes after it have their own gradients.
+    update_ns = min(timed(lambda: replica.apply(0, gradient)) for _ in range(2))
+    release_scratch(gradient, replica.layout)
     copy_ns = 0
     if count < samples:
         copy_ns = max(share_ns - timed(lambda: compute_for_timing(replica, None, count)), 0)
-    first_ns = timed(lambda: replica.apply(0, gradient))  # this allocates the optimizer's state
     solo_ns = _min_time(train_ns, WHOLE_STEP_PASSES, BUDGET_NS)
     if (
         len(are_usable) == 1
@@ -293,7 +296,6 @@ def _time_solo(
         solo_ns = min(solo_ns, train_ns())
     if not all(are_usable):
         return Calibration()
-    update_ns = min(first_ns, timed(lambda: replica.apply(0, gradient)))
     apply_ns = update_ns + timed(replica.digest)
     if count == samples:
         return Calibration(share_ns / samples, 0.0, apply_ns, solo_ns)

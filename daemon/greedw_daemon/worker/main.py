@@ -214,6 +214,9 @@ class JobRunner:
 
         self._apply_ns = 0
         self._solo: SoloTrainer | None = None
+        self._has_freed_gradients = True
+        """Whether the heap may have the free pages of a whole gradient, after the calibration or
+        after solo training. A share needs only a few buckets of them at a time."""
 
     @property
     def has_background_work(self) -> bool:
@@ -328,6 +331,7 @@ class JobRunner:
             state.restore()
             self._solo = SoloTrainer(opened, state, self._report, request.round_number)
         self._solo.request_segment(request)
+        self._has_freed_gradients = True
 
     def _adopt(self, request: Adopt) -> None:
         snapshot = self.inbox.take_snapshot(request)
@@ -403,6 +407,9 @@ class JobRunner:
 
     def _compute(self, request: Compute) -> None:
         apply_ns, self._apply_ns = self._apply_ns, 0
+        if self._has_freed_gradients:
+            self._has_freed_gradients = False
+            system_calls.trim_heap()
         self._restore(request.round_number, request.evaluation)
         self._require_share_computer().compute(request, apply_ns)
 

@@ -162,6 +162,14 @@ class SharedMemory:
         return cls(descriptor, layout)
 
 
+def release_scratch(vector: Gradient, layout: JobLayout) -> None:
+    """Free the pages of a vector whose content is not needed, if it is in a large job's memory."""
+    if isinstance(mapping := vector.base, mmap.mmap) and is_large(layout):
+        start = vector.ctypes.data - np.frombuffer(mapping, np.uint8).ctypes.data
+        with suppress(OSError):  # a sandbox may lack the call
+            system_calls.punch_hole(mapping, start, vector.nbytes)
+
+
 def read_model_labels(descriptor: int, layout: JobLayout) -> str:
     """Return the labels and vocabulary that follow the regions of allocated memory."""
     labels_offset = Regions.of(layout).total
