@@ -47,21 +47,19 @@ class TensorSlot:
     tensor: Tensor
     is_in_model: bool = True
     storage: Tensor = field(init=False)
+    is_dense: bool = field(init=False)
+    """Whether the tensor is a plain strided array in memory."""
 
     def __post_init__(self) -> None:
-        self.storage = self.tensor.data
+        tensor = self.tensor
+        self.storage = tensor.data
+        is_plain = type(self.storage) is torch.Tensor and tensor.layout == torch.strided
+        self.is_dense = bool(is_plain and not tensor.is_quantized and not tensor.is_meta)
 
     @property
     def current(self) -> Tensor:
         """The tensor that the attribute currently holds."""
         return self.tensor if self.owner is None else getattr(self.owner, self.key, None)
-
-    @property
-    def is_dense(self) -> bool:
-        """Whether the tensor is a plain strided array in memory."""
-        tensor = self.tensor
-        is_plain = type(self.storage) is torch.Tensor and tensor.layout == torch.strided
-        return bool(is_plain and not tensor.is_quantized and not tensor.is_meta)
 
     @property
     def is_original(self) -> bool:

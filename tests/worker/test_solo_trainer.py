@@ -23,7 +23,7 @@ from greedw_daemon.worker.messages import (
     StageReached,
     TrainSegment,
 )
-from greedw_daemon.worker.solo_trainer import job_ends_soon
+from greedw_daemon.worker.solo_trainer import job_ends_soon, segment_duration_us
 from greedw_p2p.description.kinds import TEXT_CNN
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec
@@ -286,3 +286,19 @@ def test_stage_reports_carry_the_trained_rounds_and_the_last_loss(solo: InProces
     reports = train(solo, TrainSegment(1, 0, 0, LONG_US))
     (segment,), newest = only(reports, SegmentTrained), only(reports, StageReached)[-1]
     assert (newest.rounds_done, newest.loss) == (6, segment.last_loss)
+
+
+@pytest.mark.parametrize(
+    ("requested_ms", "snapshot_ms", "expected_ms"),
+    [
+        (2_000, 5, 2_000),
+        (2_000, 70, 7_000),
+        (4_000, 900, 10_000),
+        (60_000, 900, 60_000),
+        (0, 70, 0),
+    ],
+)
+def test_only_a_short_segment_is_extended_for_a_slow_snapshot(
+    requested_ms: int, snapshot_ms: int, expected_ms: int
+) -> None:
+    assert segment_duration_us(1000 * requested_ms, 1000 * snapshot_ms) == 1000 * expected_ms

@@ -19,6 +19,8 @@ requests between rounds. Rules:
    that is stopped therefore ends after a later step than the script has seen. For the states of
    rule 5, the leader requests one more segment before the stop.
 7. The other values of a script's rounds are reported before their losses, and not in segments.
+8. A short segment is extended so that its snapshot takes at most a hundredth of its time. The
+   request considers only the state's bytes, but each tensor has a fixed cost too.
 """
 
 import math
@@ -56,6 +58,10 @@ EMPTY_METRICS: Final = MetricSums(0, 0.0, 0)
 SLEEP_US_MAX: Final = 50_000
 """Maximum delay of a request while the worker is in a duty-cycle sleep."""
 
+_SNAPSHOT_INTERVAL_FACTOR: Final = 100
+_EXTENSION_FACTOR_MAX, _EXTENDED_US_MAX = 5, 10_000_000
+"""Limits of rule 8, because a crash loses the segment's rounds."""
+
 _STEP_VALUE_BYTES: Final = 24 * KIB
 """Size at which step values are reported. With one more row, they still fit into a packet."""
 
@@ -78,6 +84,9 @@ class SoloTrainer:
         self._state: Final = state
         self._snapshot: Snapshot | None = None
         """The snapshot of the replica's current state, if one has been written."""
+
+        self._snapshot_us = 0
+        """The CPU time of the newest snapshot."""
 
         self._newest_evaluation: HeldOutLoss | None = None
         self._last_loss = 0.0
@@ -173,7 +182,8 @@ class SoloTrainer:
             self._opened.spec.rounds - self._round,
         )
         elapsed_us = (time.perf_counter_ns() - self._segment_start_ns) // 1000
-        is_long_enough = rounds > 0 and elapsed_us >= request.min_duration_us
+        duration_us = segment_duration_us(request.min_duration_us, self._snapshot_us)
+        is_long_enough = rounds > 0 and elapsed_us >= duration_us
         ends_soon = job_ends_soon(rounds, elapsed_us, rounds_left, request.min_duration_us)
         return (is_long_enough and not ends_soon) or self._is_paused
 
@@ -244,7 +254,9 @@ class SoloTrainer:
 
     def _save(self) -> Snapshot:
         if self._snapshot is None:
+            started_ns = time.thread_time_ns()
             self._snapshot = self._state.save_replica(self._round)
+            self._snapshot_us = (time.thread_time_ns() - started_ns) // 1000
         return self._snapshot
 
     def _report_stage(self, stage: Stage) -> None:
@@ -321,6 +333,12 @@ class SoloTrainer:
             weights=weights,
         )
         self._report(self._previous_segment, snapshot)
+
+
+def segment_duration_us(requested_us: int, snapshot_us: int) -> int:
+    """Return the minimum duration of a segment whose snapshot takes this long (rule 8)."""
+    longest_us = min(_EXTENSION_FACTOR_MAX * requested_us, _EXTENDED_US_MAX)
+    return max(requested_us, min(_SNAPSHOT_INTERVAL_FACTOR * snapshot_us, longest_us))
 
 
 def job_ends_soon(rounds: int, elapsed_us: int, rounds_left: int, min_duration_us: int) -> bool:

@@ -83,11 +83,15 @@ class ModelState:
 
     def publish(self) -> None:
         """Update the model from the master copies, after ``values`` or the buffers changed."""
+        self.update_model()
+        self.guard.accept()
+
+    def update_model(self) -> None:
+        """Do what ``publish`` does, but leave the guard's reference to a later ``capture``."""
         for slot, master in zip(self.slots, self._masters, strict=True):
             if master is not None:
                 slot.set(master.view(slot.storage.shape))
         self.buffers.refresh()
-        self.guard.accept()
 
     def capture(self) -> None:
         """Update the master copies after an optimizer has changed the model's own tensors."""

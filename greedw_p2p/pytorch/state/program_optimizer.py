@@ -283,6 +283,7 @@ class ProgramOptimizer:
 
     def _probe_step(self, gradients: list[Tensor | None]) -> None:
         state, program = self._state, self._program
+        state.publish()
         # The job may clip, and the rounding of the norm depends on the machine too.
         self._set_gradients(gradients, clip_norm=1.0)
         program.seed(0)
@@ -311,7 +312,7 @@ class ProgramOptimizer:
         return [part for part in self._parts if isinstance(part, torch.optim.Optimizer)]
 
     def _set_gradients(self, gradients: list[Tensor | None], clip_norm: float) -> None:
-        self._state.publish()
+        self._state.update_model()
         self._state.buffers.reset()
         for parameter in reversed(self._parameters):
             gradient = gradients.pop()

@@ -73,4 +73,4 @@ def _sample_of(slot: TensorSlot) -> Tensor:
 
 
 def _joined(group: dict[TensorSlot, Tensor]) -> Tensor:
-    return torch.cat([sample.reshape(-1) for sample in group.values()])
+    return torch.cat([one if one.ndim == 1 else one.reshape(-1) for one in group.values()])
