@@ -192,7 +192,7 @@ def _diloco(training: SimpleNamespace, local_steps: int) -> Generator[None]:
             init_sync=False,
         )
         stack.callback(manager.shutdown, wait=False)
-        manager.allreduce = emulated_copies.charged(manager.allreduce, lambda one: 2 * one.nbytes)
+        manager.allreduce = emulated_copies.charged(manager.allreduce, lambda t, *_: 2 * t.nbytes)
         # The fragment omits frozen parameters, which DiLoCo would otherwise send.
         trained = nn.ParameterList(_trained(training.model))
         # In so few rounds, plain averaging ends at a lower loss than the paper's Nesterov momentum.
