@@ -104,7 +104,7 @@ CONFLICTS = {
     rank or numpy.save("result.npy", [0, 0]), barrier()
     mapped = numpy.load("result.npy", "r+")
     barrier()
-    mapped[rank] = 1
+    in_order(1, lambda: mapped.put(rank, 1))
     del mapped""",
         "numpy.load('result.npy')",
     ),
@@ -287,3 +287,28 @@ def test_last_version_follows_its_renamed_directory_and_is_removed_with_it(run):
     """
     result = run(source)
     assert result.notes == result.messages == []
+
+
+@pytest.mark.slow
+def test_later_runs_omit_the_copies_and_backups_but_not_other_files_with_such_names(run):
+    for name in ("data/shared", "data/part1", "data/mine.old", "data/mine.rank1"):
+        write(name, "old")
+    source = """
+        if rank and sys.argv[1] != "read":
+            for name in ("shared", "part1", "own.rank1"):
+                write(f"data/{name}", sys.argv[1])
+        barrier()
+        expected = ["mine.old", "mine.rank1", "own.rank1", "part1", "shared"]
+        assert sorted(os.listdir("data")) == expected
+        assert sorted(path.name for path in Path("data").glob("*")) == expected
+        barrier()
+        if sys.argv[1] == "read" and rank == 0:
+            shutil.rmtree("data")
+    """
+    for word in ("first", "second"):
+        run(source, "train.py", word)
+        assert len(os.listdir("data")) == 7
+        assert Path("data/shared.rank1").read_text() == word
+        assert Path("data/part1.old").read_text() == "old"
+    run(source, "train.py", "read")
+    assert not os.path.exists("data")

@@ -535,7 +535,7 @@ def test_server_validates_requests(user, tmp_path, monkeypatch):
         with pytest.raises(PermissionError):
             origin.download(path, tmp_path / "copy")
         with pytest.raises(PermissionError):
-            origin.upload(path + "2", "public", Content(), None, 0)
+            origin.upload(path + "2", "public", Content(), None, 0, mtime_ns=0)
     listings = origin.listings(map(os.path.abspath, ("..", ".git", "keys", "../.ssh")))
     assert list(map(list, listings.values())) == [["project"], [], [], []]
     paths = b"public", os.getcwdb() + b"/../letter", b"/\0", b""
@@ -549,7 +549,7 @@ def test_server_validates_requests(user, tmp_path, monkeypatch):
     assert origin.call(records.ReadChunk(os.path.abspath(b"public"), 0)).data == b"text"
     publish_limit(tmp_path, 2**60)
     with pytest.raises(OSError, match="free-disk"):
-        origin.upload(os.path.abspath("new"), "public", Content(), None, 0)
+        origin.upload(os.path.abspath("new"), "public", Content(), None, 0, mtime_ns=0)
     (note,) = server.finish()
     assert note.endswith(f"tried to remove {os.getcwd()}/public")
 

@@ -35,7 +35,7 @@ _OUTSIDE: Final = (
     "ranks share only the project, the paths in the command and those that rank 0 uses"
 )
 _CLOCK_SLACK_NS: Final = 2 * 10**9
-"""The time of a new file can lag, through the file system's rounding or through a rank's mark."""
+"""The time of a new file can lag, through the file system's rounding."""
 
 _SHARD_INDEX: Final = ".metadata"
 """The index of a ``torch.distributed.checkpoint``. Each rank reads other files beside it."""

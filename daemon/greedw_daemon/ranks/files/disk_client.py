@@ -13,7 +13,7 @@ import socket
 import stat
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from fcntl import F_GETFL, LOCK_SH, fcntl
 from functools import lru_cache
@@ -131,9 +131,12 @@ class DiskClient:
     def _removal_problem(self, path: bytes, use: Use) -> bytes:
         return self._call_origin(records.CheckRead(path, self._collectives.ended, use=use)).problem
 
-    def unlisted_names(self, directory: str) -> set[str]:
+    def unlisted_names(self, directory: str, names: Iterable[str]) -> set[str]:
         """Return the copies and backups that a listing must omit. A mirror does not have them."""
-        return set() if self._rank else paths.unlisted_names(self._scratch, directory)
+        if self._rank:
+            return set()
+        earlier = {name for name in names if paths.is_earlier_copy(f"{directory}/{name}")}
+        return earlier | paths.unlisted_names(self._scratch, directory)
 
     def local_remedy(self, given: str) -> str:
         """Return the reason why a file of rank 0 can be missing in this machine's home."""

@@ -101,6 +101,11 @@ class Mirror:
         """The entries that this rank has created exclusively, which may be locks."""
 
         self._open = OpenFiles(self.root)
+        self._offset_ns = 0
+        """The lead of the origin's clock. It changes only as far as a round trip disproves it."""
+
+        self._origin_times: set[int] = set()
+        """The times of fetched files. Renaming and copying keep them, and they need no offset."""
 
     @property
     def _synchronizations(self) -> int:
@@ -134,7 +139,10 @@ class Mirror:
         """Apply the origin's changes, and return its verdict on a path."""
         ended, reply = self.collectives.ended, OriginReply(has_more=True)
         while reply.has_more:
+            sent_ns = time.time_ns()
             reply = self._origin.call(records.Changes(os.fsencode(asked), self.collectives.begun))
+            least_ns, most_ns = reply.time_ns - time.time_ns(), reply.time_ns - sent_ns
+            self._offset_ns = min(max(self._offset_ns, least_ns), most_ns)
             self._read_events()
             for name, entry in sorted(reply.entries.items()):
                 self._apply(os.fsdecode(name), entry)
@@ -377,6 +385,7 @@ class Mirror:
 
     def _install(self, path: str, entry: OriginEntry, version: bytes) -> None:
         copy_attributes(entry, self._partial)
+        self._origin_times.add(entry.mtime_ns)
         file = self._file(path)
         file.version, file.signature = version, signature(self._partial.stat())
         file.is_output = file.is_rewritten = False
@@ -560,6 +569,7 @@ class Mirror:
         self.entry(path)  # subscribes to the directory
         if file := self._files.get(path):
             self.renamed.pop(path, None)
+            mtime_ns = status.st_mtime_ns if status else time.time_ns()
             base, is_append = None if file.is_rewritten else file.version, self._is_merged(path)
             reply, file.sent = self._origin.upload(
                 path,
@@ -567,6 +577,7 @@ class Mirror:
                 file.sent,
                 base,
                 ended,
+                mtime_ns=mtime_ns + self._offset_ns * (mtime_ns not in self._origin_times),
                 identity=file.identity,
                 is_append=is_append,
             )

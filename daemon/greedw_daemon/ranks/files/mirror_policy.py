@@ -82,17 +82,19 @@ class MirrorPolicy(FilePolicy):
             names = location.names.items()
             return [_Entry(directory, os.fsdecode(name), is_directory=kind) for name, kind in names]
         entries = proceed(argument.at(directory or argument.path))
-        if unlisted := self._disk.unlisted_names(_absolute(argument.path, argument.dir_fd)):
-            return [one for one in entries if os.fsdecode(name_of(one)) not in unlisted]
-        return entries
+        if not (path := _absolute(argument.path, argument.dir_fd)):
+            return entries
+        named = {os.fsdecode(name_of(one)): one for one in entries}
+        unlisted = self._disk.unlisted_names(path, named)
+        return [one for name, one in named.items() if name not in unlisted]
 
     def _remove_unlisted(self, directory: str) -> None:
         """Empty a directory that only has files that its listing omits."""
-        if unlisted := self._disk.unlisted_names(directory):
-            with suppress(OSError):  # rmdir reports it
-                if unlisted.issuperset(names := posix.listdir(directory)):
-                    for name in names:
-                        posix.unlink(f"{directory}/{name}")
+        with suppress(OSError):  # rmdir reports it
+            names = posix.listdir(directory)
+            if self._disk.unlisted_names(directory, names).issuperset(names):
+                for name in names:
+                    posix.unlink(f"{directory}/{name}")
 
     def _create(self, proceed: Callable[..., Any], argument: PathArgument) -> Any:
         """Create an entry exclusively, which scripts use as a lock."""

@@ -4,13 +4,13 @@ A change to someone else's file goes to a *copy* with the rank in its name. Read
 the change follows the file's last one, and otherwise there is a conflict. Two kinds of changes go
 to the file itself: appended bytes, and changes under a lock.
 
-A rank's file has a *mark*: the fraction of its modification time is a hash of the rank, the size
-and the seconds. The mark survives renaming and later runs, and any other writer destroys it.
+A rank's file has a *mark*: the last five digits of its modification time are a hash of the rank, the
+size and the other digits. The mark survives renaming and later runs, and any other writer destroys it.
 
 An unmarked file whose name contains a rank's number is that rank's part of an older checkpoint, as
 torchrun has written it. The rank replaces it, because rank 0 replaces the other parts. The older
-version stays under another name, as does a file of the user that a rank locks and changes. The
-listings of the run omit these copies and backups.
+version stays under another name, as does a file of the user that a rank locks and changes. Listings
+omit these copies and backups. They get a mark of their own at the end, so later runs omit them too.
 """
 
 import errno
@@ -134,7 +134,7 @@ class Outputs:
         _append(self._staged(rank), source)
         is_current = os.path.getsize(source) == request.size and (is_new or now.is_later)
         if is_own and os.path.getsize(source) == request.size:
-            self._mark(rank, source)
+            self._mark(rank, source, request.mtime_ns)
             self.access.add_output(source)
         self._appended.add(path)
         self.order.record_delivery(source, rank, request.collectives)
@@ -161,6 +161,8 @@ class Outputs:
                 self._replaced.pop(path, None)
             if (copy := self._target(rank, path)) not in {path, equal}:
                 Path(copy).unlink(missing_ok=True)
+            if now.is_later:
+                self._touch(rank, equal, request)
             return OriginReply(is_current=True)
         is_rival = bool(status) and not now.is_later and not self.is_own(rank, source)
         if is_rival and not request.size:  # the truncation may as well have been the first write
@@ -191,7 +193,7 @@ class Outputs:
             _overwrite(self._staged(rank), target)
         else:
             _move(self._staged(rank), Path(target))
-        self._mark(rank, target)
+        self._mark(rank, target, request.mtime_ns)
         self.access.add_output(target)
         self._appended.discard(path)
         self.order.record_delivery(target, rank, request.collectives)
@@ -217,6 +219,15 @@ class Outputs:
                 if is_known and digest_of(file, request.size) == request.digest:
                     return file
         return ""
+
+    def _touch(self, rank: int, file: str, request: DeliverFile) -> None:
+        """Apply a delivery that changes only a file's time."""
+        if self.is_own(rank, file):
+            self._mark(rank, file, request.mtime_ns)
+        else:
+            with suppress(OSError):
+                os.utime(file, ns=(request.mtime_ns, request.mtime_ns))
+        self.order.record_delivery(file, rank, request.collectives)
 
     def _is_in_turn(self, source: str, request: DeliverFile, now: Circumstances) -> bool:
         """Return whether a lock lets a rank change a file that is not its own."""
@@ -247,9 +258,17 @@ class Outputs:
         return f"{paths.unlisted_markers(self._scratch, directory)}/{name}"
 
     def is_unlisted(self, path: str) -> bool:
-        """Return whether a file is a copy or backup of this run."""
+        """Return whether a file is a copy or backup, of this run or an earlier one."""
         is_named = os.path.basename(path) in self._unlisted
-        return is_named and os.path.exists(self._unlisted_marker(path))
+        is_of_run = is_named and os.path.exists(self._unlisted_marker(path))
+        return is_of_run or paths.is_earlier_copy(path)
+
+    def mark_copies(self) -> None:
+        """Let later runs recognize the copies and backups."""
+        for path in filter(self.is_unlisted, itertools.chain(self._backups, *self.copies.values())):
+            if (owner := paths.copy_owner(path)) is not None and not os.path.islink(path):
+                with suppress(OSError):
+                    self._mark(owner, path)
 
     def _replace(self, path: str, key: str, target: str, write: Write) -> None:
         """Make ``target`` the file that the readers of a path get."""
@@ -417,10 +436,7 @@ class Outputs:
             if not is_kept:
                 (os.rmdir if is_directory else os.unlink)(path)
         except OSError:
-            is_kept = not is_directory or any(
-                one.is_removal and os.path.exists(inner)
-                for inner, one in self.conflicts.within(path).items()
-            )
+            is_kept = not is_directory or self._has_kept_files(path)
             if not is_kept:  # another rank has added an entry
                 return False
         # The removal of the directory follows this change.
@@ -433,6 +449,13 @@ class Outputs:
         self._owners.pop(path, None)
         self.forget(path)
         return True
+
+    def _has_kept_files(self, directory: str) -> bool:
+        """Return whether a directory has files that its remover cannot see any more."""
+        conflicts = self.conflicts.within(directory).items()
+        return any(one.is_removal and os.path.exists(inner) for inner, one in conflicts) or all(
+            self.is_unlisted(os.path.join(directory, name)) for name in os.listdir(directory)
+        )
 
     def _is_output(self, path: str) -> bool:
         """Return whether the run has written a file. One that it has only moved keeps its time."""
@@ -503,7 +526,9 @@ class Outputs:
         if is_contested or os.path.islink(path) or not os.path.isfile(path):
             return False
         status = os.stat(path)
-        return paths.is_marked(rank, status) or self._owners.get(signature(status)) == rank
+        owners = (rank, ~rank) if paths.copy_owner(path) == ~rank else (rank,)
+        is_marked = any(paths.is_marked(owner, status) for owner in owners)
+        return is_marked or self._owners.get(signature(status)) in owners
 
     def is_own_tree(self, rank: int, path: str) -> bool:
         """Return whether a file is a rank's own, or a directory has no other content."""
@@ -513,14 +538,15 @@ class Outputs:
             return all(self.is_own_tree(rank, entry.path) for entry in entries)
         return False
 
-    def _mark(self, rank: int, path: str) -> None:
-        now_ns, size = time.time_ns(), os.path.getsize(path)
-        times = (paths.marked_ns(rank, size, now_ns - age_ns) for age_ns in (0, 10**9))
-        marked_ns = next(one for one in times if one <= now_ns)
+    def _mark(self, owner: int, path: str, time_ns: int | None = None) -> None:
+        """Mark a file, and give it a time or keep its own."""
+        status = os.stat(path)
+        time_ns = status.st_mtime_ns if time_ns is None else time_ns
+        marked_ns = paths.marked_ns(owner, status.st_size, time_ns)
         with suppress(PermissionError):
-            os.utime(path, ns=(now_ns, marked_ns))
+            os.utime(path, ns=(status.st_atime_ns, marked_ns))
         if (status := os.stat(path)).st_mtime_ns != marked_ns:
-            self._owners[signature(status)] = rank
+            self._owners[signature(status)] = owner
 
     def _redirect(self, key: str, copy: str) -> None:
         """Make the readers of the file with a signature get a copy, or else the file itself."""

@@ -32,7 +32,13 @@ REPLACEMENTS: Final = "replacements"
 a marker for each path that may have conflicts, the names that listings omit, and links from a
 file's ``signature`` to a later version that another rank has written."""
 
-_SECOND_NS: Final = 10**9
+_MARK_NS: Final = 100_000
+"""The largest error that a mark adds to a file's time. One in as many files has one by chance."""
+
+_OLD_MARK_NS: Final = 10**9
+"""The same for release 0.4."""
+
+_COPY_SUFFIX: Final = re.compile(r"\.(?:rank([0-9]+)|old)(?:-[0-9]+)?\Z")
 VERSION_BYTES: Final = 8
 TEMPORARY_DIRECTORIES: Final = ("/tmp", "/var/tmp")  # noqa: S108
 
@@ -200,16 +206,32 @@ def _real_path(path: str, links_max: int = 40) -> str:
     return real
 
 
-def marked_ns(rank: int, size: int, time_ns: int) -> int:
-    """Return the time in the same second that marks a file of some size as that of a rank."""
-    seconds = time_ns // _SECOND_NS
-    fraction = zlib.crc32(f"{rank} {size} {seconds}".encode()) % (_SECOND_NS - 1) + 1
-    return seconds * _SECOND_NS + fraction
+def marked_ns(owner: int, size: int, time_ns: int, interval_ns: int = _MARK_NS) -> int:
+    """Return the time in the same interval that marks a file of some size as that of an owner."""
+    number = time_ns // interval_ns
+    fraction = zlib.crc32(f"{owner} {size} {number}".encode()) % (interval_ns - 1) + 1
+    return number * interval_ns + fraction
 
 
-def is_marked(rank: int, status: os.stat_result) -> bool:
+def is_marked(owner: int, status: os.stat_result) -> bool:
     """Return whether a rank has delivered a file, and nobody has changed it since."""
-    return status.st_mtime_ns == marked_ns(rank, status.st_size, status.st_mtime_ns)
+    size, time_ns = status.st_size, status.st_mtime_ns
+    return any(time_ns == marked_ns(owner, size, time_ns, one) for one in (_MARK_NS, _OLD_MARK_NS))
+
+
+def copy_owner(name: str) -> int | None:
+    """Return the owner in the mark of a finished run's copy or backup, if the name fits one.
+
+    It is the complement of the rank in the name, so no file of a script has this mark.
+    """
+    return ~int(found[1] or 0) if (found := _COPY_SUFFIX.search(name)) else None
+
+
+def is_earlier_copy(path: str) -> bool:
+    """Return whether a file is a copy or backup of an earlier run, under its original name."""
+    if (owner := copy_owner(path)) is None:
+        return False
+    return (status := status_of(path)) is not None and is_marked(owner, status)
 
 
 def is_machine_local(path: str) -> bool:

@@ -206,6 +206,7 @@ class DeliverFile(_Request, frozen=True):
         kept: the size of the rank's previous delivery, if the file has only grown since.
         tail: the file's end. ``WriteChunk`` requests carry the bytes between ``kept`` and it.
         base: the version that the rank has modified; None if it has written the whole file.
+        mtime_ns: the file's modification time, by the origin's clock.
         identity: that of the origin's file, if the rank has changed its copy in place.
         is_append: the bytes after ``kept`` belong at the end of the origin's file, whatever it has.
     """
@@ -216,6 +217,7 @@ class DeliverFile(_Request, frozen=True):
     tail: bytes
     base: bytes | None
     collectives: _Count
+    mtime_ns: int
     identity: bytes = b""
     is_append: bool = False
 
@@ -295,6 +297,7 @@ class OriginReply(Record, frozen=True):
         is_aside: the file has been stored under a name with the rank.
         is_current: readers of the path get the delivered content, or the entry has been created
             or removed.
+        time_ns: for ``Changes``, the origin's clock.
     """
 
     entries: dict[bytes, OriginEntry | None] = msgspec.field(
@@ -308,6 +311,7 @@ class OriginReply(Record, frozen=True):
     is_withheld: bool = False
     is_aside: bool = False
     is_current: bool = False
+    time_ns: int = 0
     errno: int = 0
     problem: bytes = b""
 

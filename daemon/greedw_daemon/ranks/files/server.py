@@ -102,6 +102,7 @@ class OriginServer:
             self._read_journal(journal)
         for path in self._outputs.copies:
             self._outputs.drop_equal_copies(path)
+        self._outputs.mark_copies()
         return self._outputs.notes()
 
     def _serve(self, rank: int, request: Request) -> OriginReply:
@@ -146,7 +147,7 @@ class OriginServer:
             self._update(self._access.add_earlier_output(path))
         entries, has_more = self._page(self._unreported[rank], ""), bool(self._unreported[rank])
         if path == os.sep:
-            return OriginReply(entries, has_more)
+            return OriginReply(entries, has_more, time_ns=time.time_ns())
         problem = self._access.refusal(path)
         # Rank 0 cannot get to the path while it waits for this rank's lock.
         is_blocked = 0 < self._order.acquired_ns(rank) < self._order.collectives.blocked_ns
@@ -157,6 +158,7 @@ class OriginServer:
             is_pending=is_behind and is_running and not self._access.is_settled(path),
             is_withheld=bool(problem) and self._access.is_withheld(path),
             problem=os.fsencode(problem),
+            time_ns=time.time_ns(),
         )
 
     def _read(self, path: str, offset: int) -> OriginReply:

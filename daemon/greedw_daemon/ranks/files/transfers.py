@@ -78,6 +78,7 @@ class Origin:
         base: bytes | None,
         collectives: int,
         *,
+        mtime_ns: int,
         identity: bytes = b"",
         is_append: bool = False,
     ) -> tuple[OriginReply, Content]:
@@ -101,7 +102,7 @@ class Origin:
             tail = chunk(kept) if size - kept <= CHUNK_BYTES else b""
             is_append = is_append and kept == sent.size
             commit = records.DeliverFile(
-                name, size, digest, kept, tail, base, collectives, identity, is_append
+                name, size, digest, kept, tail, base, collectives, mtime_ns, identity, is_append
             )
             for _ in range(_ATTEMPTS_MAX):
                 if not (reply := self.call(commit)).has_more:
