@@ -52,3 +52,79 @@ def test_mark_of_release_0_4_stays_valid():
     time_ns = 5 * 10**9 + zlib.crc32(b"1 4 5") % (10**9 - 1) + 1
     os.utime("file", ns=(time_ns, time_ns))
     assert [is_marked(rank, os.stat("file")) for rank in (1, 2)] == [True, False]
+
+
+ANNOUNCED = {
+    "open file": (
+        """with open("out/data", "w", buffering=1) as file:
+            print("first", file=file), write("out/a", "")
+            while not os.path.exists("seen"):
+                print("more", file=file), time.sleep(0.05)""",
+        'assert read("out/data").startswith("first")',
+    ),
+    "removal": (
+        'os.remove("out/earlier"), write("out/a", "")',
+        'assert not os.path.exists("out/earlier")',
+    ),
+    "renamed directory": (
+        """os.mkdir(partial := tempfile.mkdtemp() + "/partial")
+        for number in range(300):
+            write(f"{partial}/{number}", "text")
+        shutil.move(partial, "out/a")""",
+        'assert len(os.listdir("out/a")) == 300',
+    ),
+    "files of a shell": (
+        'os.system("cd out; head -c 9000000 /dev/zero > z; touch a; sleep 0.1; echo >> z")',
+        'assert os.path.getsize("out/z") >= 9_000_000',
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ANNOUNCED)
+def test_marker_arrives_with_the_changes_before_it(run, name):
+    change, check = ANNOUNCED[name]
+    source = f"""
+    import tempfile
+
+    def wait_for(path):
+        while not os.path.exists(path):
+            time.sleep(0.002)
+
+    if rank == 0:
+        os.mkdir("out"), write("out/earlier", "text")
+    barrier()
+    if rank == 1:
+        {change}
+        wait_for("seen")
+    else:
+        wait_for("out/a")
+        try:
+            {check}
+        finally:
+            write("checked", "") if rank else (wait_for("checked"), write("seen", ""))
+    """
+    assert run(source, ranks=3).messages == []
+
+
+@pytest.mark.slow
+def test_marker_in_a_new_listing_is_not_ahead_of_the_known_ones(run, tmp_path):
+    source = f"""
+        import posix
+
+        def wait_for(name):  # this directory is not shared
+            while not posix.access("{tmp_path}/" + name, 0):
+                time.sleep(0.002)
+
+        if rank == 0:
+            os.mkdir("markers"), write("value", "old")
+        barrier()
+        if rank:
+            assert read("value") == "old"
+            posix.mkdir("{tmp_path}/read"), wait_for("written")
+            assert os.path.exists("markers/done") and read("value") == "new"
+        else:
+            wait_for("read")
+            write("value", "new"), write("markers/done", ""), posix.mkdir("{tmp_path}/written")
+    """
+    run(source)

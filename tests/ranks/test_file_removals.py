@@ -133,20 +133,25 @@ def test_files_survive_that_rank_0_has_only_moved_or_linked(run):
     assert sorted(os.listdir("out")) == ["input", "model"]
 
 
-def test_file_that_two_ranks_rename_ends_the_run(run):
-    source = """
+def test_file_that_two_ranks_rename_ends_the_run(run, tmp_path):
+    source = f"""
+        import posix, signal
+
+        def wait_for(name):  # this directory is not shared
+            while not posix.access("{tmp_path}/" + name, 0):
+                time.sleep(0.002)
+
         rank or write("task", "text")
         barrier()
         if rank:
             os.rename("task", "task-of-1")
-            write("done", "")
+            os.kill(os.getppid(), signal.SIGSTOP)  # delays the delivery
+            posix.mkdir("{tmp_path}/done"), wait_for("taken")
+            os.kill(os.getppid(), signal.SIGCONT)
         else:
-            while not os.path.exists("done"):
-                time.sleep(0.02)
+            wait_for("done")
             os.rename("task", "task-of-0")
-            write("taken", "")
-        while not os.path.exists("taken"):
-            time.sleep(0.02)
+            posix.mkdir("{tmp_path}/taken")
     """
     (failure,) = run(source, statuses=[0, 1]).messages
     assert "task cannot be stored" in failure.text

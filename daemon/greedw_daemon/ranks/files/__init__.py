@@ -10,5 +10,5 @@ directory that has those files at their absolute paths.
   process keeps.
 - ``server``, ``access``, ``outputs``, ``conflicts``, ``origin_locks``: the origin's part, in the
   run's supervisor.
-- ``records``, ``paths``: the definitions that these parts have in common.
+- ``records``, ``paths``, ``batches``: the definitions that these parts have in common.
 """

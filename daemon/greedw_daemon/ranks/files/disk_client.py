@@ -22,6 +22,7 @@ from typing import Any, Final, NoReturn
 
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.files import paths, records
+from greedw_daemon.ranks.files.batches import await_batches
 from greedw_daemon.ranks.files.conflicts import CONFLICT_HINT, REMOVAL_HINT, RENAME_HINT
 from greedw_daemon.ranks.files.records import HookSettings, Location, receive_frame, send_frame
 from greedw_daemon.ranks.files.transfers import Origin
@@ -86,6 +87,7 @@ class DiskClient:
         if self._rank:
             use = Use.IMPORT if is_search else use
             return self._ask(records.Locate(os.fsencode(given), use, os.getpid()))
+        await_batches(self._scratch, path, use)
         if use >= Use.UPDATE:
             self._record(path, use)
         elif use is not Use.IMPORT:

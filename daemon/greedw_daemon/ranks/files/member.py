@@ -158,7 +158,8 @@ class _Member:
                 if time.monotonic() > due_s:
                     due_s = time.monotonic() + _EXCHANGE_INTERVAL_S
                     self._mirror.refresh()
-                    self._mirror.deliver(_EXCHANGE_INTERVAL_S)
+                    if self._mirror.has_due_change(_EXCHANGE_INTERVAL_S):
+                        self._mirror.deliver()
 
     def _deliver(self, *, is_last: bool = False) -> None:
         try:

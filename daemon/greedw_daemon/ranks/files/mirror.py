@@ -13,7 +13,7 @@ import shutil
 import stat
 import time
 from collections.abc import Container, Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from os.path import dirname, join
 from pathlib import Path
@@ -189,6 +189,12 @@ class Mirror:
                 self._apply(join(directory, name), entries.get(name))
             self._listings[directory] = entries
             self._unordered.discard(directory)
+            self._expire_with(entries.values())
+
+    def _expire_with(self, entries: Iterable[OriginEntry]) -> None:
+        """Refresh before the next operation if an entry can be a marker for later changes."""
+        if any(entry.is_recent for entry in entries):
+            self._refreshed_after = -1
 
     def _apply(self, path: str, entry: OriginEntry | None) -> None:
         parent, name = os.path.split(path)
@@ -359,6 +365,7 @@ class Mirror:
     def _fetch(self, path: str, entry: OriginEntry, start: int = 0) -> None:
         if entry.size:
             self._origin.download(path, self._partial, start)
+            self._expire_with([entry])
         else:
             self._partial.write_bytes(b"")
 
@@ -527,34 +534,39 @@ class Mirror:
             self._changed.add(path)
             self._removed_after[path] = self.collectives.ended
 
-    def deliver(self, idle_s: float = 0.0, *, is_last: bool = False) -> None:
-        """Send the local changes, except for files that have been written within ``idle_s``."""
+    def deliver(self, *, is_last: bool = False) -> None:
+        """Send the local changes as one batch."""
         self._read_events()
         paths = self._changed.union(self.refused if is_last else ())
-        times = {path: status.st_mtime for path in paths if (status := status_of(self.root + path))}
         removed = sorted(filter(self._is_removed, paths), reverse=True)
-        # A file that announces other files, or the removal of a lock file, must arrive last.
+        # A shell on rank 0 does not wait for the batch's end, so the newest file arrives last.
+        times = {p: status.st_ctime_ns for p in paths if (status := status_of(self.root + p))}
         present = sorted(
             paths.difference(removed), key=lambda p: (p in self._files and times.get(p, 0), p)
         )
-        if idle_s:
-            idle = [p for p in present if p in times and abs(time.time() - times[p]) >= idle_s]
-            # Another rank may wait for the removal of a marker. A directory follows its entries.
-            self._deliver([*idle, *(p for p in removed if is_below(p, self.consumed))])
-        else:
+        for path in present:
+            self.entry(path)  # a first listing during the batch would omit the earlier entry
+        is_batch = len(sent := [*present, *filter(self._is_at_origin, removed)]) > 1
+        with self._origin.batch(sent) if is_batch else nullcontext():
             self._deliver([*present, *removed])
+
+    def has_due_change(self, idle_s: float) -> bool:
+        """Return whether another rank may wait for a change: a finished file, or a removal."""
+        self._read_events()
+        statuses = filter(None, (status_of(self.root + path) for path in self._changed))
+        return any(abs(time.time() - one.st_mtime) >= idle_s for one in statuses) or any(
+            path in self._changed and self._is_removed(path) for path in self.consumed
+        )
+
+    def _is_at_origin(self, path: str) -> bool:
+        is_listed = os.path.basename(path) in self._listings.get(dirname(path), ())
+        return is_listed or path in self._claims or path in self.renamed
 
     def _deliver(self, paths: Iterable[str]) -> None:
         for path in paths:
             status = status_of(self.root + path)
             try:
-                is_listed = os.path.basename(path) in self._listings.get(dirname(path), ())
-                if (
-                    is_listed
-                    or path in self._claims
-                    or path in self.renamed
-                    or not self._is_removed(path)
-                ):
+                if self._is_at_origin(path) or not self._is_removed(path):
                     self._send(path, status)
                 self.refused.pop(path, None)
             except OSError as error:

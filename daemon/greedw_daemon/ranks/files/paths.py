@@ -157,27 +157,27 @@ def newest(scratch: Path, path: str) -> str:
     return path
 
 
-def conflict_marker(scratch: Path, real_path: str) -> str:
+def conflict_marker(scratch: Path, real: str) -> str:
     """Return the file that exists if there may be conflicts at or below a path."""
-    return f"{scratch}/{_CONFLICTS}/{version_of(real_path, None).hex()}"
+    return f"{scratch}/{_CONFLICTS}/{version_of(real, None).hex()}"
 
 
 def may_have_conflicts(scratch: Path, path: str | None = None) -> bool:
     """Return whether rank 0 must ask the origin's server before it uses a path, or any path."""
     if not posix.access(f"{scratch}/{_CONFLICTS}", os.F_OK):
         return False
-    return path is None or posix.access(conflict_marker(scratch, _real_path(path)), os.F_OK)
+    return path is None or posix.access(conflict_marker(scratch, real_path(path)), os.F_OK)
 
 
-def removal_marker(scratch: Path, real_path: str) -> str:
+def removal_marker(scratch: Path, real: str) -> str:
     """Return the file that exists if a rank may have removed a path, or one of its entries."""
-    return f"{conflict_marker(scratch, real_path)}-removal"
+    return f"{conflict_marker(scratch, real)}-removal"
 
 
 def may_have_removals(scratch: Path, path: str) -> bool:
     """Return whether rank 0 must ask the origin's server before it tests or lists a path."""
     return may_have_conflicts(scratch) and posix.access(
-        removal_marker(scratch, _real_path(path)), os.F_OK
+        removal_marker(scratch, real_path(path)), os.F_OK
     )
 
 
@@ -195,14 +195,14 @@ def unlisted_names(scratch: Path, directory: str) -> set[str]:
     return set()
 
 
-def _real_path(path: str, links_max: int = 40) -> str:
+def real_path(path: str, links_max: int = 40) -> str:
     """Resolve the links in an absolute path. This bypasses all hooks."""
     real = os.sep
     for name in path.split(os.sep):
         real = os.path.normpath(os.path.join(parent := real, name))
         with suppress(OSError):
             if links_max:
-                real = _real_path(os.path.join(parent, posix.readlink(real)), links_max - 1)
+                real = real_path(os.path.join(parent, posix.readlink(real)), links_max - 1)
     return real
 
 

@@ -137,7 +137,7 @@ class OriginEntry(Record, frozen=True, gc=False):
 
     Attributes:
         identity: stays the same while a file is changed in place, so that open descriptors see it.
-        is_recent: the file has been changed during the run.
+        is_recent: the entry has been changed during the run.
     """
 
     kind: SharedKind
@@ -190,6 +190,12 @@ class CheckRead(_Request, frozen=True):
     is_open: bool = False
     use: Use = Use.READ
     target: _Path = b""
+
+
+class Announce(_Request, frozen=True):
+    """Adds paths to the rank's batch of changes. A request without paths ends the batch."""
+
+    paths: tuple[_Path, ...]
 
 
 class WriteChunk(_Request, frozen=True):
@@ -275,6 +281,7 @@ Request = (
     | ReadChunk
     | Digest
     | CheckRead
+    | Announce
     | WriteChunk
     | DeliverFile
     | MakeDirectory
@@ -292,7 +299,8 @@ class OriginReply(Record, frozen=True):
     Attributes:
         entries: by name for ``List``, and otherwise by path. None stands for a missing one.
         problem: the text of an error, or for ``Changes`` the reason why the path is not shared.
-        is_pending: rank 0 has neither used the path nor reached the next collective.
+        is_pending: rank 0 has neither used the path nor reached the next collective. For
+            ``ReadChunk``, the file belongs to a batch.
         is_withheld: the path exists, or the directory has entries, that the rank cannot see.
         is_aside: the file has been stored under a name with the rank.
         is_current: readers of the path get the delivered content, or the entry has been created

@@ -17,6 +17,7 @@ import msgspec
 
 from greedw_daemon.ranks.files import records
 from greedw_daemon.ranks.files.access import Access
+from greedw_daemon.ranks.files.batches import Batches
 from greedw_daemon.ranks.files.conflicts import RENAME_HINT
 from greedw_daemon.ranks.files.origin_locks import OriginLocks
 from greedw_daemon.ranks.files.outputs import Circumstances, Outputs
@@ -63,7 +64,7 @@ class OriginServer:
         self._outputs.start(self._scratch)
         self._access, self._watcher = self._outputs.access, DirectoryWatcher()
         self._order, self._started_ns = self._outputs.order, time.time_ns()
-        self._locks = OriginLocks()
+        self._locks, self._batches = OriginLocks(), Batches(self._scratch)
         self._writers = defaultdict[str, set[int]](set)
         """The processes of rank 0 that have opened a path to write at an offset."""
 
@@ -88,12 +89,14 @@ class OriginServer:
     def on_rank_lost(self, rank: int) -> None:
         """Release the locks of a rank that the run continues without."""
         self._locks.release(rank)
+        self._update(self._batches.end(rank))
 
     def stop(self) -> None:
         """Stop serving. Rank 0 may still save, and must wait neither for a reply nor for a lock."""
         self._order.collectives.end_run()
         self._watcher.close()
         self._locks.release()
+        self._batches.end()
 
     def finish(self) -> list[str]:
         """Stop serving, and return notes for the user."""
@@ -163,6 +166,8 @@ class OriginServer:
 
     def _read(self, path: str, offset: int) -> OriginReply:
         self._access.check_read(path)
+        if self._batches.has(path):
+            return OriginReply(is_pending=True)
         with open(newest(self._scratch, path), "rb", buffering=0) as file:
             status = os.fstat(file.fileno())
             data = os.pread(file.fileno(), CHUNK_BYTES, offset)
@@ -180,6 +185,8 @@ class OriginServer:
                     self._outputs.before_overwrite(path)
             case records.Rename():
                 changed += self._outputs.move(path, _checked(request.target))
+            case records.Announce():
+                self._announce(rank, request)
             case records.SetLocks():
                 self._set_locks(rank, path, request)
             case records.Create():
@@ -211,6 +218,16 @@ class OriginServer:
         self._read_events()
         entry = self._entry(path) if self._is_visible(path) else None
         return msgspec.structs.replace(reply, entries={request.path: entry})
+
+    def _announce(self, rank: int, request: records.Announce) -> None:
+        if request.paths:
+            self._batches.announce(rank, map(_checked, request.paths))
+            return
+        self._update(ended := self._batches.end(rank))
+        # The rank knows these entries from replies, which the listings may never have had.
+        for path in ended:
+            if rank in self._subscribers.get(os.path.dirname(path), ()):
+                self._unreported[rank][path] = None
 
     def _is_visible(self, path: str) -> bool:
         return self._access.is_visible(path, self._access.kind(os.path.dirname(path)))
@@ -362,7 +379,11 @@ class OriginServer:
         kind_of = cache(self._access.kind)
         for path in paths:
             parent, name = os.path.split(path)
-            if (listing := self._listings.get(parent)) is None or not name:
+            if (
+                (listing := self._listings.get(parent)) is None
+                or not name
+                or self._batches.has(path)
+            ):
                 continue
             entry = self._entry(path) if self._access.is_visible(path, kind_of(parent)) else None
             if entry != listing.pop(name, None):
@@ -379,10 +400,13 @@ class OriginServer:
                 self._watcher.watch(parent, parent)
         if (status := status_of(source)) is None or self._outputs.is_unlisted(path):
             return None
+        is_recent = status.st_ctime_ns >= self._started_ns
         if stat.S_ISDIR(status.st_mode):
             version = version_of(str(status.st_ino), None, self._changes[path])
             kind, has_conflict = self._access.kind(path), self._outputs.has_conflict(path)
-            return OriginEntry(kind, version, 0, status.st_mtime_ns, has_conflict=has_conflict)
+            return OriginEntry(
+                kind, version, 0, status.st_mtime_ns, is_recent=is_recent, has_conflict=has_conflict
+            )
         if not stat.S_ISREG(status.st_mode):
             return None
         named = status if source == path else status_of(path) or status
@@ -394,7 +418,7 @@ class OriginServer:
             is_executable=bool(status.st_mode & stat.S_IXUSR),
             # A file system reuses the numbers of inodes.
             identity=version_of(str(named.st_ino), None, self._renamings[path]),
-            is_recent=status.st_ctime_ns >= self._started_ns,
+            is_recent=is_recent,
             has_conflict=self._outputs.has_conflict(path),
         )
 

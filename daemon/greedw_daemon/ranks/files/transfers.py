@@ -3,7 +3,9 @@
 import errno
 import hashlib
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -11,6 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from greedw_daemon.ranks.files import records
+from greedw_daemon.ranks.files.batches import POLL_S
 from greedw_daemon.ranks.files.paths import digest_of
 from greedw_daemon.ranks.files.records import CHUNK_BYTES, OriginEntry, OriginReply, Request
 from greedw_daemon.ranks.protocol import FILE_REQUESTS_MAX
@@ -18,6 +21,8 @@ from greedw_p2p.disk_limit import require_room
 from greedw_p2p.record import pack, unpack
 
 _ATTEMPTS_MAX: Final = 5
+_HEADER_BYTES: Final = 3
+"""The encoded length of a path."""
 
 
 class Content(NamedTuple):
@@ -57,18 +62,35 @@ class Origin:
     def download(self, path: str, target: Path, start: int = 0) -> None:
         """Copy a file from an offset on. A transfer starts again if the file is replaced."""
         for _ in range(_ATTEMPTS_MAX):
-            first = self.call(records.ReadChunk(name := os.fsencode(path), start))
+            name = os.fsencode(path)
+            while (first := self.call(records.ReadChunk(name, start))).is_pending:
+                time.sleep(POLL_S)
             require_room(target, max(first.size - start, 0))
             offsets = range(start + CHUNK_BYTES, first.size, CHUNK_BYTES)
             with target.open("wb") as file:
                 file.write(first.data)
                 for reply in self._replies(records.ReadChunk(name, offset) for offset in offsets):
-                    if reply.inode != first.inode or reply.size < first.size:
+                    if reply.is_pending or reply.inode != first.inode or reply.size < first.size:
                         break
                     file.write(reply.data)
                 else:
                     return
         raise OSError(errno.EBUSY, "the file keeps changing; read it after a barrier")
+
+    @contextmanager
+    def batch(self, paths: Iterable[str]) -> Generator[None]:
+        """Let the block's changes of some paths appear at once."""
+        parts, nbytes = [list[bytes]()], 0
+        for name in map(os.fsencode, paths):
+            if (nbytes := nbytes + len(name) + _HEADER_BYTES) > CHUNK_BYTES:
+                parts.append([])
+                nbytes = len(name) + _HEADER_BYTES
+            parts[-1].append(name)
+        try:
+            all(self._replies(records.Announce(b"/", tuple(part)) for part in parts))
+            yield
+        finally:
+            self.call(records.Announce(b"/", ()))
 
     def upload(
         self,

@@ -1,0 +1,80 @@
+"""Makes the changes that a rank delivers together appear at once.
+
+No order of deliveries fits every script: a marker may announce a file that is still open, a removal,
+or a directory that the rank has renamed. A rank therefore announces the paths of a *batch* first.
+Until the batch ends, rank 0 waits before it uses one of them, and the other ranks get their earlier
+entries.
+"""
+
+import io
+import itertools
+import os
+import posix
+import time
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+from greedw_daemon.ranks.files.paths import real_path
+from greedw_p2p.interception.policy import Use
+
+POLL_S: Final = 0.005
+
+_DIRECTORY: Final = "batches"
+"""The place in rank 0's scratch directory for a file with the paths of each announcement."""
+
+
+class Batches:
+    """The batches that are arriving at the origin."""
+
+    def __init__(self, scratch: Path) -> None:
+        self._directory, self._numbers = scratch / _DIRECTORY, itertools.count()
+        self._directory.mkdir(exist_ok=True)
+        self._paths = defaultdict[int, set[str]](set)
+
+    def announce(self, rank: int, paths: Iterable[str]) -> None:
+        """Add paths to a rank's batch."""
+        self._paths[rank].update(added := list(paths))
+        partial = self._directory.with_suffix(".partial")
+        partial.write_bytes(os.fsencode("\0".join(map(os.path.realpath, added))))
+        partial.replace(self._directory / f"{rank}-{next(self._numbers)}")
+
+    def end(self, rank: int | None = None) -> set[str]:
+        """End the batch of a rank, or those of all ranks, and return their paths."""
+        ended = set[str]()
+        for one in [one for one in self._paths if rank in {None, one}]:
+            ended |= self._paths.pop(one)
+            for file in self._directory.glob(f"{one}-*"):
+                file.unlink()
+        return ended
+
+    def has(self, path: str) -> bool:
+        """Return whether a path belongs to a batch."""
+        return any(path in paths for paths in self._paths.values())
+
+
+def await_batches(scratch: Path, path: str, use: Use) -> None:
+    """On rank 0, wait for the batches that change a path. They end with their rank or the run."""
+    try:
+        names = posix.listdir(directory := f"{scratch}/{_DIRECTORY}")
+    except FileNotFoundError:  # the process has outlived the run
+        return
+    real = real_path(path) if names else path
+    for file in (f"{directory}/{name}" for name in names):
+        with suppress(FileNotFoundError):
+            paths, parents = _announced(file)
+            if real in paths or (use in {Use.LIST, Use.READ_ALL, Use.MOVE} and real in parents):
+                while posix.access(file, os.F_OK):
+                    time.sleep(POLL_S)
+
+
+@lru_cache(256)
+def _announced(file: str) -> tuple[set[str], set[str]]:
+    """Return the paths of an announcement, and the directories above them."""
+    with io.FileIO(file) as content:
+        paths = set(os.fsdecode(content.readall()).split("\0"))
+    directories = map(Path, set(map(os.path.dirname, paths)))
+    return paths, {str(one) for inner in directories for one in (inner, *inner.parents)}
