@@ -1,6 +1,7 @@
 """The ranks share only what the run uses or creates, and a withheld file has a remedy."""
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -150,26 +151,77 @@ def test_remedy_for_a_file_outside_the_project_helps(run, user, monkeypatch):
     run(source, "train.py", "given", extra=tuple(map(os.fsencode, names)))
 
 
-@pytest.mark.slow
-def test_cache_that_rank_0_builds_in_its_home_has_a_remedy_that_helps(run, user, monkeypatch):
+@pytest.fixture
+def homes(user, monkeypatch):
+    """The options of a run in which rank 1 has another home, ``member``."""
     monkeypatch.setenv("HOME", str(user))
     (home := user.parent / "member").mkdir()
+    return {"member_variables": {"HOME": str(home)}}
+
+
+CACHING = """
+    cache = Path.home() / "{cache}"
+    if rank == 0 and not cache.exists():
+        os.system(f"mkdir -p {{cache}}/words; printf text > {{cache}}/words/list")
+    barrier()
+    assert {check}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("cache", "check"),
+    [
+        (".cache/tool", "os.path.exists(cache / 'words/list')"),
+        (".tool", "list(map(read, cache.glob('*/*'))) == ['text']"),
+        (".cache/tool", "cache.mkdir(parents=True, exist_ok=True) or os.listdir(cache)"),
+    ],
+)
+def test_cache_that_only_rank_0_has_ends_the_run_with_a_remedy_that_helps(
+    run, user, homes, cache, check
+):
+    source = CACHING.format(cache=cache, check=check)
+    (failure,) = run(source, statuses=[0, 1], **homes).messages
+    assert failure.text.startswith(f"{user.parent}/member/{cache}")
+    assert failure.hint == f"share it with --with ~/{cache}"
+    assert run(source, extra=(bytes(user / cache),), **homes).messages == []
+    shutil.rmtree(user / cache)
+    assert run(source, extra=(bytes(user / cache),), **homes).messages == []
+
+
+@pytest.mark.slow
+def test_cache_of_an_earlier_run_that_only_rank_0_has_ends_the_run(run, user, homes):
+    write(user / ".cache/tool/words/list", "text")
+    source = CACHING.format(cache=".cache/tool", check="cache.exists()")
+    (failure,) = run(source, statuses=[0, 1], **homes).messages
+    assert "tool exists only for rank 0" in failure.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own", ["text", "TEXT"])
+def test_machines_own_copy_of_a_cache_must_equal_the_new_one_of_rank_0(run, user, homes, own):
+    write(user.parent / "member/.cache/tool/words/list", own)
+    check = "__import__('numpy').fromfile(cache / 'words/list', 'u1').size"
+    source = CACHING.format(cache=".cache/tool", check=check)
+    messages = run(source, statuses=[0, int(own != "text")], **homes).messages
+    assert ["list differs from that of rank 0" in one.text for one in messages] == [True] * (
+        own != "text"
+    )
+
+
+@pytest.mark.slow
+def test_libraries_and_credentials_stay_on_their_own_machine(run, user, homes):
+    for name in (".netrc", ".aws/config", ".cache/huggingface/hub/model"):
+        write(user / name, "text")
     source = """
-        cache = Path.home() / ".cache/tool"
+        import numpy
+        cache = Path.home() / ".cache/library/values"
         if rank == 0:
-            (cache / "words").mkdir(parents=True, exist_ok=True)
-            write(cache / "words/list", "text")
+            cache.parent.mkdir(), write(cache, "1")
         barrier()
-        if rank and not sys.argv[1:]:
-            assert "--with ~/.cache/tool)" in error_of(read, cache / "words/list")
-            assert "--with ~/.cache/tool)" in error_of(os.listdir, cache)
-            assert not list(cache.glob("*/*"))
-        else:
-            assert list(map(read, cache.glob("*/*"))) == ["text"]
+        assert not rank or "--with ~/.cache/library)" in error_of(numpy.load, cache)
+        for name in (".netrc", ".aws", ".cache/huggingface"):
+            assert (Path.home() / name).exists() == (rank == 0)
+        os.makedirs(cache.parent.resolve() / "inner", exist_ok=True)
     """
-    options = {"member_variables": {"HOME": str(home)}}
-    (warning,) = run(source, **options).messages
-    assert "a search for files has found no directory" in str(warning)
-    run(source, "train.py", "given", extra=(bytes(user / ".cache/tool"),), **options)
-    (user / ".cache/tool/words/list").unlink()
-    run(source, "train.py", "given", extra=(bytes(user / ".cache/tool"),), **options)
+    assert run(source, **homes).messages == []

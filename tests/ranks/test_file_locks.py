@@ -53,6 +53,13 @@ LOCKS = """
     def by_directory(path):
         return by_creation(path, os.mkdir, os.rmdir)
 
+    def by_symbolic_link(path):
+        return by_creation(path, lambda _: os.symlink(str(os.getpid()), path), os.unlink)
+
+    def by_hard_link(path):
+        write(f"own{rank}", str(rank))
+        return by_creation(path, lambda _: os.link(f"own{rank}", path), os.unlink)
+
     def count(lock, name, rounds=5):
         for _ in range(rounds):
             with lock:
@@ -69,7 +76,15 @@ LOCKS = """
         def __exit__(self, *error):
             return self.held.__exit__(*error)
 """
-KINDS = ("by_flock", "by_lockf", "by_fcntl", "by_file", "by_directory")
+KINDS = (
+    "by_flock",
+    "by_lockf",
+    "by_fcntl",
+    "by_file",
+    "by_directory",
+    "by_symbolic_link",
+    "by_hard_link",
+)
 
 
 @pytest.mark.slow
@@ -314,15 +329,3 @@ def test_origin_keeps_a_ranks_locks_if_another_one_is_busy(tmp_path):
     set_lock(descriptor, FileLock(EXCLUSIVE, True))
     assert locks.paths_of() == []
     os.close(descriptor)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("function", ["link", "symlink"])
-def test_link_as_a_lock_ends_the_run(run, function):
-    source = f"""
-        write(own := f"own{{rank}}", "")
-        os.{function}(own, f"{{rank}}.clock")
-        rank and os.{function}(own, "data.lock")
-    """
-    failure = run(source, statuses=[0, 1]).messages[0]
-    assert failure.text == f"the link {os.getcwd()}/data.lock cannot exclude other ranks"

@@ -571,7 +571,7 @@ def test_home_directory_is_shared_only_as_far_as_rank_0_uses_it(run, monkeypatch
         write(f"{cache}/{rank}", "")
         barrier()
         assert read(f"out/{1 - rank}/file") == str(1 - rank)
-        assert os.listdir(cache) == [str(rank)]
+        assert __import__("posix").listdir(cache) == [str(rank)]
         assert not rank or "ranks share only" in error_of(read, "letter.txt")
         barrier()
     """

@@ -87,4 +87,4 @@ def test_seeded_split_and_divided_work_continue_on_ranks_with_gpus(run):
     assert recorded("split") == [[[30, 10], [0, 1, rank, 2]] for rank in range(2)]
     text = " ".join(done.err.split())
     assert text.count("several ranks have filled") == 1
-    assert "project/predictions. LOCAL_RANK is 0" in text
+    assert "project/predictions; if the files are meant to be written once" in text

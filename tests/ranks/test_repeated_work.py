@@ -1,16 +1,14 @@
 """The comparison of the files that two ranks have written, and the ranks that need it."""
 
-import os
 import random
-import shutil
-from pathlib import Path
 
 import pytest
 
-from greedw_daemon.ranks.distributed.repeated_work import WriteRecorder, find_mixed_directory
-from greedw_daemon.ranks.protocol import RankSettings
+from greedw_daemon.ranks.files.repeated_work import find_mixed_directory
 from greedw_daemon.system import gpus
-from greedw_p2p.interception import interceptor
+from tests.ranks.test_files import run, user, write  # noqa: F401
+
+# ruff: noqa: F811
 
 
 def names(numbers):
@@ -49,25 +47,41 @@ def test_divided_work_with_equal_names_in_several_directories_is_accepted():
     assert find_mixed_directory(own, first) is None
 
 
-def test_recorder_follows_renames_and_removals_and_omits_caches(tmp_path, monkeypatch):
-    (project := tmp_path / "project").mkdir()
-    monkeypatch.chdir(project)
-    monkeypatch.setenv("HF_HOME", str(tmp_path / "hub"))
-    Path("old").touch()
-    recorder = WriteRecorder(RankSettings(bytes(tmp_path / "state"), "run", 0, ("a", "b")))
-    interceptor.add(recorder)
-    try:
-        for path in map(Path, ("new/a/1", "new/a/2.part", "gone/1", "../hub/1", "../.settings/1")):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(Path("old").read_text())
-        os.replace("new/a/2.part", "new/a/2")
-        os.rename("new", "data")
-        shutil.rmtree("gone")
-    finally:
-        interceptor.remove(recorder)
+SPLITTING = """
+    import random
+    order = random.Random({seed}).sample(range(20), 20)
+    copies = [f"{{part}}/{{n}}" for n, part in zip(order, ["train"] * 15 + ["val"] * 5)]
+    commands = [f"{command} $PWD/all/{{os.path.basename(one)}} data/{{one}}" for one in copies]
+    barrier()
+    while rank != {first} and not os.path.exists("done"):
+        time.sleep(0.02)
+    os.system("mkdir -p data/train data/val; " + "; ".join(commands))
+    write("done", "")
+    barrier()
+"""
 
-    assert recorder.take() == {f"{project}/data/a": {"1", "2"}}
-    assert recorder.take() == {}
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "command"), [(0, "cp"), (1, "cp"), (0, "ln -s"), (1, "ln -sf")])
+def test_random_split_by_a_child_process_ends_the_run(run, first, command):
+    for number in range(20):
+        write(f"all/{number}", str(number))
+    source = SPLITTING.format(seed="rank", first=first, command=command)
+
+    (failure,) = run(source, statuses=[0, 1]).messages
+
+    assert "project/data/train is a mixture" in failure.text
+    assert "test RANK" in failure.hint
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [0, 1])
+def test_equal_split_by_a_child_process_continues_also_in_a_second_run(run, first):
+    for number in range(20):
+        write(f"all/{number}", str(number))
+    source = SPLITTING.format(seed=5, first=first, command="cp")
+    for _ in range(2):
+        assert run(source).messages == []
 
 
 @pytest.mark.parametrize(

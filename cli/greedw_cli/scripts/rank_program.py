@@ -13,6 +13,7 @@ from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.ranks.distributed.launch_commands import accelerate_defaults_path
 from greedw_daemon.ranks.files.environment import rank_environment
+from greedw_daemon.ranks.files.homes import hidden_entry
 from greedw_daemon.ranks.files.paths import SharedPaths, version_of
 from greedw_daemon.ranks.files.records import RankCommand
 from greedw_daemon.ranks.protocol import RankSettings
@@ -148,7 +149,8 @@ def _accelerate_defaults() -> bytes:
 
 def _is_outside_data(path: Path) -> bool:
     """Return whether a path of ``--with`` is shared like a data path in the command."""
-    is_outside = path.exists() and not path.is_relative_to(Path.cwd())
+    is_expected = path.exists() or bool(hidden_entry(str(path)))  # the run may build a cache
+    is_outside = is_expected and not path.is_relative_to(Path.cwd())
     return is_outside and str(path) in named_paths([str(path)])
 
 

@@ -5,7 +5,6 @@ These modules do not import PyTorch:
 - ``variables``, ``hooks``: a rank's environment, and the entry point in each of its processes.
 - ``launch_commands``: the command lines of torchrun and ``accelerate launch``.
 - ``frameworks``: the changes to Accelerate, transformers and Lightning.
-- ``repeated_work``: the detection of a directory that several ranks have prepared.
 
 These are loaded when the script imports PyTorch:
 

@@ -10,7 +10,7 @@ import inspect
 import os
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from functools import partial, wraps
+from functools import wraps
 from typing import Any, Final, NoReturn
 
 from greedw_daemon.ranks.distributed.channel import (
@@ -113,7 +113,7 @@ class _Backend:
         # because other ranks may still be fetching files.
         timeout_s = (arguments.get("timeout") or timedelta()).total_seconds()
         start = Collective(self._channel, "init_process_group", max(timeout_s, DEFAULT_TIMEOUT_S))
-        self._channel.submit(partial(self._guard.checked_barrier(), start)).wait()
+        self._channel.submit(start.barrier).wait()
         # A command such as trl gets here by parsing its arguments, and then trains in a child.
         self._channel.disconnect()
 

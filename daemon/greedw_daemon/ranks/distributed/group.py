@@ -81,8 +81,7 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         return gpus if gpus and self._backend == "nccl" else [torch.device("cpu"), *gpus]
 
     def barrier(self, opts: Any = None, timeout: timedelta | None = None) -> CollectiveWork:
-        run = self._guard.checked_barrier() if len(self._ranks) > 1 else Collective.barrier
-        return self._start("barrier", run, [], [], timeout or opts)
+        return self._start("barrier", Collective.barrier, [], [], timeout or opts)
 
     def monitored_barrier(self, timeout: timedelta | None = None, *_: object, **__: object) -> None:
         self.barrier(timeout).wait()

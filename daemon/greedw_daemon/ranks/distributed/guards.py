@@ -1,4 +1,4 @@
-"""Detects separate copies, repeated work, and state that cannot survive the loss of a rank.
+"""Detects separate copies, and state that cannot survive the loss of a rank.
 
 The guard adds no collective to a step: that would break scripts in which one rank takes extra
 optimizer steps. Ranks count as training together after any collective that could carry gradients
@@ -12,7 +12,6 @@ inside an optimizer's step but outside its closure.
 # ruff: noqa: ANN401, SLF001
 
 import atexit
-import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -22,12 +21,6 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from greedw_daemon.ranks.distributed.channel import SumChannel, Tensor, torch
-from greedw_daemon.ranks.distributed.collectives import Collective
-from greedw_daemon.ranks.distributed.repeated_work import (
-    WriteRecorder,
-    WrittenFiles,
-    find_mixed_directory,
-)
 from greedw_p2p.adapters.library_checks import LibraryCheck
 from greedw_p2p.ranks.sums import SCALED_LABEL
 
@@ -43,10 +36,6 @@ _EQUAL_GRADIENTS: Final = 0.004
 """The relative rounding error of bfloat16."""
 
 _LOCAL_RANK_HINT: Final = "LOCAL_RANK is 0 on each rank with a GPU: divide data and seeds by RANK"
-_ONCE_HINT: Final = (
-    "LOCAL_RANK is 0 on each rank with a GPU. If the files are meant to be written once, delete "
-    "the mixed directories, and test RANK or torch.distributed.get_rank() instead"
-)
 _SEPARATE_HINT: Final = (
     "call init_process_group, and compute the loss through DistributedDataParallel, as "
     "examples/ddp.py does"
@@ -65,9 +54,9 @@ class _Progress:
 class TrainingGuard:
     """Watches the optimizers and collectives of a process, and sets ``SumChannel.is_sharded``."""
 
-    def __init__(self, channel: SumChannel, libraries: LibraryCheck, writes: WriteRecorder) -> None:
-        self.has_group = self._has_compared = self._scales_loss = self._has_warned_of_files = False
-        self._channel, self._writes = channel, writes
+    def __init__(self, channel: SumChannel, libraries: LibraryCheck) -> None:
+        self.has_group = self._has_compared = self._scales_loss = False
+        self._channel = channel
         self._optimizers = WeakKeyDictionary[Any, _Progress]()
         self._models = WeakSet[Any]()
         self._replicated_memory: set[int] = set()
@@ -121,35 +110,6 @@ class TrainingGuard:
 
         return check
 
-    def checked_barrier(self) -> Callable[[Collective], None]:
-        """Return a barrier at which the ranks compare their files, as ``repeated_work`` states."""
-        own, rank = self._writes.take(), self._channel.settings.rank
-        listing = json.dumps(own, default=list).encode() if own and not rank else b""
-
-        def run(collective: Collective) -> None:
-            size, *others = collective.gather_counts(len(own) if rank else len(listing))
-            if not size or not any(others):
-                return
-            data = bytearray(listing or size)
-            collective.broadcast(torch.frombuffer(data, dtype=torch.uint8), 0)
-            if rank and own:
-                self._compare_files(own, {path: set(one) for path, one in json.loads(data).items()})
-
-        return run
-
-    def _compare_files(self, own: WrittenFiles, first: WrittenFiles) -> None:
-        if (mixed := find_mixed_directory(own, first)) is None:
-            return
-        if mixed.is_repeated_work:
-            self._channel.refuse(
-                f"it has repeated work of rank 0 with another result, so {mixed.path} is a mixture "
-                "of the files of both",
-                _ONCE_HINT,
-            )
-        if not self._has_warned_of_files:
-            self._has_warned_of_files = True
-            self._channel.notify(f"warning: several ranks have filled {mixed.path}. {_ONCE_HINT}")
-
     def _watch_samplers(self) -> None:
         construct, settings = torch.utils.data.DistributedSampler.__init__, self._channel.settings
 
@@ -181,8 +141,6 @@ class TrainingGuard:
             self._has_ddp = True
             construct(model, *args, **kwargs)
             libraries.check_objects(model)
-            if kwargs.get("init_sync", True):  # the constructor has already waited for all ranks
-                model.process_group.barrier().wait()  # a script may have no barrier of its own
             self._models.add(model)
             self._replicated_memory.update(map(_memory_of, model.parameters()))
 

@@ -16,14 +16,12 @@ from greedw_daemon.ranks.distributed.launch_commands import (
     PYTHON,
     parse_launcher,
 )
-from greedw_daemon.ranks.distributed.repeated_work import WriteRecorder
 from greedw_daemon.ranks.distributed.variables import local_rank, rank_variables
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_p2p.adapters.library_checks import LibraryCheck
 from greedw_p2p.adapters.private_names import RunKind
 from greedw_p2p.errors import Exit
 from greedw_p2p.import_hooks import after_import
-from greedw_p2p.interception import interceptor
 from greedw_p2p.program_errors import ProgramError
 
 
@@ -46,7 +44,7 @@ def install(
         from greedw_daemon.ranks.distributed import backend, channel, guards  # noqa: PLC0415
 
         sums = channel.SumChannel(settings, before_collective, after_collective)
-        backend.replace_backends(sums, guards.TrainingGuard(sums, libraries, writes))
+        backend.replace_backends(sums, guards.TrainingGuard(sums, libraries))
         if is_fastest:
             from greedw_daemon.ranks.fastest import ddp_hook  # noqa: PLC0415
 
@@ -55,9 +53,6 @@ def install(
     _replace_launcher(settings, accelerate_defaults)
     own_option = f"--local-rank={local_rank(settings)}"
     sys.argv[:] = [own_option if word == LOCAL_RANK_OPTION else word for word in sys.argv]
-    writes = WriteRecorder(settings)
-    if settings.world_size > 1 and not local_rank(settings):
-        interceptor.add(writes)
     is_fastest = settings.is_fastest and settings.world_size > 1
     kind = RunKind.RANKS | RunKind.FASTEST_RANKS if is_fastest else RunKind.RANKS
     libraries = LibraryCheck(kind, settings.machines[settings.rank], refuse)

@@ -3,7 +3,7 @@
 Scripts use ``LOCAL_RANK`` both to choose one process per disk and as the index of their GPU. The
 ranks share one disk, so a rank without a GPU gets the variables of a single machine. A rank with a
 GPU sees only that one, at index 0, so it gets the variables of a machine of its own. For such
-ranks, ``frameworks`` corrects the choice of one process per disk, and ``repeated_work`` checks it.
+ranks, ``frameworks`` corrects the choice of one process per disk, and the shared disk checks it.
 """
 
 from greedw_daemon.ranks.protocol import RankSettings

@@ -15,6 +15,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import dropwhile
 from os.path import basename, dirname
 from pathlib import Path
 from typing import Final
@@ -216,6 +217,18 @@ class Access:
             raise OSError(errno.EACCES, self._outside_text(path))
         if self._is_private(path, is_new=may_be_hidden) or self._has_credential_name(path):
             raise OSError(errno.EACCES, self._private_text(path))
+
+    def check_link(self, path: str, link: str) -> None:
+        """Raise OSError unless a symbolic link at a path leads to shared content."""
+        names = link.split(os.sep)
+        # Another link could later change the meaning of a parent after a name.
+        if os.pardir in dropwhile({os.pardir, os.curdir}.__contains__, names):
+            raise OSError(errno.EACCES, "a link's target must not have '..' after a name")
+        base = os.path.realpath(dirname(path)) if os.pardir in names else dirname(path)
+        target = os.path.normpath(os.path.join(base, link))
+        problem = self.refusal(target)
+        if problem or not (is_below(target, self._trees) or os.path.isfile(target)):
+            raise OSError(errno.EACCES, problem or self._outside_text(target))
 
     def expects_output(self, path: str) -> bool:
         """Return whether a hidden path is in a cache, or in a directory in which rank 0 writes."""

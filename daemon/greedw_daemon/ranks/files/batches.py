@@ -1,8 +1,8 @@
 """Makes the changes that a rank delivers together appear at once.
 
-No order of deliveries fits every script: a marker may announce a file that is still open, a removal,
-or a directory that the rank has renamed. A rank therefore announces the paths of a *batch* first.
-Until the batch ends, rank 0 waits before it uses one of them, and the other ranks get their earlier
+No order of deliveries fits every script: a marker may stand for a file that is still open, for a
+removal, or for a renamed directory. A rank therefore announces the paths of a *batch* first. Until
+the batch ends, rank 0 waits before it uses one of them, and the other ranks get their earlier
 entries.
 """
 
@@ -34,6 +34,7 @@ class Batches:
         self._directory, self._numbers = scratch / _DIRECTORY, itertools.count()
         self._directory.mkdir(exist_ok=True)
         self._paths = defaultdict[int, set[str]](set)
+        self._removed = defaultdict[int, set[str]](set)
 
     def announce(self, rank: int, paths: Iterable[str]) -> None:
         """Add paths to a rank's batch."""
@@ -47,9 +48,19 @@ class Batches:
         ended = set[str]()
         for one in [one for one in self._paths if rank in {None, one}]:
             ended |= self._paths.pop(one)
+            self._removed.pop(one, None)
             for file in self._directory.glob(f"{one}-*"):
                 file.unlink()
         return ended
+
+    def record_removal(self, rank: int, path: str) -> None:
+        """Take note that a rank has removed an entry, which may be a lock."""
+        if path in self._paths.get(rank, ()):
+            self._removed[rank].add(path)
+
+    def is_removing(self, path: str) -> bool:
+        """Return whether an entry must still count as present, until a batch has ended."""
+        return any(path in paths for paths in self._removed.values())
 
     def has(self, path: str) -> bool:
         """Return whether a path belongs to a batch."""

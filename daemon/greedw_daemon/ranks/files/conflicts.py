@@ -71,12 +71,13 @@ class WriteOrder:
     def record_delivery(self, file: str, rank: int, collectives: int) -> None:
         """Remember the rank that has just changed a file."""
         write = Write(rank, collectives, time.time_ns())
-        self._deliveries[file] = signature(status_of(file)), write
+        self._deliveries[file] = signature(status_of(file, follows=False)), write
 
     def last_delivery(self, file: str) -> Write | None:
         """Return the delivery that has made a file's last change, if any has."""
         found = self._deliveries.get(file)
-        return found[1] if found and found[0] == signature(status_of(file)) else None
+        is_last = found and found[0] == signature(status_of(file, follows=False))
+        return found[1] if found and is_last else None
 
     def follows(self, earlier: Write, rank: int, collectives: int) -> bool:
         """Return whether a rank has synchronized since another rank's write."""
@@ -86,9 +87,13 @@ class WriteOrder:
         """Return whether the write of a rank above 0 follows a file's last change."""
         if last := self.last_delivery(file):
             return last.rank == rank or self.follows(last, rank, collectives)
-        begun_ns = self.collectives.begun_ns(collectives) if collectives else self._started_ns
-        status = status_of(file)
-        return not status or status.st_ctime_ns < max(begun_ns, self.acquired_ns(rank))
+        synchronized_ns = max(self.begun_ns(collectives), self.acquired_ns(rank))
+        status = status_of(file, follows=False)
+        return not status or status.st_ctime_ns < synchronized_ns
+
+    def begun_ns(self, collectives: int) -> int:
+        """Return the time at which rank 0 entered one of its last two collectives, or started."""
+        return self.collectives.begun_ns(collectives) if collectives else self._started_ns
 
 
 @dataclass(slots=True)

@@ -8,11 +8,9 @@ import errno
 import mmap
 import os
 import posix
-import re
 import socket
 import stat
 import sys
-import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from fcntl import F_GETFL, LOCK_SH, fcntl
@@ -21,22 +19,21 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from greedw_daemon.ranks.connection import RankConnection
-from greedw_daemon.ranks.files import paths, records
+from greedw_daemon.ranks.files import homes, paths, records
 from greedw_daemon.ranks.files.batches import await_batches
+from greedw_daemon.ranks.files.callers import is_called_by_script, is_in_importlib
 from greedw_daemon.ranks.files.conflicts import CONFLICT_HINT, REMOVAL_HINT, RENAME_HINT
 from greedw_daemon.ranks.files.records import HookSettings, Location, receive_frame, send_frame
+from greedw_daemon.ranks.files.repeated_work import ONCE_HINT
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.system.file_locks import FileLock
 from greedw_daemon.system.proc_files import descriptor_path, open_files
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.file_access import GREEDW_MODULES, is_library_path
+from greedw_p2p.shipping.file_access import is_library_path
 
 _RECORDED_MAX: Final = 10_000
-_LINK_LOCK: Final = re.compile(r"[/._-]lock(file)?$", re.IGNORECASE)
-_GENERAL_HIDDEN: Final = (".cache/", ".config/", ".local/share/")
-"""The directories in a home that have an entry for each program."""
 
 
 class DiskClient:
@@ -57,8 +54,9 @@ class DiskClient:
         self._rewritten: set[str] = set()
         """The files that were truncated when they were last opened, as logs with ``w+`` are."""
 
-        self._reported: set[str] = set()
-        self._has_open_files = False
+        self._delivery = Location()
+        """The mirror's answer at the start of the last collective."""
+
         os.register_at_fork(after_in_child=self._disconnect)
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
@@ -73,9 +71,13 @@ class DiskClient:
 
     # -- paths ------------------------------------------------------------------------------------
 
-    def locate(self, given: str, use: Use) -> Location:
-        """Prepare an operation on an absolute path."""
+    def locate(
+        self, given: str, use: Use, *, follows: bool = True, link: str = "", is_hard: bool = False
+    ) -> Location:
+        """Prepare an operation on an absolute path. The keywords are those of ``Locate``."""
         if not self.is_shared(given):
+            if Use.TEST <= use <= Use.READ_ALL:
+                self._check_home(given, use)
             return Location()
         path = paths.original(given)
         if use is Use.REPLACE:
@@ -83,10 +85,11 @@ class DiskClient:
         elif use in {Use.READ, Use.UPDATE, Use.APPEND}:
             self._rewritten.discard(path)
         # A search for package metadata lists all of sys.path.
-        is_search = use is Use.LIST and path in sys.path and _is_in_importlib()
+        is_search = use is Use.LIST and path in sys.path and is_in_importlib()
         if self._rank:
-            use = Use.IMPORT if is_search else use
-            return self._ask(records.Locate(os.fsencode(given), use, os.getpid()))
+            use = Use.IMPORT if is_search else Use.CREATE if link else use
+            name, target = os.fsencode(given), os.fsencode(link)
+            return self._ask(records.Locate(name, use, os.getpid(), follows, target, is_hard))
         await_batches(self._scratch, path, use)
         if use >= Use.UPDATE:
             self._record(path, use)
@@ -142,29 +145,35 @@ class DiskClient:
 
     def local_remedy(self, given: str) -> str:
         """Return the reason why a file of rank 0 can be missing in this machine's home."""
-        inner = given.removeprefix(os.path.expanduser("~") + os.sep)
-        if not self._rank or not inner.startswith(".") or self.is_shared(given):
+        if not self._rank or self.is_shared(given) or not (top := homes.hidden_entry(given)):
             return ""
-        general = next(filter(inner.startswith, _GENERAL_HIDDEN), "")
-        top = general + inner.removeprefix(general).partition(os.sep)[0]
         return (
             f"rank {self._rank} uses the caches and settings of its own machine. If another rank "
             f"writes this one, share it: --with ~/{top}"
         )
 
-    def report_empty_search(self, remedy: str) -> None:
-        """Warn if a missing directory has ended the script's search, which hides the error."""
-        if remedy not in self._reported and _is_own_search():
-            self._reported.add(remedy)
-            self.notify(f"warning: a search for files has found no directory, because {remedy}")
-
-    def check_link(self, path: str) -> None:
-        """End the run if a link is meant as a lock, because only this rank would see it."""
-        if self._rank and _LINK_LOCK.search(path) and self.locate(path, Use.IMPORT).path:
+    def _check_home(self, given: str, use: Use) -> None:
+        """End the run if a script's cache differs from that of rank 0, as ``homes`` states."""
+        top = homes.hidden_entry(given) if self._rank else ""
+        if not top or self._paths.is_software(given):
+            return
+        is_present, is_library = paths.status_of(given) is not None, homes.is_of_library(top)
+        if is_present and use is Use.TEST:
+            return
+        if (is_library or not is_present) and not is_called_by_script():
+            return
+        if self._demand(records.CheckHome(os.fsencode(given), is_library)).differs:
             self.stop(
-                f"the link {paths.original(path)} cannot exclude other ranks",
-                "use flock, mkdir or the package filelock as a lock",
+                f"{given} {'differs from that of' if is_present else 'exists only for'} rank 0, "
+                "because each machine has its own caches and settings",
+                f"share it with --with ~/{top}",
             )
+
+    def link_target(self, path: str, target: str) -> str:
+        """Return an absolute target in the mirror if the link's path is, as ``getcwd`` would."""
+        root = path.removesuffix(paths.original(path))
+        is_shared = self._rank and target.startswith(os.sep) and self.is_shared(target)
+        return root + paths.original(target) if is_shared else target
 
     def before_rename(self, old: str, new: str) -> None:
         """Check that no other rank renames the same file. For a mirror, its delivery does that."""
@@ -203,13 +212,15 @@ class DiskClient:
         """Publish this rank's writes; raises OSError."""
         self._report_mapped()
         if self._rank:
-            self._has_open_files = self._demand(records.BeginCollective()).has_open_files
+            self._delivery = self._demand(records.BeginCollective())
         self._collectives.begin()
 
     def after_collective(self) -> None:
         """Make the other ranks' writes visible."""
         self._collectives.end()
-        if self._has_open_files or not self._rank:
+        if self._delivery.has_work and (problem := self._demand(records.CheckWork()).problem):
+            self.stop(os.fsdecode(problem), ONCE_HINT)
+        if self._delivery.has_open_files or not self._rank:
             self._update_open_files()
 
     def _update_open_files(self) -> None:
@@ -365,19 +376,3 @@ def _is_missing_or_empty_directory(path: str) -> bool:
             return next(entries, None) is None
     except OSError as error:
         return error.errno == errno.ENOENT
-
-
-def _is_in_importlib() -> bool:
-    names = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
-    return any(name.endswith(("metadata", "pkg_resources", "pkgutil")) for name in names)
-
-
-def _is_own_search() -> bool:
-    """Return whether the script's own code has called ``glob`` or ``walk``."""
-    is_search = False
-    for frame, _ in traceback.walk_stack(None):
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package not in GREEDW_MODULES and package not in sys.stdlib_module_names:
-            return is_search and not is_library_path(frame.f_code.co_filename)
-        is_search |= frame.f_code.co_name.endswith(("glob", "walk"))
-    return False

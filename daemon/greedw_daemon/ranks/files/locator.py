@@ -12,6 +12,8 @@ from os.path import dirname, join
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from greedw_daemon.ranks.files.mirror import Mirror, copy_attributes
 from greedw_daemon.ranks.files.paths import (
     TEMPORARY_DIRECTORIES,
@@ -22,7 +24,7 @@ from greedw_daemon.ranks.files.paths import (
     status_of,
     version_of,
 )
-from greedw_daemon.ranks.files.records import Location, OriginEntry, SharedKind
+from greedw_daemon.ranks.files.records import Locate, Location, OriginEntry, SharedKind
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.shipping.file_layout import is_below, is_within, replace_prefix
@@ -39,6 +41,7 @@ _OPTIONAL_WAITS_S: Final = 10.0
 _POLL_S: Final = 0.05
 _READS: Final = (Use.LIST, Use.READ, Use.READ_ALL)
 _OPENS: Final = (Use.READ, Use.READ_ALL, Use.UPDATE, Use.APPEND, Use.REPLACE, Use.CREATE)
+_CHANGES_OF_NAME: Final = (Use.REMOVE, Use.MOVE, Use.UPDATE, Use.REPLACE)
 _COMPLETE: Final = (SharedKind.FILE, SharedKind.WHOLE)
 
 
@@ -60,6 +63,10 @@ class Locator:
         """The paths that it has read since then, or has found after they were missing."""
 
         self._missing_after = 0
+        self._targets: dict[str, tuple[str, bytes]] = {}
+        """The path and the text of the origin's links that processes have read, by their target."""
+
+        self._above_targets: set[str] = set()
 
         self._mirror, self._shared, self._temporary = mirror, set(shared), set[str]()
         self._homes = {os.path.expanduser("~"): home} | {one: one for one in (home, *self._shared)}
@@ -74,41 +81,110 @@ class Locator:
         path = original(given)
         return (replace_prefix(given, self._homes) or given) if path == given else path
 
-    def locate(self, given: str, use: Use, process: int) -> Location:
+    def locate(self, request: Locate) -> Location:
         """Prepare a process's operation on an absolute path; raises OSError and DaemonError."""
+        given, use = os.fsdecode(request.path), request.use
         mirror, path = self._mirror, self.origin_path(given)
-        if is_own := original(given) == given:
+        if original(given) == given:
             if use is Use.MAKE_TEMPORARY and dirname(given) in self._temporary_roots:
                 self._temporary.add(given)
             if is_below(given, self._temporary):
                 return Location()
         mirror.synchronize()
-        local = mirror.root + path
-        if is_below(dirname(path) if use in {Use.REMOVE, Use.MOVE} else path, mirror.links):
+        if use is Use.TEST and path in self._above_targets and not self._is_shared(path, use):
+            return Location() if os.path.lexists(given) else Location(bytes(self._stand_ins))
+        if (alias := self._through_link(path, use)) != path:
+            follows = request.follows or path in self._targets
+            request = replace(request, path=os.fsencode(mirror.root + alias), follows=follows)
+        if is_below(alias, mirror.links) or self._adopt_link(alias, use):
+            return self._at_local_link(alias, request)
+        return self._at_plain_path(alias, request, named=path)
+
+    def _through_link(self, path: str, use: Use) -> str:
+        """Return the name under which a path is shared, if a process has resolved that link."""
+        target = path
+        while self._targets and target and target not in self._targets:
+            target = target.rpartition(os.sep)[0]
+        if target not in self._targets or is_below(path, self._shared):
+            return path
+        link, text = self._targets[target]
+        alias, entry = link + path.removeprefix(target), self._mirror.entry(link)
+        is_valid = entry and entry.link == text and link not in self._mirror.links
+        return alias if is_valid and self._is_shared(alias, use) else path
+
+    def _adopt_link(self, path: str, use: Use) -> bool:
+        """Make the first link in a path a local one, unless the mirror has files under its name."""
+        mirror, links = self._mirror, list[tuple[str, OriginEntry]]()
+        while path != os.sep:
+            if (entry := mirror.entry(path)) and entry.link:
+                links.append((path, entry))
+            path = dirname(path)
+        if not links:
+            return False
+        path, entry = links[-1]
+        target = os.path.normpath(join(dirname(path), text := os.fsdecode(entry.link)))
+        found, is_written = mirror.entry(target), not entry.kind and use >= Use.UPDATE
+        if not found or found.kind not in _COMPLETE or (mirror.has_copies(path) and not is_written):
+            return False
+        mirror.make_link(
+            path, os.fsencode(mirror.root + text) if os.path.isabs(text) else entry.link
+        )
+        return True
+
+    def _at_local_link(self, path: str, request: Locate) -> Location:
+        local = self._mirror.root + path
+        if request.follows:
             target = os.path.realpath(local)
-            found = Location() if os.path.islink(target) else self.locate(target, use, process)
-            is_link_needed = use in {Use.TEST, Use.REPLACE} and path in mirror.links
-            if is_link_needed and use is Use.TEST and found.path:
-                self.locate(target, Use.IMPORT, process)
-            return found if found.path and not is_link_needed else Location(os.fsencode(local))
+        else:
+            target = join(os.path.realpath(dirname(local)), os.path.basename(local))
+        if target == local and request.link:
+            return self._at_plain_path(path, request, named=path)
+        if target == local or (request.follows and os.path.islink(target)):  # it may be a loop
+            return Location(os.fsencode(local))
+        found = self.locate(replace(request, path=os.fsencode(target)))
+        return found if found.path else Location(os.fsencode(local))
+
+    def _at_origin_link(self, path: str, entry: OriginEntry, named: str) -> Location:
+        """Return a link with an entry's target. ``named`` is the process's name for ``path``."""
+        target = os.path.normpath(join(dirname(named), os.fsdecode(entry.link)))
+        # Files that were sent under the link's name need no second transfer.
+        is_needed = not entry.is_recent or not self._is_shared(target, Use.READ_ALL)
+        if is_needed and not is_below(target, self._shared):
+            self._targets[target] = path, entry.link
+            self._above_targets.update(map(str, Path(target).parents))
+        stand_in = self._stand_ins / version_of(os.fsdecode(entry.link), None).hex()
+        with suppress(FileExistsError):
+            os.symlink(entry.link, bytes(stand_in := stand_in.with_suffix(".link")))
+        return Location(bytes(stand_in))
+
+    def _at_plain_path(self, path: str, request: Locate, named: str) -> Location:
+        mirror, given, use = self._mirror, os.fsdecode(request.path), request.use
         if not self._is_shared(path, use) and not self._admit(given, path, use):
             return Location()
         if not self._is_complete(path, use):
             self._await_rank_0(path, use)
         entry = mirror.entry(path)
         is_passage = entry and entry.kind is SharedKind.PARTIAL and not is_below(path, self._shared)
-        if is_own and is_passage and os.path.isdir(given):
+        if original(given) == given and is_passage and os.path.isdir(given):
             return Location()
+        if entry and entry.link and not request.link:
+            if entry.is_dangling or (not request.follows and use in _CHANGES_OF_NAME):
+                mirror.make_link(path, entry.link)
+                return self._at_local_link(path, request)
+            if not request.follows and use is Use.TEST:
+                return self._at_origin_link(path, entry, named)
         if (parent := mirror.entry(dirname(path))) and parent.kind:
-            mirror.make_directory(path if entry and entry.kind else dirname(path))
+            is_directory = entry and entry.kind and path not in mirror.links
+            mirror.make_directory(path if is_directory else dirname(path))
         if use >= Use.UPDATE:
             require_room(self._stand_ins, 1)
-        return self._prepare(path, entry, use, process)
+        return self._prepare(path, entry, request)
 
-    def _prepare(self, path: str, entry: OriginEntry | None, use: Use, process: int) -> Location:
+    def _prepare(self, path: str, entry: OriginEntry | None, request: Locate) -> Location:
         """Prepare an operation on a path in the mirror."""
         mirror, local = self._mirror, self._mirror.root + path
-        if use in {Use.CREATE, Use.MAKE_DIRECTORY} and self._create(path, use, process):
+        use, process = request.use, request.process
+        if use in {Use.CREATE, Use.MAKE_DIRECTORY} and self._create(path, request):
             return Location(os.fsencode(local), is_created=True)
         self._record_use(path, entry, use)
         if entry and not entry.kind:
@@ -116,7 +192,7 @@ class Locator:
             suspects = (os.fsencode(path),) if is_suspect else ()
             found = Location(os.fsencode(self._file(path, entry, use)), suspects=suspects)
         elif os.path.isdir(local):
-            return self._directory(path, entry, use, process)
+            return self._directory(path, entry, request)
         else:
             found = Location(os.fsencode(local))
         if use in _OPENS and (entry or use >= Use.UPDATE or os.path.exists(local)):
@@ -133,14 +209,17 @@ class Locator:
         if use is Use.TEST:
             (self._missing.discard if entry else self._missing.add)(path)
 
-    def _create(self, path: str, use: Use, process: int) -> bool:
+    def _create(self, path: str, request: Locate) -> bool:
         """Return whether the mirror has created an entry; raises FileExistsError."""
-        mirror, was_missing = self._mirror, path in self._missing
+        mirror, use, was_missing = self._mirror, request.use, path in self._missing
         self._missing.discard(path)
         if not os.path.isdir(mirror.root + dirname(path)):
             return False
+        if request.is_hard:
+            return mirror.claim_with(path, os.fsdecode(request.link))
         try:
-            is_created = mirror.claim(path, is_directory=use is Use.MAKE_DIRECTORY)
+            is_directory = use is Use.MAKE_DIRECTORY
+            is_created = mirror.claim(path, is_directory=is_directory, link=request.link)
         except FileExistsError:
             # Scripts test for a directory and then create it. On a local disk, that race is so
             # short that they do not handle it.
@@ -151,8 +230,8 @@ class Locator:
                 raise
             mirror.make_directory(path)
             return True
-        if is_created and use is Use.CREATE:
-            mirror.record_open(path, use, process)
+        if is_created and use is Use.CREATE and not request.link:
+            mirror.record_open(path, use, request.process)
         return is_created
 
     def _is_complete(self, path: str, use: Use) -> bool:
@@ -272,15 +351,22 @@ class Locator:
             copy_attributes(entry, stand_in)
         return str(stand_in)
 
-    def _directory(self, path: str, entry: OriginEntry | None, use: Use, process: int) -> Location:
-        local = self._mirror.root + path
+    def _directory(self, path: str, entry: OriginEntry | None, request: Locate) -> Location:
+        local, use = self._mirror.root + path, request.use
         suspects = (os.fsencode(path),)
         if use in {Use.LIST, Use.IMPORT}:
             names = self._mirror.names(path)
-            entries = entry, *(self._mirror.entry(join(path, name)) for name in names)
+            inner = {name: self._mirror.entry(join(path, name)) for name in names}
+            entries = entry, *inner.values()
+            links = (
+                os.fsencode(name)
+                for name, one in inner.items()
+                if (one and one.link) or join(path, name) in self._mirror.links
+            )
             return Location(
                 os.fsencode(local),
                 {os.fsencode(name): kind for name, kind in names.items()},
+                tuple(links),
                 suspects=suspects
                 * (use is Use.LIST and any(e and e.has_conflict for e in entries)),
             )
@@ -297,6 +383,6 @@ class Locator:
                 is_private = is_hidden and not self._is_complete(child, Use.READ_ALL)
                 if not (is_private or child in self._mirror.links or is_machine_local(child)):
                     with suppress(*[PermissionError] * is_hidden):
-                        self.locate(join(local, name), use, process)
+                        self.locate(replace(request, path=os.fsencode(join(local, name))))
             return Location(os.fsencode(local), suspects=suspects)
         return Location(os.fsencode(local))

@@ -20,15 +20,18 @@ from typing import Final
 import msgspec
 
 from greedw_daemon.ranks.connection import RankConnection
+from greedw_daemon.ranks.distributed.variables import local_rank
 from greedw_daemon.ranks.files import records
 from greedw_daemon.ranks.files.access import PRIVATE
 from greedw_daemon.ranks.files.environment import kill_command
+from greedw_daemon.ranks.files.homes import HomeComparison
 from greedw_daemon.ranks.files.locator import Locator
 from greedw_daemon.ranks.files.member_command import MemberCommand
 from greedw_daemon.ranks.files.mirror import Mirror
 from greedw_daemon.ranks.files.mirror_locks import MirrorLocks
 from greedw_daemon.ranks.files.paths import original, printable, socket_path
 from greedw_daemon.ranks.files.records import Location, receive_frame, send_frame
+from greedw_daemon.ranks.files.repeated_work import FILES_MIN, ONCE_HINT
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_daemon.system.parent_death import die_with_parent
@@ -55,8 +58,11 @@ class _Member:
     ) -> None:
         self._scratch, self._settings, self._daemon = scratch, settings, daemon
         self._command = MemberCommand(directory, scratch)
-        self._mirror = Mirror(scratch, origin := Origin(daemon.ask_origin))
-        self._locks = MirrorLocks(self._mirror, origin)
+        self._origin = Origin(daemon.ask_origin)
+        self._mirror = Mirror(scratch, self._origin)
+        self._locks = MirrorLocks(self._mirror, self._origin)
+        self._home = HomeComparison(self._origin, self._mirror.collectives)
+        self._may_warn_of_work = not local_rank(settings)
         self._locator = Locator(self._mirror, self._command.shared, self._command.home)
         self._reported: set[bool] = set()
         """The kinds of withheld paths that have been reported, by whether they are private."""
@@ -111,26 +117,49 @@ class _Member:
             return Location(errno=errno.ENOTCONN, problem=os.fsencode(str(error)))
 
     def _perform(self, request: records.ProcessRequest) -> Location:
+        answer = Location()
         match request:
-            case records.Locate(path, use, process):
+            case records.Locate():
                 try:
-                    return self._locator.locate(os.fsdecode(path), use, process)
+                    answer = self._locator.locate(request)
                 finally:
                     self._report_withheld()
             case records.RecordRename(path, target):
                 self._mirror.record_rename(os.fsdecode(path), os.fsdecode(target))
-                return Location()
             case records.BeginCollective():
                 self._deliver()
                 self._locks.settle()
-                return Location(has_open_files=self._mirror.has_open_files())
+                count, self._mirror.delivered_files = self._mirror.delivered_files, 0
+                has_open_files = self._mirror.has_open_files()
+                answer = Location(has_open_files=has_open_files, has_work=count >= FILES_MIN)
+            case records.CheckWork():
+                answer = Location(problem=os.fsencode(self._repeated_work()))
+            case records.CheckHome():
+                origin_path = self._locator.origin_path(os.fsdecode(request.path))
+                answer = Location(differs=self._home.differs(origin_path, request))
             case records.UpdateOpenFiles():
-                return Location(suspects=tuple(map(os.fsencode, self._mirror.update_open_files())))
+                suspects = self._mirror.update_open_files()
+                answer = Location(suspects=tuple(map(os.fsencode, suspects)))
             case records.AcquireLock():
-                return self._acquire(request)
+                answer = self._acquire(request)
             case records.SettleLocks():
                 self._locks.settle()
-                return Location()
+        return answer
+
+    def _repeated_work(self) -> str:
+        """Return the error for repeated work, or warn once of work that may have been repeated."""
+        reply = self._origin.call(records.CompareWork(b"/"))
+        path = os.fsdecode(reply.data)
+        if reply.is_repeated_work:
+            return (
+                f"it has repeated work of rank 0 with another result, so {path} is a mixture of "
+                "the files of both"
+            )
+        if path and self._may_warn_of_work:
+            self._may_warn_of_work = False
+            text = f"warning: several ranks have filled {path}; {ONCE_HINT}"
+            self._daemon.notify(printable(text))
+        return ""
 
     def _acquire(self, request: records.AcquireLock) -> Location:
         """A lock stays on this machine if its file does."""
@@ -172,11 +201,11 @@ class _Member:
 
     def _report_local_files(self) -> None:
         mirror = self._mirror
-        private = (one for one in (*mirror.refused, *mirror.links) if not mirror.entry(one))
+        private = (one for one in mirror.refused if not mirror.entry(one))
         if names := sorted({*private, *filter(os.path.exists, self._locator.local_outputs)}):
             self._daemon.notify(
                 printable(
-                    "note: the other ranks' hidden files, credentials, symbolic links and "
+                    "note: the other ranks' hidden files, credentials, links to them and "
                     f"temporary files are not collected: {format_names(names)}"
                 )
             )

@@ -5,6 +5,9 @@ origin's paths, and raise OSError and DaemonError.
 
 A rank *synchronizes* at each collective, and when it acquires a lock. A file that a process has
 open is then updated in place, if the origin's file was changed in place too.
+
+A symbolic link of the origin is a plain file or directory here if its target is shared or was sent
+only under the link's name. It becomes a local link before a process renames or removes it.
 """
 
 import errno
@@ -26,6 +29,7 @@ from greedw_daemon.ranks.files.paths import (
     Collectives,
     digest_of,
     is_machine_local,
+    original,
     shared_memory_of,
     signature,
     status_of,
@@ -79,7 +83,15 @@ class Mirror:
         self.renamed: Final[dict[str, str]] = {}
         """The new paths of the other ranks' files that this rank has renamed."""
 
-        self.links: Final[set[str]] = set()
+        self.delivered_files = 0
+        """The number of deliveries since the owner has last reset it."""
+
+        self.links: Final[dict[str, bytes]] = {}
+        """The local symbolic links, with their targets as the origin has them."""
+
+        self._retyped: set[str] = set()
+        """The paths that have become links, or have been, since their last delivery."""
+
         self._origin, self._watcher, self._partial = origin, DirectoryWatcher(), scratch / "partial"
         self._listings: dict[str, dict[str, OriginEntry]] = {}
         self._unordered: set[str] = set()
@@ -201,6 +213,8 @@ class Mirror:
         if (listing := self._listings.get(parent)) is None or (old := listing.get(name)) == entry:
             return
         self._unordered.add(parent)
+        if path in self.links and (entry is None or entry.link != self.links[path]):
+            self._discard(path)
         if entry is None or (old and bool(old.kind) != bool(entry.kind)):
             del listing[name]
             self._discard(path)
@@ -217,7 +231,7 @@ class Mirror:
             self._list([one for one in self._listings if is_below(one, {path})])
         if not entry.kind:
             self._outdated.update([path] * (path in self._files))
-        elif parent in self._directories and path not in self._changed:
+        elif parent in self._directories and path not in self._changed and path not in self.links:
             with suppress(OSError):  # a local file has its name
                 self.make_directory(path)
 
@@ -229,7 +243,7 @@ class Mirror:
         with suppress(OSError):
             if path in self._changed:
                 return
-            if self._files.pop(path, None):
+            if self._files.pop(path, None) or self.links.pop(path, None):
                 os.unlink(self.root + path)
             elif path in self._directories:
                 os.rmdir(self.root + path)
@@ -247,10 +261,25 @@ class Mirror:
             self._watcher.watch(self.root + path, path)
             self._directories[path] = set()
 
+    def has_copies(self, path: str) -> bool:
+        """Return whether there is a local file at or below a path."""
+        return path in self._files or any(map(self.has_copies, self._directories.get(path, ())))
+
+    def make_link(self, path: str, target: bytes) -> None:
+        """Replace a local entry by a link, without creating it at the origin."""
+        self.deliver()
+        self._discard(path)
+        if self._directories.pop(path, None) is not None:  # it still has bytecode
+            shutil.rmtree(self.root + path)
+        self.make_directory(dirname(path))
+        os.symlink(target, os.fsencode(self.root + path))
+        self._directories[dirname(path)].add(path)
+        self.links[path] = _origin_target(target)
+
     def is_current(self, path: str) -> bool:
         """Return whether a local file has the content that this rank must read."""
         if (file := self._files.get(path)) is None:
-            return path in self.links
+            return False
         entry = self.entry(path)
         is_own = path in self._changed or file.written_after == self._synchronizations
         if is_own and not (entry and self._is_merged(path)):
@@ -440,8 +469,8 @@ class Mirror:
         self._acquisitions += 1
         self._open.add(path, process, may_change=True)
 
-    def claim(self, path: str, *, is_directory: bool) -> bool:
-        """Create an entry for all ranks at once; raises FileExistsError.
+    def claim(self, path: str, *, is_directory: bool, link: bytes = b"") -> bool:
+        """Create an entry or a symbolic link for all ranks at once; raises FileExistsError.
 
         Returns:
             False if the entry cannot be shared, so that the process must create a local one.
@@ -452,15 +481,18 @@ class Mirror:
             if self.entry(path):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
         self.deliver()  # the entry may announce this rank's files
-        is_listed = os.path.basename(path) in self._listings.get(dirname(path), ())
-        if is_directory and is_listed and self._removed_after.get(path) == self.collectives.ended:
+        is_removed = self._removed_after.get(path) == self.collectives.ended
+        if is_directory and is_removed and self._listed(path):
             return False  # the origin has ignored its removal
         if os.path.lexists(self.root + path) and not self.entry(path):
             return False
         name, ended = os.fsencode(path), self.collectives.ended
         try:
-            is_created = self._origin.call(records.Create(name, is_directory, ended)).is_current
+            request = records.Create(name, is_directory, ended, _origin_target(link))
+            is_created = self._origin.call(request).is_current
         except PermissionError:
+            if link:  # the other ranks would miss it
+                raise
             return False
         self._acquisitions += is_created
         self.refresh()
@@ -468,7 +500,10 @@ class Mirror:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
         self._claims.add(path)
         self._removed_after.pop(path, None)
-        if is_directory:
+        if link:
+            self.make_link(path, link)
+            self.delivered_files += 1
+        elif is_directory:
             self.make_directory(path)
         else:
             self._partial.write_bytes(b"")
@@ -477,6 +512,21 @@ class Mirror:
             self._files[path].is_output = True
         return True
 
+    def claim_with(self, path: str, source: str) -> bool:
+        """Like ``claim``, create a hard link to a local file. The origin gets a copy."""
+        (staged := self._partial.with_suffix(".link")).unlink(missing_ok=True)
+        os.link(source, staged)
+        try:
+            self.deliver()
+            with self._origin.batch([path]):
+                if is_created := self.claim(path, is_directory=False):
+                    staged.replace(self.root + path)
+                    self._inspect(path, 0)
+                    self._deliver([path])
+        finally:
+            staged.unlink(missing_ok=True)
+        return is_created
+
     def has_removed_claim(self) -> bool:
         """Return whether a process has removed an entry that may be a lock."""
         if self._claims:
@@ -484,7 +534,7 @@ class Mirror:
         return any(self._is_removed(path) for path in self._claims & self._changed)
 
     def _is_removed(self, path: str) -> bool:
-        return path not in self._files and path not in self._directories
+        return not (path in self._files or path in self._directories or path in self.links)
 
     # -- local changes ----------------------------------------------------------------------------
 
@@ -507,10 +557,17 @@ class Mirror:
         """Record whether a local entry has changed."""
         if is_machine_local(path):
             return
-        is_link = os.path.islink(local := self.root + path)
-        (self.links.add if is_link else self.links.discard)(path)
-        status = None if is_link else status_of(local)
-        if status and stat.S_ISREG(status.st_mode):
+        is_behind_link = self.links and is_below(dirname(path), self.links)
+        local = self.root + path
+        status = None if is_behind_link else status_of(local, follows=False)
+        is_link = bool(status and stat.S_ISLNK(status.st_mode))
+        if status and is_link != (path in self.links) and not self._is_removed(path):
+            self._record_removal(path)
+        if status and self._is_removed(path) and (entry := self._listed(path)):
+            self._retyped.update([path] * (is_link != bool(entry.link) and path in self._changed))
+        if is_link:
+            self._inspect_link(path)
+        elif status and stat.S_ISREG(status.st_mode):
             if change & FileEvent.CONTENT or self._file(path).signature != signature(status):
                 file = self._file(path)
                 file.is_output = True
@@ -525,14 +582,32 @@ class Mirror:
                 self.make_directory(path)
                 self._watcher.watch(local, path)
                 self._inspect_entries(path, FileEvent.NAME)
-        elif path in self._files or path in self._directories:
-            for child in self._directories.pop(path, ()):
-                self._inspect(child, 0)
-            self._files.pop(path, None)
-            self.refused.pop(path, None)
-            self._appended.discard(path)
-            self._changed.add(path)
-            self._removed_after[path] = self.collectives.ended
+        elif not self._is_removed(path):
+            self._record_removal(path)
+
+    def _inspect_link(self, path: str) -> None:
+        with suppress(OSError):  # the next event reports its removal
+            target = _origin_target(os.readlink(os.fsencode(self.root + path)))
+            if self.links.get(path) != target:
+                self._directories[dirname(path)].add(path)
+                self.links[path] = target
+                self._changed.add(path)
+                self._removed_after.pop(path, None)
+
+    def _record_removal(self, path: str) -> None:
+        for child in self._directories.pop(path, ()):
+            if not self._is_removed(child):
+                self._record_removal(child)
+        self._files.pop(path, None)
+        self.links.pop(path, None)
+        self.refused.pop(path, None)
+        self._appended.discard(path)
+        self._changed.add(path)
+        self._removed_after[path] = self.collectives.ended
+
+    def _listed(self, path: str) -> OriginEntry | None:
+        """Return the origin's entry as far as it is known, even if this rank has removed it."""
+        return self._listings.get(dirname(path), {}).get(os.path.basename(path))
 
     def deliver(self, *, is_last: bool = False) -> None:
         """Send the local changes as one batch."""
@@ -540,31 +615,33 @@ class Mirror:
         paths = self._changed.union(self.refused if is_last else ())
         removed = sorted(filter(self._is_removed, paths), reverse=True)
         # A shell on rank 0 does not wait for the batch's end, so the newest file arrives last.
-        times = {p: status.st_ctime_ns for p in paths if (status := status_of(self.root + p))}
-        present = sorted(
-            paths.difference(removed), key=lambda p: (p in self._files and times.get(p, 0), p)
-        )
+        statuses = {p: status_of(self.root + p, follows=False) for p in paths}
+        times = {
+            p: one.st_ctime_ns for p, one in statuses.items() if one and p not in self._directories
+        }
+        present = sorted(paths.difference(removed), key=lambda p: (times.get(p, 0), p))
         for path in present:
             self.entry(path)  # a first listing during the batch would omit the earlier entry
         is_batch = len(sent := [*present, *filter(self._is_at_origin, removed)]) > 1
         with self._origin.batch(sent) if is_batch else nullcontext():
-            self._deliver([*present, *removed])
+            # A directory must be empty before a link can take its place.
+            early = [p for p in removed if self._retyped and is_below(dirname(p), self._retyped)]
+            self._deliver(dict.fromkeys([*early, *present, *removed]))
 
     def has_due_change(self, idle_s: float) -> bool:
         """Return whether another rank may wait for a change: a finished file, or a removal."""
         self._read_events()
-        statuses = filter(None, (status_of(self.root + path) for path in self._changed))
+        statuses = filter(None, (status_of(self.root + p, follows=False) for p in self._changed))
         return any(abs(time.time() - one.st_mtime) >= idle_s for one in statuses) or any(
             path in self._changed and self._is_removed(path) for path in self.consumed
         )
 
     def _is_at_origin(self, path: str) -> bool:
-        is_listed = os.path.basename(path) in self._listings.get(dirname(path), ())
-        return is_listed or path in self._claims or path in self.renamed
+        return bool(self._listed(path)) or path in self._claims or path in self.renamed
 
     def _deliver(self, paths: Iterable[str]) -> None:
         for path in paths:
-            status = status_of(self.root + path)
+            status = status_of(self.root + path, follows=False)
             try:
                 if self._is_at_origin(path) or not self._is_removed(path):
                     self._send(path, status)
@@ -572,14 +649,22 @@ class Mirror:
             except OSError as error:
                 if error.errno == errno.EACCES and status:
                     self.refused[path] = str(error.strerror)
-                elif error.errno == errno.EBUSY or os.path.exists(self.root + path):
+                elif error.errno == errno.EBUSY or os.path.lexists(self.root + path):
                     raise OSError(error.errno, error.strerror, path) from error
             self._changed.discard(path)
 
     def _send(self, path: str, status: os.stat_result | None) -> None:
         name, ended = os.fsencode(path), self.collectives.ended
         self.entry(path)  # subscribes to the directory
-        if file := self._files.get(path):
+        if path in self._retyped:
+            self._origin.call(records.Remove(name, ended))
+            self._retyped.discard(path)
+        if path in self.links:
+            entry = self._origin.call(records.DeliverLink(name, self.links[path], ended)).entries[
+                name
+            ]
+            self.delivered_files += 1
+        elif file := self._files.get(path):
             self.renamed.pop(path, None)
             mtime_ns = status.st_mtime_ns if status else time.time_ns()
             base, is_append = None if file.is_rewritten else file.version, self._is_merged(path)
@@ -594,6 +679,7 @@ class Mirror:
                 is_append=is_append,
             )
             entry = reply.entries[name]
+            self.delivered_files += not is_append
             file.version = entry.version if entry and reply.is_current else b""
             file.identity = entry.identity if entry else b""
             file.signature, file.written_after = signature(status), self._synchronizations
@@ -609,6 +695,11 @@ class Mirror:
             if reply.is_current:  # any entry is then another rank's new one
                 self._removed_after.pop(path, None)
         self._apply(path, entry)
+
+
+def _origin_target(target: bytes) -> bytes:
+    """Return a link's target without the mirror's directory."""
+    return target and os.fsencode(original(os.fsdecode(target)))
 
 
 def copy_attributes(entry: OriginEntry, path: str | Path) -> None:

@@ -43,7 +43,7 @@ class MirrorPolicy(FilePolicy):
             use = Use.READ_ALL
         elif use is Use.CREATE:  # native code must create the file itself
             use = Use.UPDATE
-        location = self._find(path, use, argument.dir_fd)
+        location = self._find(path, use, argument.dir_fd, follows=argument.follows)
         found = os.fsdecode(location.path)
         # shutil.rmtree opens each directory, and reads no file.
         if location.suspects and _reads(argument) and not _opens_directory(argument, found):
@@ -60,27 +60,32 @@ class MirrorPolicy(FilePolicy):
         if first.function in {"os.open", "os.mkdir"} and first.use in _EXCLUSIVE:
             return self._create(proceed, first)
         if first.function in {"os.link", "os.symlink"}:
-            self._disk.check_link(_absolute(arguments[1].path, arguments[1].dir_fd))
-        elif first.function == "os.rmdir":
+            return self._link(proceed, *arguments)
+        if first.function == "os.rmdir":
             self._remove_unlisted(_absolute(first.path, first.dir_fd))
         try:
             if first.use is Use.LIST:
                 return self._list(proceed, first)
-            return super().call(proceed, *arguments)
+            result = super().call(proceed, *arguments)
         except FileNotFoundError as error:
             path = _absolute(first.path, first.dir_fd)
             if first.use <= Use.READ and error.strerror and (text := self._disk.local_remedy(path)):
                 error.strerror = f"{error.strerror} ({text})"
-                self._disk.report_empty_search(text)
             raise
+        if first.function == "os.readlink" and isinstance(result, str):
+            return self._disk.link_target(_absolute(first.path, first.dir_fd), result)
+        return result
 
     def _list(self, proceed: Callable[..., Any], argument: PathArgument) -> Any:
         location = self._find(argument.path, Use.LIST, argument.dir_fd)
         self._disk.check_removals(location.suspects, Use.LIST)
         directory = os.fsdecode(location.path)
         if location.names is not None:
-            names = location.names.items()
-            return [_Entry(directory, os.fsdecode(name), is_directory=kind) for name, kind in names]
+            links = set(location.links)
+            return [
+                _Entry(directory, os.fsdecode(name), is_directory=kind, is_link=name in links)
+                for name, kind in location.names.items()
+            ]
         entries = proceed(argument.at(directory or argument.path))
         if not (path := _absolute(argument.path, argument.dir_fd)):
             return entries
@@ -102,7 +107,7 @@ class MirrorPolicy(FilePolicy):
         if not path or not self._disk.is_shared(path):
             return proceed(argument)
         try:
-            location = self._find(argument.path, argument.use, argument.dir_fd)
+            location = self._find(argument.path, argument.use, argument.dir_fd, follows=False)
             found = os.fsdecode(location.path) or argument.path
             if not location.is_created:
                 result = proceed(argument.at(found))
@@ -115,12 +120,29 @@ class MirrorPolicy(FilePolicy):
         self._disk.on_attempt(is_acquired=True)
         return result
 
+    def _link(self, proceed: Callable[..., None], old: PathArgument, new: PathArgument) -> None:
+        """Create a link. That is exclusive too, so scripts use it as a lock."""
+        is_hard = old.function == "os.link"
+        source = self.locate(old._replace(follows=True))
+        link = _absolute(source, old.dir_fd) if is_hard else source
+        try:
+            location = self._find(
+                new.path, new.use, new.dir_fd, follows=False, link=link, is_hard=is_hard
+            )
+            if not location.is_created:
+                proceed(old.at(source), new.at(os.fsdecode(location.path) or new.path))
+        except FileExistsError:
+            self._disk.on_attempt(is_acquired=False)
+            raise
+        if self._disk.is_shared(_absolute(new.path, new.dir_fd)):
+            self._disk.on_attempt(is_acquired=True)
+
     def _rename(self, proceed: Callable[..., None], old: PathArgument, new: PathArgument) -> None:
-        location = self._find(old.path, old.use, old.dir_fd)
+        location = self._find(old.path, old.use, old.dir_fd, follows=False)
         source = os.fsdecode(location.path) or old.path
         if location.path:  # a mirror delivers a renamed file as a new one
             self._disk.check_read(location.suspects)
-        is_replaced = posix.access(source, os.F_OK, dir_fd=old.dir_fd)
+        is_replaced = posix.access(source, os.F_OK, dir_fd=old.dir_fd, follow_symlinks=False)
         target = self.locate(new._replace(use=Use.REPLACE) if is_replaced else new)
         if is_replaced:
             self._disk.before_rename(_absolute(source, old.dir_fd), _absolute(target, new.dir_fd))
@@ -173,10 +195,9 @@ class MirrorPolicy(FilePolicy):
                     sys.path_importer_cache.pop(directory, None)
         return None if entries == given else PathFinder.find_spec(name, entries)
 
-    def _find(self, given: str, use: Use, dir_fd: int | None = None) -> Location:
-        location = (
-            self._disk.locate(path, use) if (path := _absolute(given, dir_fd)) else Location()
-        )
+    def _find(self, given: str, use: Use, dir_fd: int | None = None, **options: Any) -> Location:
+        path = _absolute(given, dir_fd)
+        location = self._disk.locate(path, use, **options) if path else Location()
         if location.errno:
             raise OSError(location.errno, os.fsdecode(location.problem), given)
         return location
@@ -212,22 +233,25 @@ def _opens_directory(argument: PathArgument, found: str) -> bool:
 class _Entry:
     """An ``os.DirEntry`` for a file that may not have been fetched."""
 
-    def __init__(self, directory: str, name: str, *, is_directory: bool) -> None:
-        self.name, self.path, self._is_directory = name, f"{directory}/{name}", is_directory
+    def __init__(self, directory: str, name: str, *, is_directory: bool, is_link: bool) -> None:
+        self.name, self.path = name, f"{directory}/{name}"
+        self._is_directory, self._is_link = is_directory, is_link
 
     def __fspath__(self) -> str:
         return self.path
 
     def is_dir(self, *, follow_symlinks: bool = True) -> bool:
-        return self._is_directory and (follow_symlinks or not self.is_symlink())
+        if self._is_link:
+            return follow_symlinks and os.path.isdir(self.path)
+        return self._is_directory
 
     def is_file(self, *, follow_symlinks: bool = True) -> bool:
-        return not self._is_directory and (follow_symlinks or not self.is_symlink())
+        if self._is_link:
+            return follow_symlinks and os.path.isfile(self.path)
+        return not self._is_directory
 
     def is_symlink(self) -> bool:
-        with suppress(OSError):
-            return bool(posix.readlink(self.path))
-        return False
+        return self._is_link
 
     def is_junction(self) -> bool:
         return False

@@ -4,8 +4,9 @@ A change to someone else's file goes to a *copy* with the rank in its name. Read
 the change follows the file's last one, and otherwise there is a conflict. Two kinds of changes go
 to the file itself: appended bytes, and changes under a lock.
 
-A rank's file has a *mark*: the last five digits of its modification time are a hash of the rank, the
-size and the other digits. The mark survives renaming and later runs, and any other writer destroys it.
+A rank's file has a *mark*: the last five digits of its modification time are a hash of the rank,
+the size and the other digits. The mark survives renaming and later runs, and any other writer
+destroys it.
 
 An unmarked file whose name contains a rank's number is that rank's part of an older checkpoint, as
 torchrun has written it. The rank replaces it, because rank 0 replaces the other parts. The older
@@ -29,9 +30,15 @@ from typing import Final, NamedTuple
 
 from greedw_daemon.ranks.files import paths
 from greedw_daemon.ranks.files.access import Access
-from greedw_daemon.ranks.files.conflicts import Conflict, Conflicts, Write, WriteOrder
+from greedw_daemon.ranks.files.conflicts import REMOVAL_HINT, Conflict, Conflicts, Write, WriteOrder
 from greedw_daemon.ranks.files.paths import REPLACEMENTS, digest_of, newest, signature, status_of
-from greedw_daemon.ranks.files.records import DeliverFile, OriginReply, Remove, WriteChunk
+from greedw_daemon.ranks.files.records import (
+    DeliverFile,
+    DeliverLink,
+    OriginReply,
+    Remove,
+    WriteChunk,
+)
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.shipping.file_layout import is_within, replace_prefix
@@ -102,6 +109,8 @@ class Outputs:
 
     def commit(self, rank: int, path: str, request: DeliverFile, now: Circumstances) -> OriginReply:
         """Store a file."""
+        if os.path.islink(path) and self.access.is_from_run(path):  # its target may be the user's
+            raise OSError(errno.EBUSY, "it is a link; write to its target instead")
         try:
             self.write(rank, path, WriteChunk(b"", 0, b""))
             if request.is_append and self._may_append(rank, path, now):
@@ -156,11 +165,7 @@ class Outputs:
         elif now.is_later and request.base is None:
             self._end_conflict(path, rank, request.collectives)
         if equal := self._equal_file(path, source, request, now):
-            if equal == path:
-                self._redirect(signature(status), "")
-                self._replaced.pop(path, None)
-            if (copy := self._target(rank, path)) not in {path, equal}:
-                Path(copy).unlink(missing_ok=True)
+            self._keep_equal(rank, path, equal)
             if now.is_later:
                 self._touch(rank, equal, request)
             return OriginReply(is_current=True)
@@ -219,6 +224,14 @@ class Outputs:
                 if is_known and digest_of(file, request.size) == request.digest:
                     return file
         return ""
+
+    def _keep_equal(self, rank: int, path: str, equal: str) -> None:
+        """Give a path's readers a file that has the delivered content."""
+        if equal == path:
+            self._redirect(signature(status_of(path)), "")
+            self._replaced.pop(path, None)
+        if (copy := self._target(rank, path)) not in {path, equal}:
+            Path(copy).unlink(missing_ok=True)
 
     def _touch(self, rank: int, file: str, request: DeliverFile) -> None:
         """Apply a delivery that changes only a file's time."""
@@ -387,17 +400,49 @@ class Outputs:
             return conflict.last.collectives < collectives
         return self.order.follows(conflict.last, rank, collectives)
 
-    def create(self, rank: int, path: str, *, is_directory: bool) -> None:
-        """Create an empty entry; raises FileExistsError."""
+    def create(self, rank: int, path: str, *, is_directory: bool, link: str = "") -> None:
+        """Create an empty entry or a symbolic link; raises FileExistsError."""
+        if link and not os.path.lexists(path):
+            self.access.check_link(path, link)
         self.make_directory(rank, os.path.dirname(path))
-        if is_directory:
+        if link:
+            os.symlink(link, path)
+        elif is_directory:
             os.mkdir(path)
         else:
             os.close(os.open(path, os.O_CREAT | os.O_EXCL, 0o666))
             self._mark(rank, path)
         self._owners[path] = rank
         self.access.written.discard(path)
-        self.forget(path)
+        if not link:  # the conflicts of its target remain
+            self.forget(path)
+
+    def replace_link(self, rank: int, path: str, request: DeliverLink) -> None:
+        """Create a symbolic link, or replace one atomically."""
+        link = os.fsdecode(request.link)
+        if os.path.islink(path):
+            if os.readlink(path) == link:
+                return
+            self._check_link_removal(path)
+        elif os.path.lexists(path):
+            raise OSError(
+                errno.EBUSY, "a link of a rank above 0 cannot replace a file; let rank 0 create it"
+            )
+        self.access.check_link(path, link)
+        self.make_directory(rank, os.path.dirname(path))
+        os.symlink(link, partial := _partial_name(Path(path)))
+        partial.replace(path)
+        self.access.add_output(path)
+        self.order.record_delivery(path, rank, request.collectives)
+
+    def _check_link_removal(self, path: str) -> None:
+        """A rank may remove an older link if it could also create it again."""
+        try:
+            if not self.access.is_from_run(path):
+                self.access.check_link(path, os.readlink(path))
+        except PermissionError as error:
+            text = f"only rank 0 can remove this link; {REMOVAL_HINT}"
+            raise OSError(errno.EBUSY, text) from error
 
     def make_directory(self, rank: int, path: str) -> None:
         """Create a directory and its parents, unless they exist."""
@@ -417,12 +462,18 @@ class Outputs:
         """
         source, collectives = newest(self._scratch, path), request.collectives
         is_later = is_seen or self.order.follows_last_change(source, rank, collectives)
+        if os.path.islink(path):
+            if is_later := self.order.follows_last_change(path, rank, collectives):
+                self._check_link_removal(path)
+                os.unlink(path)
+                self.order.record_delivery(os.path.dirname(path), rank, collectives)
+            return is_later
         self._remove_copies(rank, path)
         if source != path and not os.path.exists(source):
             self._replace(path, signature(status_of(path)), path, Write(rank, collectives, 0))
         if not os.path.lexists(path):
             return False
-        is_directory = os.path.isdir(path) and not os.path.islink(path)
+        is_directory = os.path.isdir(path)
         is_own = self._owners.get(path) == rank if is_directory else self.is_own(rank, path)
         if not (is_own or is_later) or not self.access.is_visible(
             path, self.access.kind(os.path.dirname(path))
@@ -460,7 +511,7 @@ class Outputs:
     def _is_output(self, path: str) -> bool:
         """Return whether the run has written a file. One that it has only moved keeps its time."""
         created = [one for one in Path(path).parents if self.access.is_from_run(str(one))]
-        # A mirror shows a link as a directory, which a script empties instead of removing the link.
+        # The run may have linked a directory of the user.
         if any(one.is_symlink() for one in created):
             return False
         is_created = bool(created) or self.access.is_from_run(path)
@@ -580,6 +631,10 @@ def _overwrite(source: Path, target: str) -> None:
         file.truncate()
 
 
+def _partial_name(target: Path) -> Path:
+    return target.with_name(f".greedw-{secrets.token_hex(8)}")
+
+
 def _move(source: Path, target: Path) -> None:
     """Replace a file atomically, also on another file system."""
     try:
@@ -587,7 +642,7 @@ def _move(source: Path, target: Path) -> None:
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
-        partial = target.with_name(f".greedw-{secrets.token_hex(8)}")
+        partial = _partial_name(target)
         try:
             shutil.copyfile(source, partial).replace(target)
         finally:

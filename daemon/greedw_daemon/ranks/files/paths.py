@@ -54,8 +54,8 @@ class SharedPaths:
     def __init__(self, projects: Iterable[str], local: Iterable[str] = ()) -> None:
         packages = (sys.modules[name].__path__[0] for name in GREEDW_MODULES & sys.modules.keys())
         programs = (one for one in os.get_exec_path() if one.endswith("bin"))
-        own = *_SYSTEM, sys.prefix, sys.base_prefix, *cache_directories(), *packages, *programs
-        self._roots = dict.fromkeys((*own, *local), False)
+        self._software = {*_SYSTEM, sys.prefix, sys.base_prefix, *packages, *programs, *local}
+        self._roots = dict.fromkeys((*self._software, *cache_directories()), False)
         self._roots |= dict.fromkeys(("/run/media", *projects), True)
 
     def may_share(self, path: str) -> bool:
@@ -63,6 +63,10 @@ class SharedPaths:
         if is_library_path(path + os.sep) or "/torchinductor_" in path:
             return False
         return self._roots.get(self._root(path), True)
+
+    def is_software(self, path: str) -> bool:
+        """Return whether a path belongs to the system, to a package or to greedw."""
+        return is_library_path(path + os.sep) or self._root(path) in self._software
 
     def inner(self, path: str) -> str:
         """Return the part of a path that follows its project, or else all of it."""
@@ -129,10 +133,10 @@ class Collectives:
         self._values[1] += 1
 
 
-def status_of(path: str) -> os.stat_result | None:
+def status_of(path: str, *, follows: bool = True) -> os.stat_result | None:
     """Return the status of a file, or None if it is missing. This bypasses all hooks."""
     try:
-        return posix.stat(path)
+        return posix.stat(path, follow_symlinks=follows)
     except OSError:
         return None
 

@@ -13,10 +13,11 @@ from greedw_p2p.limits import KIB
 from greedw_p2p.record import Record
 
 CHUNK_BYTES: Final = 64 * KIB
+PATH_BYTES_MAX: Final = 4 * KIB
 _LOCKS_MAX: Final = 256
 """The locked ranges of one file. Their comparison takes quadratic time."""
 
-_Path = Annotated[bytes, msgspec.Meta(max_length=4 * KIB)]
+_Path = Annotated[bytes, msgspec.Meta(max_length=PATH_BYTES_MAX)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**60)]
 
 
@@ -58,11 +59,19 @@ class _ProcessRequest(Record, frozen=True, tag=True):
 
 
 class Locate(_ProcessRequest, frozen=True):
-    """Asks the mirror to prepare an operation of a process on a path, as the process has it."""
+    """Asks the mirror to prepare an operation of a process on a path, as the process has it.
+
+    Attributes:
+        follows: whether the operation follows a symbolic link in the last component.
+        link: the target, if the operation creates a link. That of a hard link is a local path.
+    """
 
     path: bytes
     use: Use
     process: int
+    follows: bool = True
+    link: bytes = b""
+    is_hard: bool = False
 
 
 class RecordRename(_ProcessRequest, frozen=True):
@@ -74,6 +83,17 @@ class RecordRename(_ProcessRequest, frozen=True):
 
 class BeginCollective(_ProcessRequest, frozen=True):
     """Asks the mirror to deliver all changes."""
+
+
+class CheckWork(_ProcessRequest, frozen=True):
+    """Asks for the ``problem`` with the files that the rank has written before a collective."""
+
+
+class CheckHome(_ProcessRequest, frozen=True):
+    """Asks whether a hidden path in this machine's home ``differs`` from that of rank 0."""
+
+    path: bytes
+    must_be_recent: bool
 
 
 class UpdateOpenFiles(_ProcessRequest, frozen=True):
@@ -94,7 +114,14 @@ class SettleLocks(_ProcessRequest, frozen=True):
 
 
 ProcessRequest = (
-    Locate | RecordRename | BeginCollective | UpdateOpenFiles | AcquireLock | SettleLocks
+    Locate
+    | RecordRename
+    | BeginCollective
+    | CheckWork
+    | CheckHome
+    | UpdateOpenFiles
+    | AcquireLock
+    | SettleLocks
 )
 
 
@@ -103,19 +130,24 @@ class Location(Record, frozen=True):
 
     Attributes:
         names: the entries of a listed directory, each with whether it is a directory.
+        links: the names that are symbolic links.
         is_created: the mirror has created the path exclusively, in place of the process.
         suspects: the origin's paths that need a ``CheckRead`` before the process reads them.
         has_open_files: the process must send ``UpdateOpenFiles`` after its collective.
+        has_work: the same for ``CheckWork``.
         kept_locks: if a lock is busy, the other locks of the process on that file.
     """
 
     path: bytes = b""
     names: dict[bytes, bool] | None = None
+    links: tuple[bytes, ...] = ()
     errno: int = 0
     problem: bytes = b""
     is_created: bool = False
     suspects: tuple[bytes, ...] = ()
     has_open_files: bool = False
+    has_work: bool = False
+    differs: bool = False
     kept_locks: tuple[FileLock, ...] | None = None
 
 
@@ -138,6 +170,8 @@ class OriginEntry(Record, frozen=True, gc=False):
     Attributes:
         identity: stays the same while a file is changed in place, so that open descriptors see it.
         is_recent: the entry has been changed during the run.
+        link: the target of a symbolic link. The other attributes are those of the target.
+        is_dangling: that target is neither a file nor a directory.
     """
 
     kind: SharedKind
@@ -148,6 +182,8 @@ class OriginEntry(Record, frozen=True, gc=False):
     identity: bytes = b""
     is_recent: bool = False
     has_conflict: bool = False
+    link: bytes = b""
+    is_dangling: bool = False
 
 
 class _Request(Record, frozen=True, tag=True):
@@ -192,6 +228,30 @@ class CheckRead(_Request, frozen=True):
     target: _Path = b""
 
 
+class CompareWork(_Request, frozen=True):
+    """Asks for a directory that the rank and rank 0 have filled before the last collective.
+
+    The reply has its path as ``data``, and ``is_repeated_work``.
+    """
+
+
+class CompareHome(_Request, frozen=True):
+    """Compares a hidden path in the user's home with that on the rank's machine.
+
+    The reply ``is_withheld`` if the rank's result differs, and ``has_more`` if that depends on the
+    ``digest``. Its ``data`` is then the version of the user's entry.
+
+    Attributes:
+        mtime_ns: that of the rank's entry, or None if it is missing.
+        must_be_recent: whether a missing entry matters only if the run has changed the user's.
+    """
+
+    collectives: _Count
+    mtime_ns: int | None
+    must_be_recent: bool
+    digest: bytes = b""
+
+
 class Announce(_Request, frozen=True):
     """Adds paths to the rank's batch of changes. A request without paths ends the batch."""
 
@@ -233,9 +293,17 @@ class MakeDirectory(_Request, frozen=True):
 
 
 class Create(_Request, frozen=True):
-    """Creates an empty file or directory, and fails if the path exists."""
+    """Creates an empty file, a directory or a symbolic link, and fails if the path exists."""
 
     is_directory: bool
+    collectives: _Count
+    link: _Path = b""
+
+
+class DeliverLink(_Request, frozen=True):
+    """Creates or replaces a symbolic link that the rank has renamed, or made in native code."""
+
+    link: _Path
     collectives: _Count
 
 
@@ -281,11 +349,14 @@ Request = (
     | ReadChunk
     | Digest
     | CheckRead
+    | CompareWork
+    | CompareHome
     | Announce
     | WriteChunk
     | DeliverFile
     | MakeDirectory
     | Create
+    | DeliverLink
     | Remove
     | SetLocks
     | Overwrite
@@ -319,6 +390,7 @@ class OriginReply(Record, frozen=True):
     is_withheld: bool = False
     is_aside: bool = False
     is_current: bool = False
+    is_repeated_work: bool = False
     time_ns: int = 0
     errno: int = 0
     problem: bytes = b""

@@ -19,6 +19,7 @@ from greedw_daemon.ranks.files import records
 from greedw_daemon.ranks.files.access import Access
 from greedw_daemon.ranks.files.batches import Batches
 from greedw_daemon.ranks.files.conflicts import RENAME_HINT
+from greedw_daemon.ranks.files.homes import compare_home
 from greedw_daemon.ranks.files.origin_locks import OriginLocks
 from greedw_daemon.ranks.files.outputs import Circumstances, Outputs
 from greedw_daemon.ranks.files.paths import (
@@ -37,6 +38,7 @@ from greedw_daemon.ranks.files.records import (
     Request,
     SharedKind,
 )
+from greedw_daemon.ranks.files.repeated_work import RepeatedWork
 from greedw_daemon.system.directory_watcher import DirectoryWatcher, FileEvent
 from greedw_daemon.system.proc_files import open_files
 from greedw_p2p.interception.policy import Use
@@ -45,8 +47,9 @@ from greedw_p2p.shipping.file_layout import FileLayout
 
 _DECODER: "msgspec.msgpack.Decoder[Request]" = msgspec.msgpack.Decoder(Request)
 _Query = records.Changes | records.List | records.CheckRead | records.Digest | records.ReadChunk
-_ENTRY_BYTES_MAX: Final = 56
-"""The encoded size of an entry, without its name."""
+_Comparison = records.CompareWork | records.CompareHome
+_ENTRY_BYTES_MAX: Final = 60
+"""The encoded size of an entry, without its name and its link."""
 
 
 @cache
@@ -65,6 +68,7 @@ class OriginServer:
         self._access, self._watcher = self._outputs.access, DirectoryWatcher()
         self._order, self._started_ns = self._outputs.order, time.time_ns()
         self._locks, self._batches = OriginLocks(), Batches(self._scratch)
+        self._work = RepeatedWork(self._order)
         self._writers = defaultdict[str, set[int]](set)
         """The processes of rank 0 that have opened a path to write at an offset."""
 
@@ -114,8 +118,13 @@ class OriginServer:
         with locked_journal(self._scratch) as journal:
             self._read_journal(journal)
             self._read_events()
-            if not isinstance(request, _Query):
+            if not isinstance(request, _Query | _Comparison):
                 return self._change(rank, path, request)  # rank 0 cannot begin to write meanwhile
+        if isinstance(request, _Comparison):
+            return self._compare(rank, path, request)
+        return self._query(rank, path, request, begun)
+
+    def _query(self, rank: int, path: str, request: _Query, begun: int) -> OriginReply:
         match request:
             case records.Changes():
                 return self._changes_for(rank, path, is_behind=begun <= request.collectives)
@@ -128,6 +137,14 @@ class OriginServer:
                 return OriginReply(data=digest_of(newest(self._scratch, path), request.size))
             case records.ReadChunk():
                 return self._read(path, request.offset)
+
+    def _compare(self, rank: int, path: str, request: _Comparison) -> OriginReply:
+        if isinstance(request, records.CompareHome):
+            return compare_home(path, request, rank, self._order)
+        mixed = self._work.compare(rank, lambda path: len(self._listings.get(path, ())))
+        if mixed is None:
+            return OriginReply()
+        return OriginReply(data=os.fsencode(mixed.path), is_repeated_work=mixed.is_repeated_work)
 
     def _read_problem(self, rank: int, path: str, request: records.CheckRead) -> str:
         outputs, ended = self._outputs, request.collectives
@@ -189,6 +206,10 @@ class OriginServer:
                 self._announce(rank, request)
             case records.SetLocks():
                 self._set_locks(rank, path, request)
+            case records.DeliverLink():
+                self._check_write(rank, path)
+                self._outputs.replace_link(rank, path, request)
+                self._work.record(rank, path, request.collectives)
             case records.Create():
                 reply = self._create(rank, path, request)
             case records.WriteChunk():
@@ -199,6 +220,7 @@ class OriginServer:
                 self._check_write(rank, path, is_append=request.is_append)
                 now = self._circumstances(rank, path, request)
                 reply = self._outputs.commit(rank, path, request, now)
+                self._work.record(rank, path, request.collectives)
                 self._renamings.update(
                     [path] * (reply.is_aside and reply.is_current and not now.is_same_file)
                 )
@@ -242,8 +264,10 @@ class OriginServer:
     def _create(self, rank: int, path: str, request: records.Create) -> OriginReply:
         """Create an entry that may be a lock, so that its name can also be hidden."""
         self._access.check_write(path, may_be_hidden=True)
+        if link := os.fsdecode(request.link):
+            self._work.record(rank, path, request.collectives)
         try:
-            self._outputs.create(rank, path, is_directory=request.is_directory)
+            self._outputs.create(rank, path, is_directory=request.is_directory, link=link)
         except FileExistsError:
             self._access.reveal(path)
             is_inner = self._access.kind(os.path.dirname(path)) > SharedKind.PARTIAL
@@ -252,6 +276,8 @@ class OriginServer:
                 self._access.accept_entries(path)
             return OriginReply()
         self._order.record_acquisition(rank, request.collectives)
+        if link:
+            self._order.record_delivery(path, rank, request.collectives)
         self._access.reveal(path)
         with suppress(PermissionError):  # a hidden directory stays empty until rank 0 uses it
             if request.is_directory:
@@ -319,11 +345,11 @@ class OriginServer:
     def _page(self, names: dict[str, None], directory: str) -> dict[bytes, OriginEntry | None]:
         """Remove as many of the last names as fit into a reply, and return their entries."""
         entries, nbytes = dict[bytes, OriginEntry | None](), 0
-        while names and nbytes < CHUNK_BYTES:
+        while names and nbytes < CHUNK_BYTES - records.PATH_BYTES_MAX:
             key = names.popitem()[0]
             parent, name = os.path.split(os.path.join(directory, key))
-            entries[encoded := os.fsencode(key)] = self._listings[parent].get(name)
-            nbytes += len(encoded) + _ENTRY_BYTES_MAX
+            entry = entries[encoded := os.fsencode(key)] = self._listings[parent].get(name)
+            nbytes += len(encoded) + _ENTRY_BYTES_MAX + (len(entry.link) if entry else 0)
         return entries
 
     def _scan(self, directory: str) -> list[str]:
@@ -393,6 +419,14 @@ class OriginServer:
                 listing[name] = entry
 
     def _entry(self, path: str) -> OriginEntry | None:
+        entry = self._followed_entry(path)
+        with suppress(OSError):
+            link = os.readlink(os.fsencode(path))
+            missing = OriginEntry(SharedKind.FILE, b"", is_recent=True, is_dangling=True)
+            return msgspec.structs.replace(entry or missing, link=link)
+        return entry
+
+    def _followed_entry(self, path: str) -> OriginEntry | None:
         source = newest(self._scratch, path)
         if source != path or os.path.islink(path):
             self._aliases[source := os.path.realpath(source)].add(path)
