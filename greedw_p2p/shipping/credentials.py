@@ -59,6 +59,9 @@ _SECRET_SETTING: Final = re.compile(
 _RANDOM_VALUE: Final = re.compile(rb"sk-[\w-]{16}|(?=.*\d.*\d)[\w:+/=.-]{10}")
 """Distinguishes a key from the value of a setting such as ``label_key`` or ``eos_token``."""
 
+_VARIABLE_LINE: Final = re.compile(rb"^(?:export )?[A-Z_]+ ?= ?\S+\s*$", re.MULTILINE)
+"""A line of a ``.env`` file, which is no sample even in a file with the suffix of data."""
+
 _URL_WITH_PASSWORD: Final = re.compile(rb"://[\w.-]+:[^\s/@${<]+@")
 
 
@@ -131,7 +134,9 @@ def is_credential(path: str, name: str, nbytes: int) -> bool:
     if named or _has_token(content):
         return True
     is_configuration = suffix not in _DATA_SUFFIXES or name.lower().endswith("config.json")
-    return is_configuration and _assigns_key(name, content)
+    if not is_configuration:
+        content = b"" if suffix in {".py", ".sh"} else b"\n".join(_VARIABLE_LINE.findall(content))
+    return _assigns_key(name, content)
 
 
 def _is_text(content: bytes) -> bool:
