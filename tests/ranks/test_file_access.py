@@ -98,6 +98,14 @@ def test_small_text_files_with_a_token_are_not_packed():
     assert Recorder().readable("notes.ipynb", "run.log", "plain.log") == ["plain.log"]
 
 
+def test_data_file_with_a_key_in_the_form_of_a_variable_is_private():
+    write("train.py")
+    write("wandb.txt", "WANDB_API_KEY=" + "0123456789abcdef0123" * 2)
+    write("samples.txt", "Why does API_KEY=0123456789abcdef fail?")
+    assert set(packed("train.py").files) == {"train.py", "samples.txt"}
+    assert Recorder().readable("wandb.txt", "samples.txt") == ["samples.txt"]
+
+
 @pytest.mark.slow
 def test_second_run_reads_its_hidden_cache_or_gets_the_remedy(run, user):
     source = f"""

@@ -6,7 +6,11 @@ import zlib
 
 import pytest
 
+from greedw_daemon.ranks.files import records
 from greedw_daemon.ranks.files.paths import is_marked
+from greedw_daemon.ranks.files.server import OriginServer
+from greedw_daemon.ranks.files.transfers import Origin
+from greedw_p2p.shipping.file_layout import FileLayout
 from tests.ranks.test_files import run, user, write  # noqa: F401
 
 # ruff: noqa: F811
@@ -128,3 +132,21 @@ def test_marker_in_a_new_listing_is_not_ahead_of_the_known_ones(run, tmp_path):
             write("value", "new"), write("markers/done", ""), posix.mkdir("{tmp_path}/written")
     """
     run(source)
+
+
+def test_lock_file_stays_taken_until_the_batch_that_removes_it_has_ended(tmp_path):
+    server = OriginServer(FileLayout(shared=(os.getcwdb(),), working=os.getcwdb()), tmp_path)
+    holder, other = (
+        Origin(lambda payloads, rank=rank: [server.handle(rank, one) for one in payloads])
+        for rank in (1, 2)
+    )
+    take = records.Create(path := os.path.abspath(b"lock"), is_directory=False, collectives=0)
+    assert holder.call(take).is_current
+    with holder.batch([os.fsdecode(path)]):
+        assert holder.call(records.Remove(path, 0)).is_current
+        assert other.call(take).is_pending
+        with other.batch([os.fsdecode(path)]):
+            assert not (reply := other.call(take)).is_current
+            assert not reply.is_pending
+    assert other.call(take).is_current
+    server.finish()

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from greedw_daemon.ranks.files.repeated_work import find_mixed_directory
+from greedw_daemon.ranks.files.repeated_work import find_misplaced_copies, find_mixed_directory
 from greedw_daemon.system import gpus
 from tests.ranks.test_files import run, user, write  # noqa: F401
 
@@ -45,6 +45,16 @@ def test_added_files_are_repeated_work_only_if_most_files_are_repeated(own, firs
 def test_divided_work_with_equal_names_in_several_directories_is_accepted():
     own, first = {"a": {"1"}, "b": {"0"}, "rank1": {"2"}}, {"a": {"0"}, "b": {"1"}, "rank0": {"2"}}
     assert find_mixed_directory(own, first) is None
+
+
+@pytest.mark.parametrize(
+    ("contents", "expected"), [("1212", ("a", True)), ("1234", None), ("1111", None)]
+)
+def test_only_distinct_copies_in_other_directories_are_repeated_work(contents, expected):
+    for name, content in zip(("a/1", "b/2", "b/1", "a/2"), contents, strict=True):
+        write(name, content)
+    own, first = {"a": {"1"}, "b": {"2"}}, {"a": {"2"}, "b": {"1"}}
+    assert find_misplaced_copies(own, first) == expected
 
 
 SPLITTING = """

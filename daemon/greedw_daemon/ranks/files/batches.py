@@ -62,6 +62,10 @@ class Batches:
         """Return whether an entry must still count as present, until a batch has ended."""
         return any(path in paths for paths in self._removed.values())
 
+    def must_wait(self, rank: int, path: str) -> bool:
+        """Return whether a rank must wait for a path. Ranks with a batch could block each other."""
+        return rank not in self._paths and self.has(path)
+
     def has(self, path: str) -> bool:
         """Return whether a path belongs to a batch."""
         return any(path in paths for paths in self._paths.values())

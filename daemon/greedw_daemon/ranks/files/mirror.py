@@ -489,7 +489,7 @@ class Mirror:
         name, ended = os.fsencode(path), self.collectives.ended
         try:
             request = records.Create(name, is_directory, ended, _origin_target(link))
-            is_created = self._origin.call(request).is_current
+            is_created = self._origin.call_after_batches(request).is_current
         except PermissionError:
             if link:  # the other ranks would miss it
                 raise

@@ -371,7 +371,7 @@ class OriginReply(Record, frozen=True):
         entries: by name for ``List``, and otherwise by path. None stands for a missing one.
         problem: the text of an error, or for ``Changes`` the reason why the path is not shared.
         is_pending: rank 0 has neither used the path nor reached the next collective. For
-            ``ReadChunk``, the file belongs to a batch.
+            ``ReadChunk`` and ``Create``, the path belongs to a batch.
         is_withheld: the path exists, or the directory has entries, that the rank cannot see.
         is_aside: the file has been stored under a name with the rank.
         is_current: readers of the path get the delivered content, or the entry has been created

@@ -13,6 +13,8 @@ repeat some files. The rules are therefore:
 
 - The run ends if a file is in another directory than rank 0's file of that name, and at least a
   third of the rank's files repeat those of rank 0.
+- The run ends if such files are copies of those of rank 0. A script that skips existing files
+  repeats none.
 - The run ends if the rank has added many files to a directory, and repeated even more there.
 - Many added files with fewer repetitions cause a warning.
 """
@@ -21,9 +23,11 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import Final, NamedTuple
 
 from greedw_daemon.ranks.files.conflicts import WriteOrder
+from greedw_daemon.ranks.files.paths import digest_of
 
 ONCE_HINT: Final = (
     "if the files are meant to be written once, delete the mixed directories, and test RANK or "
@@ -70,6 +74,26 @@ def find_mixed_directory(own: WrittenFiles, first: WrittenFiles) -> MixedDirecto
     return max(found, key=lambda one: one.is_repeated_work, default=None)
 
 
+def find_misplaced_copies(own: WrittenFiles, first: WrittenFiles) -> MixedDirectory | None:
+    """Find files that two ranks have sorted into different directories."""
+    common = sorted(own.keys() & first.keys())
+    places = {name: path for path in common for name in first[path] - own[path]}
+    moved = ((path, n) for path in common for n in sorted(own[path] - first[path]) if n in places)
+    sample = list(islice(moved, _MANY_FILES))
+    with suppress(OSError):
+        digests = [{_digest(one, name) for one in (path, places[name])} for path, name in sample]
+        # Files with one content for all names, such as markers, are no evidence.
+        if all(len(pair) == 1 for pair in digests) and len(set[bytes]().union(*digests)) > 1:
+            return MixedDirectory(sample[0][0], is_repeated_work=True)
+    return None
+
+
+def _digest(directory: str, name: str) -> bytes:
+    if not os.path.isfile(path := os.path.join(directory, name)):
+        return os.fsencode(os.path.realpath(path))
+    return digest_of(path, os.path.getsize(path))
+
+
 class _Interval(NamedTuple):
     """A rank's files between two collectives."""
 
@@ -111,4 +135,4 @@ class RepeatedWork:
                         continue
                     if is_own or entry.stat(follow_symlinks=False).st_ctime_ns in times:
                         first[directory].add(entry.name)
-        return find_mixed_directory(own, first)
+        return find_misplaced_copies(own, first) or find_mixed_directory(own, first)

@@ -93,7 +93,7 @@ class OriginServer:
     def on_rank_lost(self, rank: int) -> None:
         """Release the locks of a rank that the run continues without."""
         self._locks.release(rank)
-        self._update(self._batches.end(rank))
+        self._update(self._batches.end(rank), is_complete=True)
 
     def stop(self) -> None:
         """Stop serving. Rank 0 may still save, and must wait neither for a reply nor for a lock."""
@@ -232,6 +232,8 @@ class OriginServer:
                     raise OSError(errno.EBUSY, f"{problem}; {RENAME_HINT}")
                 is_seen = bool((entry := self._entry(path)) and entry.version == request.version)
                 is_removed = self._outputs.remove(rank, path, request, is_seen=is_seen)
+                if is_removed:
+                    self._batches.record_removal(rank, path)
                 reply = OriginReply(is_current=is_removed)
             case _:
                 self._check_write(rank, path)
@@ -245,7 +247,7 @@ class OriginServer:
         if request.paths:
             self._batches.announce(rank, map(_checked, request.paths))
             return
-        self._update(ended := self._batches.end(rank))
+        self._update(ended := self._batches.end(rank), is_complete=True)
         # The rank knows these entries from replies, which the listings may never have had.
         for path in ended:
             if rank in self._subscribers.get(os.path.dirname(path), ()):
@@ -264,6 +266,8 @@ class OriginServer:
     def _create(self, rank: int, path: str, request: records.Create) -> OriginReply:
         """Create an entry that may be a lock, so that its name can also be hidden."""
         self._access.check_write(path, may_be_hidden=True)
+        if (must_wait := self._batches.must_wait(rank, path)) or self._batches.is_removing(path):
+            return OriginReply(is_pending=must_wait)
         if link := os.fsdecode(request.link):
             self._work.record(rank, path, request.collectives)
         try:
@@ -400,15 +404,18 @@ class OriginServer:
         for directory in unknown:
             self._scan(directory)
 
-    def _update(self, paths: Iterable[str]) -> None:
-        """Compare paths with their listed entries, and queue the changes for the subscribers."""
+    def _update(self, paths: Iterable[str], *, is_complete: bool = False) -> None:
+        """Compare paths with their listed entries, and queue the changes for the subscribers.
+
+        A path of a batch waits for its end, unless another batch with that path ``is_complete``.
+        """
         kind_of = cache(self._access.kind)
         for path in paths:
             parent, name = os.path.split(path)
             if (
                 (listing := self._listings.get(parent)) is None
                 or not name
-                or self._batches.has(path)
+                or (self._batches.has(path) and not is_complete)
             ):
                 continue
             entry = self._entry(path) if self._access.is_visible(path, kind_of(parent)) else None

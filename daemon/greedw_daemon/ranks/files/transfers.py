@@ -42,6 +42,12 @@ class Origin:
         """Return the reply to one request."""
         return next(self._replies([request]))
 
+    def call_after_batches(self, request: records.ReadChunk | records.Create) -> OriginReply:
+        """Return the reply when no other rank's batch has the path. It ends with its rank."""
+        while (reply := self.call(request)).is_pending:
+            time.sleep(POLL_S)
+        return reply
+
     def listings(self, directories: Iterable[str]) -> dict[str, dict[str, OriginEntry]]:
         """Return the entries of directories, in the origin's order."""
         found = {directory: dict[str, OriginEntry]() for directory in directories}
@@ -62,9 +68,7 @@ class Origin:
     def download(self, path: str, target: Path, start: int = 0) -> None:
         """Copy a file from an offset on. A transfer starts again if the file is replaced."""
         for _ in range(_ATTEMPTS_MAX):
-            name = os.fsencode(path)
-            while (first := self.call(records.ReadChunk(name, start))).is_pending:
-                time.sleep(POLL_S)
+            first = self.call_after_batches(records.ReadChunk(name := os.fsencode(path), start))
             require_room(target, max(first.size - start, 0))
             offsets = range(start + CHUNK_BYTES, first.size, CHUNK_BYTES)
             with target.open("wb") as file:
