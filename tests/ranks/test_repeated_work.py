@@ -112,3 +112,18 @@ def test_rank_is_cpu_only_unless_it_may_find_a_gpu_of_any_make(
     (tmp_path / "dri").mkdir()
     (tmp_path / device_file).touch()
     assert gpus.is_cpu_only(device, tmp_path) == expected
+
+
+@pytest.mark.slow
+def test_divided_work_continues_if_it_replaces_most_files_of_the_user(run):
+    for number in range(40):
+        write(f"features/sample{number + 100}", "old")
+    source = """
+        barrier()
+        for number in range(rank, 60, 2):
+            write(f"features/sample{number + 100}", "new")
+        barrier()
+        assert list(map(read, glob.glob("features/*"))) == ["new"] * 60
+    """
+    (warning,) = run(source).messages
+    assert warning.text.startswith("warning: several ranks have filled")

@@ -41,6 +41,9 @@ FILES_MIN: Final = 3
 _ENTRIES_PER_FILE_MAX: Final = 1000
 """A directory with more entries for each of a rank's files is not searched after every step."""
 
+_TICK_NS: Final = 10_000_000
+"""The time of a file can lag the clock by this much."""
+
 _MANY_FILES: Final = 8
 """More than a rank's own logs and parts of a checkpoint in one directory."""
 
@@ -133,6 +136,7 @@ class RepeatedWork:
                         own[directory].add(entry.name)
                     if entry.is_dir(follow_symlinks=False) or self._order.last_delivery(entry.path):
                         continue
-                    if is_own or entry.stat(follow_symlinks=False).st_ctime_ns in times:
+                    changed_ns = entry.stat(follow_symlinks=False).st_ctime_ns
+                    if changed_ns in times or (is_own and changed_ns > times.start - _TICK_NS):
                         first[directory].add(entry.name)
         return find_misplaced_copies(own, first) or find_mixed_directory(own, first)
