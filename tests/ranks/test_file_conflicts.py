@@ -95,8 +95,8 @@ CONFLICTS = {
     ),
     "offsets": (
         """rank or write("result", ".."), barrier()
-    with open("result", "r+") as file:
-        barrier(), file.seek(rank), file.write("x")""",
+    with open("result", "r+b", buffering=0) as file:
+        barrier(), file.seek(rank), in_order(1, lambda: file.write(b"x"))""",
         "read('result')",
     ),
     "memmap": (
