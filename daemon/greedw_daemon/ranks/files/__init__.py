@@ -3,8 +3,8 @@
 Rank 0 uses the user's files, which are the *origin*. Each other rank works in a *mirror*: a private
 directory that has those files at their absolute paths.
 
-- ``environment``, ``process_hook``, ``disk_client``, ``mirror_policy``, ``lock_functions``,
-  ``callers``: the part inside a command's processes.
+- ``environment``, ``process_hook``, ``disk_client``, ``mirror_policy``, ``lock_functions``: the
+  part inside a command's processes.
 - ``member``, ``member_command``: the process that runs a rank above 0.
 - ``locator``, ``mirror``, ``mirror_locks``, ``open_files``, ``transfers``: the mirror, which that
   process keeps.

@@ -11,6 +11,7 @@ import posix
 import socket
 import stat
 import sys
+import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from fcntl import F_GETFL, LOCK_SH, fcntl
@@ -21,7 +22,6 @@ from typing import Any, Final, NoReturn
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.files import homes, paths, records
 from greedw_daemon.ranks.files.batches import await_batches
-from greedw_daemon.ranks.files.callers import is_called_by_script, is_in_importlib
 from greedw_daemon.ranks.files.conflicts import CONFLICT_HINT, REMOVAL_HINT, RENAME_HINT
 from greedw_daemon.ranks.files.records import HookSettings, Location, receive_frame, send_frame
 from greedw_daemon.ranks.files.repeated_work import ONCE_HINT
@@ -31,9 +31,11 @@ from greedw_daemon.system.proc_files import descriptor_path, open_files
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.file_access import is_library_path
+from greedw_p2p.shipping.file_access import GREEDW_MODULES, is_library_path
 
 _RECORDED_MAX: Final = 10_000
+_PREPARING: Final = frozenset({"makedirs", "mkdir", "realpath", "resolve"})
+"""The functions of the standard library whose tests of a path do not reach their caller."""
 
 
 class DiskClient:
@@ -85,7 +87,7 @@ class DiskClient:
         elif use in {Use.READ, Use.UPDATE, Use.APPEND}:
             self._rewritten.discard(path)
         # A search for package metadata lists all of sys.path.
-        is_search = use is Use.LIST and path in sys.path and is_in_importlib()
+        is_search = use is Use.LIST and path in sys.path and _is_in_importlib()
         if self._rank:
             use = Use.IMPORT if is_search else Use.CREATE if link else use
             name, target = os.fsencode(given), os.fsencode(link)
@@ -160,7 +162,7 @@ class DiskClient:
         is_present, is_library = paths.status_of(given) is not None, homes.is_of_library(top)
         if is_present and use is Use.TEST:
             return
-        if (is_library or not is_present) and not is_called_by_script():
+        if (is_library or not is_present) and not _is_called_by_script():
             return
         if self._demand(records.CheckHome(os.fsencode(given), is_library)).differs:
             self.stop(
@@ -376,3 +378,20 @@ def _is_missing_or_empty_directory(path: str) -> bool:
             return next(entries, None) is None
     except OSError as error:
         return error.errno == errno.ENOENT
+
+
+def _is_in_importlib() -> bool:
+    """Return whether the caller searches for the metadata of packages."""
+    names = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
+    return any(name.endswith(("metadata", "pkg_resources", "pkgutil")) for name in names)
+
+
+def _is_called_by_script() -> bool:
+    """Return whether the result goes to the script's own code, and not to an installed package."""
+    for frame, _ in traceback.walk_stack(None):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in GREEDW_MODULES and package not in sys.stdlib_module_names:
+            return not is_library_path(frame.f_code.co_filename)
+        if frame.f_code.co_name in _PREPARING:
+            break
+    return False
