@@ -20,10 +20,11 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from greedw_daemon.ranks.connection import RankConnection
-from greedw_daemon.ranks.files import homes, paths, records
+from greedw_daemon.ranks.files import homes, paths, process_records, records
 from greedw_daemon.ranks.files.batches import await_batches
 from greedw_daemon.ranks.files.conflicts import CONFLICT_HINT, REMOVAL_HINT, RENAME_HINT
-from greedw_daemon.ranks.files.records import HookSettings, Location, receive_frame, send_frame
+from greedw_daemon.ranks.files.process_records import Location, receive_frame, send_frame
+from greedw_daemon.ranks.files.records import HookSettings
 from greedw_daemon.ranks.files.repeated_work import ONCE_HINT
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.system.file_locks import FileLock
@@ -91,7 +92,9 @@ class DiskClient:
         if self._rank:
             use = Use.IMPORT if is_search else Use.CREATE if link else use
             name, target = os.fsencode(given), os.fsencode(link)
-            return self._ask(records.Locate(name, use, os.getpid(), follows, target, is_hard))
+            return self._ask(
+                process_records.Locate(name, use, os.getpid(), follows, target, is_hard)
+            )
         await_batches(self._scratch, path, use)
         if use >= Use.UPDATE:
             self._record(path, use)
@@ -164,7 +167,7 @@ class DiskClient:
             return
         if (is_library or not is_present) and not _is_called_by_script():
             return
-        if self._demand(records.CheckHome(os.fsencode(given), is_library)).differs:
+        if self._demand(process_records.CheckHome(os.fsencode(given), is_library)).differs:
             self.stop(
                 f"{given} {'differs from that of' if is_present else 'exists only for'} rank 0, "
                 "because each machine has its own caches and settings",
@@ -182,7 +185,7 @@ class DiskClient:
         path, target = os.fsencode(paths.original(old)), os.fsencode(paths.original(new))
         if self._rank:
             if paths.original(old) != old and paths.original(new) != new:
-                self._demand(records.RecordRename(path, target))
+                self._demand(process_records.RecordRename(path, target))
         elif paths.may_have_removals(self._scratch, old) and not self._collectives.has_run_ended:
             self.check_removals([path], Use.TEST)
             request = records.CheckRead(path, self._collectives.ended, target=target)
@@ -214,13 +217,15 @@ class DiskClient:
         """Publish this rank's writes; raises OSError."""
         self._report_mapped()
         if self._rank:
-            self._delivery = self._demand(records.BeginCollective())
+            self._delivery = self._demand(process_records.BeginCollective())
         self._collectives.begin()
 
     def after_collective(self) -> None:
         """Make the other ranks' writes visible."""
         self._collectives.end()
-        if self._delivery.has_work and (problem := self._demand(records.CheckWork()).problem):
+        if self._delivery.has_work and (
+            problem := self._demand(process_records.CheckWork()).problem
+        ):
             self.stop(os.fsdecode(problem), ONCE_HINT)
         if self._delivery.has_open_files or not self._rank:
             self._update_open_files()
@@ -229,7 +234,7 @@ class DiskClient:
         """Reads through a descriptor or a mapping have no hook, so any open file counts as read."""
         is_suspect: Callable[[str], bool]
         if self._rank:
-            if not (suspects := self._demand(records.UpdateOpenFiles()).suspects):
+            if not (suspects := self._demand(process_records.UpdateOpenFiles()).suspects):
                 return
             is_suspect = lambda path: os.fsencode(paths.original(path)) in suspects  # noqa: E731
         elif paths.may_have_conflicts(self._scratch):
@@ -292,13 +297,13 @@ class DiskClient:
         """Publish the writes under the locks that have ended, and release those for all ranks."""
         self._report_mapped()
         if self._rank:
-            self._demand(records.SettleLocks())
+            self._demand(process_records.SettleLocks())
 
     def extend(self, path: str, descriptor: int, lock: FileLock) -> Sequence[FileLock] | None:
         """Extend a local lock to all ranks. If it is busy, return the process's other locks."""
         if not self._rank:  # the other ranks' locks are on the same file
             return None
-        request = records.AcquireLock(os.fsencode(path), os.getpid(), descriptor, lock)
+        request = process_records.AcquireLock(os.fsencode(path), os.getpid(), descriptor, lock)
         return self._demand(request).kept_locks
 
     def on_attempt(self, *, is_acquired: bool) -> None:
@@ -332,12 +337,12 @@ class DiskClient:
         with suppress(DaemonError):  # rank 0 can still save after the run has ended
             self._call_origin(request)
 
-    def _demand(self, request: records.ProcessRequest) -> Location:
+    def _demand(self, request: process_records.ProcessRequest) -> Location:
         if (answer := self._ask(request)).errno:
             raise OSError(answer.errno, os.fsdecode(answer.problem))
         return answer
 
-    def _ask(self, request: records.ProcessRequest) -> Location:
+    def _ask(self, request: process_records.ProcessRequest) -> Location:
         try:
             try:
                 connection = self._idle.pop()

@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_daemon.ranks.files import records
+from greedw_daemon.ranks.files import process_records, records
 from greedw_daemon.ranks.files.conflicts import WriteOrder
 from greedw_daemon.ranks.files.paths import Collectives, digest_of, signature, status_of, version_of
 from greedw_daemon.ranks.files.records import OriginReply
@@ -58,13 +58,13 @@ class HomeComparison:
 
     def __init__(self, origin: Origin, collectives: Collectives) -> None:
         self._origin, self._collectives = origin, collectives
-        self._accepted: dict[records.CheckHome, tuple[int, int]] = {}
+        self._accepted: dict[process_records.CheckHome, tuple[int, int]] = {}
         """The rank's last synchronization before each comparison."""
 
         self._equal: set[tuple[bytes, str]] = set()
         """The pairs of the origin's version and the local signature with equal content."""
 
-    def differs(self, path: str, check: records.CheckHome) -> bool:
+    def differs(self, path: str, check: process_records.CheckHome) -> bool:
         """Compare a local path with the origin's ``path``."""
         now = self._collectives.ended, self._collectives.acquired_ns
         if check in self._accepted and (

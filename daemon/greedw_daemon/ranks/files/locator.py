@@ -24,7 +24,8 @@ from greedw_daemon.ranks.files.paths import (
     status_of,
     version_of,
 )
-from greedw_daemon.ranks.files.records import Locate, Location, OriginEntry, SharedKind
+from greedw_daemon.ranks.files.process_records import Locate, Location
+from greedw_daemon.ranks.files.records import OriginEntry, SharedKind
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.shipping.file_layout import is_below, is_within, replace_prefix

@@ -21,7 +21,7 @@ import msgspec
 
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.distributed.variables import local_rank
-from greedw_daemon.ranks.files import records
+from greedw_daemon.ranks.files import process_records, records
 from greedw_daemon.ranks.files.access import PRIVATE
 from greedw_daemon.ranks.files.environment import kill_command
 from greedw_daemon.ranks.files.homes import HomeComparison
@@ -30,7 +30,7 @@ from greedw_daemon.ranks.files.member_command import MemberCommand
 from greedw_daemon.ranks.files.mirror import Mirror
 from greedw_daemon.ranks.files.mirror_locks import MirrorLocks
 from greedw_daemon.ranks.files.paths import original, printable, socket_path
-from greedw_daemon.ranks.files.records import Location, receive_frame, send_frame
+from greedw_daemon.ranks.files.process_records import Location, receive_frame, send_frame
 from greedw_daemon.ranks.files.repeated_work import FILES_MIN, ONCE_HINT
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.ranks.protocol import RankSettings
@@ -47,8 +47,8 @@ _EXCHANGE_INTERVAL_S: Final = 1.0
 _SETTLE_INTERVAL_S: Final = 0.05
 """The delay with which other ranks get a lock that has ended through ``close`` or an exit."""
 
-_DECODER: "msgspec.msgpack.Decoder[records.ProcessRequest]" = msgspec.msgpack.Decoder(
-    records.ProcessRequest
+_DECODER: "msgspec.msgpack.Decoder[process_records.ProcessRequest]" = msgspec.msgpack.Decoder(
+    process_records.ProcessRequest
 )
 
 
@@ -116,33 +116,33 @@ class _Member:
         except GreedwError as error:
             return Location(errno=errno.ENOTCONN, problem=os.fsencode(str(error)))
 
-    def _perform(self, request: records.ProcessRequest) -> Location:
+    def _perform(self, request: process_records.ProcessRequest) -> Location:
         answer = Location()
         match request:
-            case records.Locate():
+            case process_records.Locate():
                 try:
                     answer = self._locator.locate(request)
                 finally:
                     self._report_withheld()
-            case records.RecordRename(path, target):
+            case process_records.RecordRename(path, target):
                 self._mirror.record_rename(os.fsdecode(path), os.fsdecode(target))
-            case records.BeginCollective():
+            case process_records.BeginCollective():
                 self._deliver()
                 self._locks.settle()
                 count, self._mirror.delivered_files = self._mirror.delivered_files, 0
                 has_open_files = self._mirror.has_open_files()
                 answer = Location(has_open_files=has_open_files, has_work=count >= FILES_MIN)
-            case records.CheckWork():
+            case process_records.CheckWork():
                 answer = Location(problem=os.fsencode(self._repeated_work()))
-            case records.CheckHome():
+            case process_records.CheckHome():
                 origin_path = self._locator.origin_path(os.fsdecode(request.path))
                 answer = Location(differs=self._home.differs(origin_path, request))
-            case records.UpdateOpenFiles():
+            case process_records.UpdateOpenFiles():
                 suspects = self._mirror.update_open_files()
                 answer = Location(suspects=tuple(map(os.fsencode, suspects)))
-            case records.AcquireLock():
+            case process_records.AcquireLock():
                 answer = self._acquire(request)
-            case records.SettleLocks():
+            case process_records.SettleLocks():
                 self._locks.settle()
         return answer
 
@@ -161,7 +161,7 @@ class _Member:
             self._daemon.notify(printable(text))
         return ""
 
-    def _acquire(self, request: records.AcquireLock) -> Location:
+    def _acquire(self, request: process_records.AcquireLock) -> Location:
         """A lock stays on this machine if its file does."""
         path = self._locator.origin_path(given := os.fsdecode(request.path))
         if original(given) != given or given in self._locator.local_outputs:

@@ -8,7 +8,7 @@ local one has ended, and the rank's changes have been delivered.
 import os
 from dataclasses import dataclass, field
 
-from greedw_daemon.ranks.files import records
+from greedw_daemon.ranks.files import process_records, records
 from greedw_daemon.ranks.files.mirror import Mirror
 from greedw_daemon.ranks.files.transfers import Origin
 from greedw_daemon.system.file_locks import FileLock, LockMode, held_mode
@@ -37,7 +37,9 @@ class MirrorLocks:
         self._mirror, self._origin = mirror, origin
         self._files: dict[tuple[str, int], _LockedFile] = {}
 
-    def acquire(self, path: str, request: records.AcquireLock) -> tuple[FileLock, ...] | None:
+    def acquire(
+        self, path: str, request: process_records.AcquireLock
+    ) -> tuple[FileLock, ...] | None:
         """Take a lock at the origin. If it is busy, return the process's remaining locks."""
         local = descriptor_path(request.descriptor, request.process)
         if (key := (path, os.stat(local).st_ino)) not in self._files:

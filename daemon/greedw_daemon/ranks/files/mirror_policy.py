@@ -12,7 +12,7 @@ from importlib.util import spec_from_file_location
 from typing import Any, Final
 
 from greedw_daemon.ranks.files.disk_client import DiskClient
-from greedw_daemon.ranks.files.records import Location
+from greedw_daemon.ranks.files.process_records import Location
 from greedw_daemon.system.proc_files import descriptor_path
 from greedw_p2p.interception.functions import ALL_FUNCTIONS, IMPORT
 from greedw_p2p.interception.listings import name_of
