@@ -8,7 +8,8 @@ directory that has those files at their absolute paths.
 - ``member``, ``member_command``: the process that runs a rank above 0.
 - ``locator``, ``mirror``, ``mirror_locks``, ``open_files``, ``transfers``: the mirror, which that
   process keeps.
-- ``server``, ``access``, ``outputs``, ``conflicts``, ``origin_locks``: the origin's part, in the
-  run's supervisor.
-- ``records``, ``paths``: the definitions that these parts have in common.
+- ``server``, ``access``, ``outputs``, ``conflicts``, ``origin_locks``, ``repeated_work``: the
+  origin's part, in the run's supervisor.
+- ``records``, ``process_records``, ``paths``, ``batches``, ``homes``: the definitions and rules
+  that span these parts.
 """

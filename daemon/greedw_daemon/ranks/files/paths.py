@@ -32,7 +32,13 @@ REPLACEMENTS: Final = "replacements"
 a marker for each path that may have conflicts, the names that listings omit, and links from a
 file's ``signature`` to a later version that another rank has written."""
 
-_SECOND_NS: Final = 10**9
+_MARK_NS: Final = 100_000
+"""The largest error that a mark adds to a file's time. One in as many files has one by chance."""
+
+_OLD_MARK_NS: Final = 10**9
+"""The same for release 0.4."""
+
+_COPY_SUFFIX: Final = re.compile(r"\.(?:rank([0-9]+)|old)(?:-[0-9]+)?\Z")
 VERSION_BYTES: Final = 8
 TEMPORARY_DIRECTORIES: Final = ("/tmp", "/var/tmp")  # noqa: S108
 
@@ -48,8 +54,8 @@ class SharedPaths:
     def __init__(self, projects: Iterable[str], local: Iterable[str] = ()) -> None:
         packages = (sys.modules[name].__path__[0] for name in GREEDW_MODULES & sys.modules.keys())
         programs = (one for one in os.get_exec_path() if one.endswith("bin"))
-        own = *_SYSTEM, sys.prefix, sys.base_prefix, *cache_directories(), *packages, *programs
-        self._roots = dict.fromkeys((*own, *local), False)
+        self._software = {*_SYSTEM, sys.prefix, sys.base_prefix, *packages, *programs, *local}
+        self._roots = dict.fromkeys((*self._software, *cache_directories()), False)
         self._roots |= dict.fromkeys(("/run/media", *projects), True)
 
     def may_share(self, path: str) -> bool:
@@ -57,6 +63,10 @@ class SharedPaths:
         if is_library_path(path + os.sep) or "/torchinductor_" in path:
             return False
         return self._roots.get(self._root(path), True)
+
+    def is_software(self, path: str) -> bool:
+        """Return whether a path belongs to the system, to a package or to greedw."""
+        return is_library_path(path + os.sep) or self._root(path) in self._software
 
     def inner(self, path: str) -> str:
         """Return the part of a path that follows its project, or else all of it."""
@@ -123,10 +133,10 @@ class Collectives:
         self._values[1] += 1
 
 
-def status_of(path: str) -> os.stat_result | None:
+def status_of(path: str, *, follows: bool = True) -> os.stat_result | None:
     """Return the status of a file, or None if it is missing. This bypasses all hooks."""
     try:
-        return posix.stat(path)
+        return posix.stat(path, follow_symlinks=follows)
     except OSError:
         return None
 
@@ -151,27 +161,27 @@ def newest(scratch: Path, path: str) -> str:
     return path
 
 
-def conflict_marker(scratch: Path, real_path: str) -> str:
+def conflict_marker(scratch: Path, real: str) -> str:
     """Return the file that exists if there may be conflicts at or below a path."""
-    return f"{scratch}/{_CONFLICTS}/{version_of(real_path, None).hex()}"
+    return f"{scratch}/{_CONFLICTS}/{version_of(real, None).hex()}"
 
 
 def may_have_conflicts(scratch: Path, path: str | None = None) -> bool:
     """Return whether rank 0 must ask the origin's server before it uses a path, or any path."""
     if not posix.access(f"{scratch}/{_CONFLICTS}", os.F_OK):
         return False
-    return path is None or posix.access(conflict_marker(scratch, _real_path(path)), os.F_OK)
+    return path is None or posix.access(conflict_marker(scratch, real_path(path)), os.F_OK)
 
 
-def removal_marker(scratch: Path, real_path: str) -> str:
+def removal_marker(scratch: Path, real: str) -> str:
     """Return the file that exists if a rank may have removed a path, or one of its entries."""
-    return f"{conflict_marker(scratch, real_path)}-removal"
+    return f"{conflict_marker(scratch, real)}-removal"
 
 
 def may_have_removals(scratch: Path, path: str) -> bool:
     """Return whether rank 0 must ask the origin's server before it tests or lists a path."""
     return may_have_conflicts(scratch) and posix.access(
-        removal_marker(scratch, _real_path(path)), os.F_OK
+        removal_marker(scratch, real_path(path)), os.F_OK
     )
 
 
@@ -189,27 +199,43 @@ def unlisted_names(scratch: Path, directory: str) -> set[str]:
     return set()
 
 
-def _real_path(path: str, links_max: int = 40) -> str:
+def real_path(path: str, links_max: int = 40) -> str:
     """Resolve the links in an absolute path. This bypasses all hooks."""
     real = os.sep
     for name in path.split(os.sep):
         real = os.path.normpath(os.path.join(parent := real, name))
         with suppress(OSError):
             if links_max:
-                real = _real_path(os.path.join(parent, posix.readlink(real)), links_max - 1)
+                real = real_path(os.path.join(parent, posix.readlink(real)), links_max - 1)
     return real
 
 
-def marked_ns(rank: int, size: int, time_ns: int) -> int:
-    """Return the time in the same second that marks a file of some size as that of a rank."""
-    seconds = time_ns // _SECOND_NS
-    fraction = zlib.crc32(f"{rank} {size} {seconds}".encode()) % (_SECOND_NS - 1) + 1
-    return seconds * _SECOND_NS + fraction
+def marked_ns(owner: int, size: int, time_ns: int, interval_ns: int = _MARK_NS) -> int:
+    """Return the time in the same interval that marks a file of some size as that of an owner."""
+    number = time_ns // interval_ns
+    fraction = zlib.crc32(f"{owner} {size} {number}".encode()) % (interval_ns - 1) + 1
+    return number * interval_ns + fraction
 
 
-def is_marked(rank: int, status: os.stat_result) -> bool:
+def is_marked(owner: int, status: os.stat_result) -> bool:
     """Return whether a rank has delivered a file, and nobody has changed it since."""
-    return status.st_mtime_ns == marked_ns(rank, status.st_size, status.st_mtime_ns)
+    size, time_ns = status.st_size, status.st_mtime_ns
+    return any(time_ns == marked_ns(owner, size, time_ns, one) for one in (_MARK_NS, _OLD_MARK_NS))
+
+
+def copy_owner(name: str) -> int | None:
+    """Return the owner in the mark of a finished run's copy or backup, if the name fits one.
+
+    It is the complement of the rank in the name, so no file of a script has this mark.
+    """
+    return ~int(found[1] or 0) if (found := _COPY_SUFFIX.search(name)) else None
+
+
+def is_earlier_copy(path: str) -> bool:
+    """Return whether a file is a copy or backup of an earlier run, under its original name."""
+    if (owner := copy_owner(path)) is None:
+        return False
+    return (status := status_of(path)) is not None and is_marked(owner, status)
 
 
 def is_machine_local(path: str) -> bool:

@@ -1,22 +1,22 @@
 """The records of the shared disk. Paths are those of the user's machine, and are absolute."""
 
-import socket
 from enum import IntEnum
 from typing import Annotated, Final
 
 import msgspec
 
-from greedw_daemon.ranks.protocol import LENGTH_BYTES, RankSettings
+from greedw_daemon.ranks.protocol import RankSettings
 from greedw_daemon.system.file_locks import FileLock
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import Record
 
 CHUNK_BYTES: Final = 64 * KIB
+PATH_BYTES_MAX: Final = 4 * KIB
 _LOCKS_MAX: Final = 256
 """The locked ranges of one file. Their comparison takes quadratic time."""
 
-_Path = Annotated[bytes, msgspec.Meta(max_length=4 * KIB)]
+_Path = Annotated[bytes, msgspec.Meta(max_length=PATH_BYTES_MAX)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**60)]
 
 
@@ -53,72 +53,6 @@ class HookSettings(Record, frozen=True):
     gpu_variables: dict[str, str] = msgspec.field(default_factory=dict[str, str])
 
 
-class _ProcessRequest(Record, frozen=True, tag=True):
-    pass
-
-
-class Locate(_ProcessRequest, frozen=True):
-    """Asks the mirror to prepare an operation of a process on a path, as the process has it."""
-
-    path: bytes
-    use: Use
-    process: int
-
-
-class RecordRename(_ProcessRequest, frozen=True):
-    """Says that a process is about to rename a file in the mirror."""
-
-    path: bytes
-    target: bytes
-
-
-class BeginCollective(_ProcessRequest, frozen=True):
-    """Asks the mirror to deliver all changes."""
-
-
-class UpdateOpenFiles(_ProcessRequest, frozen=True):
-    """Asks the mirror to bring the other ranks' changes into the files that are open."""
-
-
-class AcquireLock(_ProcessRequest, frozen=True):
-    """Asks the mirror to extend a lock that a process has on one of its descriptors."""
-
-    path: bytes
-    process: int
-    descriptor: int
-    lock: FileLock
-
-
-class SettleLocks(_ProcessRequest, frozen=True):
-    """Asks the mirror to release the locks that no process holds any more."""
-
-
-ProcessRequest = (
-    Locate | RecordRename | BeginCollective | UpdateOpenFiles | AcquireLock | SettleLocks
-)
-
-
-class Location(Record, frozen=True):
-    """The mirror's answer to a process: the path to use, or an error.
-
-    Attributes:
-        names: the entries of a listed directory, each with whether it is a directory.
-        is_created: the mirror has created the path exclusively, in place of the process.
-        suspects: the origin's paths that need a ``CheckRead`` before the process reads them.
-        has_open_files: the process must send ``UpdateOpenFiles`` after its collective.
-        kept_locks: if a lock is busy, the other locks of the process on that file.
-    """
-
-    path: bytes = b""
-    names: dict[bytes, bool] | None = None
-    errno: int = 0
-    problem: bytes = b""
-    is_created: bool = False
-    suspects: tuple[bytes, ...] = ()
-    has_open_files: bool = False
-    kept_locks: tuple[FileLock, ...] | None = None
-
-
 class SharedKind(IntEnum):
     """A file, or the extent to which a directory is shared."""
 
@@ -137,7 +71,9 @@ class OriginEntry(Record, frozen=True, gc=False):
 
     Attributes:
         identity: stays the same while a file is changed in place, so that open descriptors see it.
-        is_recent: the file has been changed during the run.
+        is_recent: the entry has been changed during the run.
+        link: the target of a symbolic link. The other attributes are those of the target.
+        is_dangling: that target is neither a file nor a directory.
     """
 
     kind: SharedKind
@@ -148,6 +84,8 @@ class OriginEntry(Record, frozen=True, gc=False):
     identity: bytes = b""
     is_recent: bool = False
     has_conflict: bool = False
+    link: bytes = b""
+    is_dangling: bool = False
 
 
 class _Request(Record, frozen=True, tag=True):
@@ -192,6 +130,36 @@ class CheckRead(_Request, frozen=True):
     target: _Path = b""
 
 
+class CompareWork(_Request, frozen=True):
+    """Asks for a directory that the rank and rank 0 have filled before the last collective.
+
+    The reply has its path as ``data``, and ``is_repeated_work``.
+    """
+
+
+class CompareHome(_Request, frozen=True):
+    """Compares a hidden path in the user's home with that on the rank's machine.
+
+    The reply ``is_withheld`` if the rank's result differs, and ``has_more`` if that depends on the
+    ``digest``. Its ``data`` is then the version of the user's entry.
+
+    Attributes:
+        mtime_ns: that of the rank's entry, or None if it is missing.
+        must_be_recent: whether a missing entry matters only if the run has changed the user's.
+    """
+
+    collectives: _Count
+    mtime_ns: int | None
+    must_be_recent: bool
+    digest: bytes = b""
+
+
+class Announce(_Request, frozen=True):
+    """Adds paths to the rank's batch of changes. A request without paths ends the batch."""
+
+    paths: tuple[_Path, ...]
+
+
 class WriteChunk(_Request, frozen=True):
     """Stores a chunk for the next ``DeliverFile`` of a path."""
 
@@ -206,6 +174,7 @@ class DeliverFile(_Request, frozen=True):
         kept: the size of the rank's previous delivery, if the file has only grown since.
         tail: the file's end. ``WriteChunk`` requests carry the bytes between ``kept`` and it.
         base: the version that the rank has modified; None if it has written the whole file.
+        mtime_ns: the file's modification time, by the origin's clock.
         identity: that of the origin's file, if the rank has changed its copy in place.
         is_append: the bytes after ``kept`` belong at the end of the origin's file, whatever it has.
     """
@@ -216,6 +185,7 @@ class DeliverFile(_Request, frozen=True):
     tail: bytes
     base: bytes | None
     collectives: _Count
+    mtime_ns: int
     identity: bytes = b""
     is_append: bool = False
 
@@ -225,9 +195,17 @@ class MakeDirectory(_Request, frozen=True):
 
 
 class Create(_Request, frozen=True):
-    """Creates an empty file or directory, and fails if the path exists."""
+    """Creates an empty file, a directory or a symbolic link, and fails if the path exists."""
 
     is_directory: bool
+    collectives: _Count
+    link: _Path = b""
+
+
+class DeliverLink(_Request, frozen=True):
+    """Creates or replaces a symbolic link that the rank has renamed, or made in native code."""
+
+    link: _Path
     collectives: _Count
 
 
@@ -273,10 +251,14 @@ Request = (
     | ReadChunk
     | Digest
     | CheckRead
+    | CompareWork
+    | CompareHome
+    | Announce
     | WriteChunk
     | DeliverFile
     | MakeDirectory
     | Create
+    | DeliverLink
     | Remove
     | SetLocks
     | Overwrite
@@ -290,11 +272,13 @@ class OriginReply(Record, frozen=True):
     Attributes:
         entries: by name for ``List``, and otherwise by path. None stands for a missing one.
         problem: the text of an error, or for ``Changes`` the reason why the path is not shared.
-        is_pending: rank 0 has neither used the path nor reached the next collective.
+        is_pending: rank 0 has neither used the path nor reached the next collective. For
+            ``ReadChunk`` and ``Create``, the path belongs to a batch.
         is_withheld: the path exists, or the directory has entries, that the rank cannot see.
         is_aside: the file has been stored under a name with the rank.
         is_current: readers of the path get the delivered content, or the entry has been created
             or removed.
+        time_ns: for ``Changes``, the origin's clock.
     """
 
     entries: dict[bytes, OriginEntry | None] = msgspec.field(
@@ -308,20 +292,7 @@ class OriginReply(Record, frozen=True):
     is_withheld: bool = False
     is_aside: bool = False
     is_current: bool = False
+    is_repeated_work: bool = False
+    time_ns: int = 0
     errno: int = 0
     problem: bytes = b""
-
-
-def send_frame(connection: socket.socket, body: bytes) -> None:
-    """Send a message between a process and its rank's mirror."""
-    connection.sendall(len(body).to_bytes(LENGTH_BYTES) + body)
-
-
-def receive_frame(connection: socket.socket) -> bytes:
-    """Return the peer's only outstanding message; raises ConnectionError at the end."""
-    frame = bytearray()
-    while len(frame) < LENGTH_BYTES + int.from_bytes(frame[:LENGTH_BYTES]):
-        if not (part := connection.recv(CHUNK_BYTES)):
-            raise ConnectionResetError
-        frame += part
-    return bytes(frame[LENGTH_BYTES:])

@@ -17,7 +17,9 @@ import msgspec
 
 from greedw_daemon.ranks.files import records
 from greedw_daemon.ranks.files.access import Access
+from greedw_daemon.ranks.files.batches import Batches
 from greedw_daemon.ranks.files.conflicts import RENAME_HINT
+from greedw_daemon.ranks.files.homes import compare_home
 from greedw_daemon.ranks.files.origin_locks import OriginLocks
 from greedw_daemon.ranks.files.outputs import Circumstances, Outputs
 from greedw_daemon.ranks.files.paths import (
@@ -36,6 +38,7 @@ from greedw_daemon.ranks.files.records import (
     Request,
     SharedKind,
 )
+from greedw_daemon.ranks.files.repeated_work import RepeatedWork
 from greedw_daemon.system.directory_watcher import DirectoryWatcher, FileEvent
 from greedw_daemon.system.proc_files import open_files
 from greedw_p2p.interception.policy import Use
@@ -44,8 +47,9 @@ from greedw_p2p.shipping.file_layout import FileLayout
 
 _DECODER: "msgspec.msgpack.Decoder[Request]" = msgspec.msgpack.Decoder(Request)
 _Query = records.Changes | records.List | records.CheckRead | records.Digest | records.ReadChunk
-_ENTRY_BYTES_MAX: Final = 56
-"""The encoded size of an entry, without its name."""
+_Comparison = records.CompareWork | records.CompareHome
+_ENTRY_BYTES_MAX: Final = 60
+"""The encoded size of an entry, without its name and its link."""
 
 
 @cache
@@ -63,7 +67,8 @@ class OriginServer:
         self._outputs.start(self._scratch)
         self._access, self._watcher = self._outputs.access, DirectoryWatcher()
         self._order, self._started_ns = self._outputs.order, time.time_ns()
-        self._locks = OriginLocks()
+        self._locks, self._batches = OriginLocks(), Batches(self._scratch)
+        self._work = RepeatedWork(self._order)
         self._writers = defaultdict[str, set[int]](set)
         """The processes of rank 0 that have opened a path to write at an offset."""
 
@@ -88,12 +93,14 @@ class OriginServer:
     def on_rank_lost(self, rank: int) -> None:
         """Release the locks of a rank that the run continues without."""
         self._locks.release(rank)
+        self._update(self._batches.end(rank), is_complete=True)
 
     def stop(self) -> None:
         """Stop serving. Rank 0 may still save, and must wait neither for a reply nor for a lock."""
         self._order.collectives.end_run()
         self._watcher.close()
         self._locks.release()
+        self._batches.end()
 
     def finish(self) -> list[str]:
         """Stop serving, and return notes for the user."""
@@ -102,6 +109,7 @@ class OriginServer:
             self._read_journal(journal)
         for path in self._outputs.copies:
             self._outputs.drop_equal_copies(path)
+        self._outputs.mark_copies()
         return self._outputs.notes()
 
     def _serve(self, rank: int, request: Request) -> OriginReply:
@@ -110,8 +118,13 @@ class OriginServer:
         with locked_journal(self._scratch) as journal:
             self._read_journal(journal)
             self._read_events()
-            if not isinstance(request, _Query):
+            if not isinstance(request, _Query | _Comparison):
                 return self._change(rank, path, request)  # rank 0 cannot begin to write meanwhile
+        if isinstance(request, _Comparison):
+            return self._compare(rank, path, request)
+        return self._query(rank, path, request, begun)
+
+    def _query(self, rank: int, path: str, request: _Query, begun: int) -> OriginReply:
         match request:
             case records.Changes():
                 return self._changes_for(rank, path, is_behind=begun <= request.collectives)
@@ -124,6 +137,14 @@ class OriginServer:
                 return OriginReply(data=digest_of(newest(self._scratch, path), request.size))
             case records.ReadChunk():
                 return self._read(path, request.offset)
+
+    def _compare(self, rank: int, path: str, request: _Comparison) -> OriginReply:
+        if isinstance(request, records.CompareHome):
+            return compare_home(path, request, rank, self._order)
+        mixed = self._work.compare(rank, lambda path: len(self._listings.get(path, ())))
+        if mixed is None:
+            return OriginReply()
+        return OriginReply(data=os.fsencode(mixed.path), is_repeated_work=mixed.is_repeated_work)
 
     def _read_problem(self, rank: int, path: str, request: records.CheckRead) -> str:
         outputs, ended = self._outputs, request.collectives
@@ -146,7 +167,7 @@ class OriginServer:
             self._update(self._access.add_earlier_output(path))
         entries, has_more = self._page(self._unreported[rank], ""), bool(self._unreported[rank])
         if path == os.sep:
-            return OriginReply(entries, has_more)
+            return OriginReply(entries, has_more, time_ns=time.time_ns())
         problem = self._access.refusal(path)
         # Rank 0 cannot get to the path while it waits for this rank's lock.
         is_blocked = 0 < self._order.acquired_ns(rank) < self._order.collectives.blocked_ns
@@ -157,10 +178,13 @@ class OriginServer:
             is_pending=is_behind and is_running and not self._access.is_settled(path),
             is_withheld=bool(problem) and self._access.is_withheld(path),
             problem=os.fsencode(problem),
+            time_ns=time.time_ns(),
         )
 
     def _read(self, path: str, offset: int) -> OriginReply:
         self._access.check_read(path)
+        if self._batches.has(path):
+            return OriginReply(is_pending=True)
         with open(newest(self._scratch, path), "rb", buffering=0) as file:
             status = os.fstat(file.fileno())
             data = os.pread(file.fileno(), CHUNK_BYTES, offset)
@@ -178,8 +202,14 @@ class OriginServer:
                     self._outputs.before_overwrite(path)
             case records.Rename():
                 changed += self._outputs.move(path, _checked(request.target))
+            case records.Announce():
+                self._announce(rank, request)
             case records.SetLocks():
                 self._set_locks(rank, path, request)
+            case records.DeliverLink():
+                self._check_write(rank, path)
+                self._outputs.replace_link(rank, path, request)
+                self._work.record(rank, path, request.collectives)
             case records.Create():
                 reply = self._create(rank, path, request)
             case records.WriteChunk():
@@ -190,6 +220,7 @@ class OriginServer:
                 self._check_write(rank, path, is_append=request.is_append)
                 now = self._circumstances(rank, path, request)
                 reply = self._outputs.commit(rank, path, request, now)
+                self._work.record(rank, path, request.collectives)
                 self._renamings.update(
                     [path] * (reply.is_aside and reply.is_current and not now.is_same_file)
                 )
@@ -201,6 +232,8 @@ class OriginServer:
                     raise OSError(errno.EBUSY, f"{problem}; {RENAME_HINT}")
                 is_seen = bool((entry := self._entry(path)) and entry.version == request.version)
                 is_removed = self._outputs.remove(rank, path, request, is_seen=is_seen)
+                if is_removed:
+                    self._batches.record_removal(rank, path)
                 reply = OriginReply(is_current=is_removed)
             case _:
                 self._check_write(rank, path)
@@ -209,6 +242,16 @@ class OriginServer:
         self._read_events()
         entry = self._entry(path) if self._is_visible(path) else None
         return msgspec.structs.replace(reply, entries={request.path: entry})
+
+    def _announce(self, rank: int, request: records.Announce) -> None:
+        if request.paths:
+            self._batches.announce(rank, map(_checked, request.paths))
+            return
+        self._update(ended := self._batches.end(rank), is_complete=True)
+        # The rank knows these entries from replies, which the listings may never have had.
+        for path in ended:
+            if rank in self._subscribers.get(os.path.dirname(path), ()):
+                self._unreported[rank][path] = None
 
     def _is_visible(self, path: str) -> bool:
         return self._access.is_visible(path, self._access.kind(os.path.dirname(path)))
@@ -223,8 +266,12 @@ class OriginServer:
     def _create(self, rank: int, path: str, request: records.Create) -> OriginReply:
         """Create an entry that may be a lock, so that its name can also be hidden."""
         self._access.check_write(path, may_be_hidden=True)
+        if (must_wait := self._batches.must_wait(rank, path)) or self._batches.is_removing(path):
+            return OriginReply(is_pending=must_wait)
+        if link := os.fsdecode(request.link):
+            self._work.record(rank, path, request.collectives)
         try:
-            self._outputs.create(rank, path, is_directory=request.is_directory)
+            self._outputs.create(rank, path, is_directory=request.is_directory, link=link)
         except FileExistsError:
             self._access.reveal(path)
             is_inner = self._access.kind(os.path.dirname(path)) > SharedKind.PARTIAL
@@ -233,6 +280,8 @@ class OriginServer:
                 self._access.accept_entries(path)
             return OriginReply()
         self._order.record_acquisition(rank, request.collectives)
+        if link:
+            self._order.record_delivery(path, rank, request.collectives)
         self._access.reveal(path)
         with suppress(PermissionError):  # a hidden directory stays empty until rank 0 uses it
             if request.is_directory:
@@ -300,11 +349,11 @@ class OriginServer:
     def _page(self, names: dict[str, None], directory: str) -> dict[bytes, OriginEntry | None]:
         """Remove as many of the last names as fit into a reply, and return their entries."""
         entries, nbytes = dict[bytes, OriginEntry | None](), 0
-        while names and nbytes < CHUNK_BYTES:
+        while names and nbytes < CHUNK_BYTES - records.PATH_BYTES_MAX:
             key = names.popitem()[0]
             parent, name = os.path.split(os.path.join(directory, key))
-            entries[encoded := os.fsencode(key)] = self._listings[parent].get(name)
-            nbytes += len(encoded) + _ENTRY_BYTES_MAX
+            entry = entries[encoded := os.fsencode(key)] = self._listings[parent].get(name)
+            nbytes += len(encoded) + _ENTRY_BYTES_MAX + (len(entry.link) if entry else 0)
         return entries
 
     def _scan(self, directory: str) -> list[str]:
@@ -355,12 +404,19 @@ class OriginServer:
         for directory in unknown:
             self._scan(directory)
 
-    def _update(self, paths: Iterable[str]) -> None:
-        """Compare paths with their listed entries, and queue the changes for the subscribers."""
+    def _update(self, paths: Iterable[str], *, is_complete: bool = False) -> None:
+        """Compare paths with their listed entries, and queue the changes for the subscribers.
+
+        A path of a batch waits for its end, unless another batch with that path ``is_complete``.
+        """
         kind_of = cache(self._access.kind)
         for path in paths:
             parent, name = os.path.split(path)
-            if (listing := self._listings.get(parent)) is None or not name:
+            if (
+                (listing := self._listings.get(parent)) is None
+                or not name
+                or (self._batches.has(path) and not is_complete)
+            ):
                 continue
             entry = self._entry(path) if self._access.is_visible(path, kind_of(parent)) else None
             if entry != listing.pop(name, None):
@@ -370,6 +426,14 @@ class OriginServer:
                 listing[name] = entry
 
     def _entry(self, path: str) -> OriginEntry | None:
+        entry = self._followed_entry(path)
+        with suppress(OSError):
+            link = os.readlink(os.fsencode(path))
+            missing = OriginEntry(SharedKind.FILE, b"", is_recent=True, is_dangling=True)
+            return msgspec.structs.replace(entry or missing, link=link)
+        return entry
+
+    def _followed_entry(self, path: str) -> OriginEntry | None:
         source = newest(self._scratch, path)
         if source != path or os.path.islink(path):
             self._aliases[source := os.path.realpath(source)].add(path)
@@ -377,10 +441,13 @@ class OriginServer:
                 self._watcher.watch(parent, parent)
         if (status := status_of(source)) is None or self._outputs.is_unlisted(path):
             return None
+        is_recent = status.st_ctime_ns >= self._started_ns
         if stat.S_ISDIR(status.st_mode):
             version = version_of(str(status.st_ino), None, self._changes[path])
             kind, has_conflict = self._access.kind(path), self._outputs.has_conflict(path)
-            return OriginEntry(kind, version, 0, status.st_mtime_ns, has_conflict=has_conflict)
+            return OriginEntry(
+                kind, version, 0, status.st_mtime_ns, is_recent=is_recent, has_conflict=has_conflict
+            )
         if not stat.S_ISREG(status.st_mode):
             return None
         named = status if source == path else status_of(path) or status
@@ -392,7 +459,7 @@ class OriginServer:
             is_executable=bool(status.st_mode & stat.S_IXUSR),
             # A file system reuses the numbers of inodes.
             identity=version_of(str(named.st_ino), None, self._renamings[path]),
-            is_recent=status.st_ctime_ns >= self._started_ns,
+            is_recent=is_recent,
             has_conflict=self._outputs.has_conflict(path),
         )
 
