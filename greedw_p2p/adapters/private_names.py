@@ -192,10 +192,9 @@ def _autograd_rows() -> Iterator[PrivateName]:
         "_backward_hooks", "_grad", "_post_accumulate_grad_hooks",
     )
     yield from _rows(_class("torch", "UntypedStorage"), _READS, _SCRIPTS, "_cdata")
-    yield from _rows(
-        _class("torch", "autograd.Variable"), _READS, _SCRIPTS,
-        "_execution_engine.queue_callback", "_execution_engine.run_backward",
-    )
+    variable = _class("torch", "autograd.Variable")
+    yield from _rows(variable, _READS, _BOTH, "_execution_engine.queue_callback")
+    yield from _rows(variable, _READS, _SCRIPTS, "_execution_engine.run_backward")
     for class_name, dimensions in ("NllLossBackward0", 2), ("NllLoss2DBackward0", 4):
         yield from _rows(
             _autograd_node(class_name, partial(_nll_loss, dimensions)), _READS, _SCRIPTS,

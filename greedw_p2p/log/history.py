@@ -113,10 +113,31 @@ class RunState(StrEnum):
 _PER_RANK: Final = msgspec.Meta(max_length=MEMBERS_MAX)
 
 
-class RankPace(Record, frozen=True):
-    """The slowest rank, and the others' mean idle share.
+RankCounts = Annotated[tuple[tuple[Name, Counter], ...], _PER_RANK]
+"""Nodes by name, each with its number of ranks."""
 
-    Leaving out ``faster_without`` would change the throughput to ``speed_percent``.
+
+class DeviceLoad(Record, frozen=True):
+    """The measurements of one node's ranks. 0 means unknown.
+
+    A step takes ``step_us``, of which the device computes for ``busy_us``, and sends ``sent_bytes``
+    to other machines. One rank needs ``peak_bytes`` of the ``memory_bytes`` that ranks can use. A
+    device that ``lacks_memory`` has several ranks, of which one has run out of memory.
+    """
+
+    step_us: Counter = 0
+    busy_us: Counter = 0
+    sent_bytes: Counter = 0
+    peak_bytes: Counter = 0
+    memory_bytes: Counter = 0
+    lacks_memory: bool = False
+
+
+class RankPace(Record, frozen=True):
+    """A rank of the slowest device, and the other devices' mean idle share.
+
+    The ``recommended`` placement leaves out ``faster_without``, and would change the throughput to
+    ``speed_percent``. Release 0.4.0 recommended only leaving out nodes.
     """
 
     slowest_rank: Counter
@@ -124,6 +145,7 @@ class RankPace(Record, frozen=True):
     communication_percent: Counter
     faster_without: Annotated[tuple[Name, ...], _PER_RANK]
     speed_percent: Counter
+    recommended: RankCounts = ()
 
 
 class RankStatus(Record, frozen=True):
@@ -135,6 +157,13 @@ class RankStatus(Record, frozen=True):
     lost: Annotated[tuple[Counter, ...], _PER_RANK] = ()
     restarts: Counter = 0
     pace: RankPace | None = None
+    loads: Annotated[tuple[DeviceLoad, ...], _PER_RANK] = ()
+    """The load of each node, in the order of their first ranks; empty before any measurement."""
+
+    @property
+    def loads_by_name(self) -> dict[str, DeviceLoad]:
+        """The load of each node."""
+        return dict(zip(dict.fromkeys(self.machines), self.loads, strict=False))
 
 
 class RunSummary(Record, frozen=True):

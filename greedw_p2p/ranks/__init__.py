@@ -8,5 +8,8 @@ the user's process and cannot be replaced, so its node coordinates without conse
 - ``participant``: the sums of one node.
 - ``node``: both roles of one daemon, and the entry point.
 - ``silence``: the detection of dead nodes.
-- ``trees``, ``pace``: the trees of a sum, and the slowest rank.
+- ``trees``: the trees of a sum.
+- ``load_meter``, ``placement``, ``pace``: each device's speed and memory, the number of ranks that
+  suits it, and the recommendation.
+- ``placer``: the nodes and the ranks of each launch, from the user's options.
 """

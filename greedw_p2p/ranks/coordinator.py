@@ -2,8 +2,8 @@
 
 Rules:
 
-1. A launch begins at the run's turn in the job queue. If rank 0 has a GPU, only nodes with a GPU
-   take part. The ranks are dealt to the nodes in turn, and start when all nodes are ready.
+1. A launch begins at the run's turn in the job queue. If rank 0 has a GPU, only named nodes and
+   those with a GPU take part. ``placer`` deals the ranks, which start when all nodes are ready.
 2. A failed sum starts a generation with the same trees, so the result keeps its bits. Only repeated
    failures, a lost node, or clearly better trees change them.
 3. A silent node is awaited. The run continues without a dead one if ``ranks_min`` allows it, or
@@ -14,16 +14,17 @@ Rules:
 """
 
 from collections.abc import Collection, Sequence
-from itertools import cycle, islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
-from greedw_p2p.log.history import RankPace, RankStatus, RunState
+from greedw_p2p.log.history import DeviceLoad, RankPace, RankStatus, RunState
 from greedw_p2p.ranks import effects as fx
 from greedw_p2p.ranks.pace import pace_of
+from greedw_p2p.ranks.placement import in_turn
+from greedw_p2p.ranks.placer import Placer
 from greedw_p2p.ranks.records import (
     Dismissal,
     LaunchId,
@@ -51,6 +52,8 @@ _NEW_LINKS_TICKS: Final = 10 * TICKS_PER_S
 _REVIEW_TICKS: Final = 10 * TICKS_PER_S
 """Interval at which the trees and the pace are examined."""
 
+_FIRST_PACE_TICKS: Final = 2 * TICKS_PER_S
+
 _ORDER_HINT: Final = (
     "all ranks must call the same collectives in the same order. Look for a collective under a "
     "condition on the rank, and for ranks with different numbers of batches"
@@ -76,7 +79,7 @@ class Coordinator:
         me: NodeId,
         run: JobId,
         orders: Orders,
-        without: Collection[NodeId],
+        placer: Placer,
         out: list[fx.RankEffect],
     ) -> None:
         self.launch = LaunchId(run, 0)
@@ -84,7 +87,7 @@ class Coordinator:
         self.silences: dict[NodeId, Silence] = {}
         """The nodes of the launch."""
 
-        self._me, self._without, self._out = me, without, out
+        self._me, self._placer, self._out = me, placer, out
         self._first_orders = self._orders = orders
         self._facts = fx.ClusterFacts({})
         self._names: dict[NodeId, str] = {}
@@ -93,15 +96,15 @@ class Coordinator:
         self._checked_sum = -1
         self._broken = ""
         self._pace: RankPace | None = None
+        self._loads: dict[NodeId, DeviceLoad] = {}
         self._status: RankStatus | None = None
 
     def tick(self, facts: fx.ClusterFacts) -> None:
         """Advance the timers, and repeat the orders."""
         self._facts, self._ticks = facts, self._ticks + 1
         self._names |= facts.members
-        if not self.silences and facts.turn == self.launch.run and self._me in facts.members:
-            nodes = (n for n in facts.members if n not in self._without)
-            self.silences, self._ticks = {node: Silence() for node in (self._me, *nodes)}, 0
+        if not self.silences and self._me in facts.members and not self.has_ended:
+            self._begin_if_due()
         self._check_silences()
         if self.has_ended:
             return
@@ -114,6 +117,8 @@ class Coordinator:
             self._new_generation()
         elif not self._retry() and self._ticks % _REVIEW_TICKS == 0:
             self._review()
+        elif self._ticks % _FIRST_PACE_TICKS == 0 and not self._has_times:
+            self._measure()
         if self._ticks % TICKS_PER_S == 0:
             self._send_orders()
         self._publish_status()
@@ -122,7 +127,7 @@ class Coordinator:
         """Act on the report of one of the launch's nodes."""
         self.silences[node] = Silence()
         if report.failure is not None:
-            self._lose(node, report.failure)
+            self._lose(node, self._explained(node, report.failure, report.load))
         elif not self._orders.placement:
             self._reports[node] = report
             self._start_if_ready()
@@ -134,7 +139,7 @@ class Coordinator:
 
     def end(self, failure: RankFailure | None) -> None:
         """End the run."""
-        self._pace = pace_of(self._orders, self._reports)
+        self._measure()
         self._dismiss(tuple(self.silences))
         self.has_ended = True
         self._publish_status()
@@ -142,20 +147,38 @@ class Coordinator:
 
     # -- the start --------------------------------------------------------------------------------
 
+    def _begin_if_due(self) -> None:
+        """Begin a launch at the run's turn. A wrong name is also reported before any wait."""
+        members, has_turn = self._facts.members, self._facts.turn == self.launch.run
+        if (has_turn or self._ticks == 1) and (refusal := self._placer.refusal(members)):
+            self.end(refusal)
+        elif has_turn:
+            self.silences = {node: Silence() for node in self._placer.nodes_among(members)}
+            self._ticks = 0
+
     def _start_if_ready(self) -> None:
-        reports, ranks = self._reports, self._orders.options.ranks
+        reports, placer = self._reports, self._placer
         if not self.silences or len(reports) < len(self.silences):
             return
         for node in [n for n in self.silences if reports[self._me].has_gpu > reports[n].has_gpu]:
-            self._inform(f"note: {self._names[node]} is left out, because it has no GPU")
-            self._dismiss([node])
+            if not self._orders.options.counts:
+                self._inform(f"note: {self._names[node]} is left out, because it has no GPU")
+                self._dismiss([node])
+        if refusal := placer.refusal({node: self._names[node] for node in self.silences}):
+            self.end(refusal)
+            return
         nodes = sorted(self.silences, key=lambda n: (n != self._me, not reports[n].has_gpu))
-        placement = tuple(islice(cycle(nodes), ranks or len(nodes)))
-        self._dismiss(nodes[len(placement) :])
+        names = [self._names[node][:NAME_CHARS_MAX] for node in nodes]
+        if placer.needs_benchmark(names) and not self._has_benchmark(nodes, names):
+            return
+        placement = tuple(nodes[at] for at in in_turn(placer.counts(names)))
+        self._dismiss([node for node in nodes if node not in placement])
         is_early = self._facts.has_new_links and self._ticks < _NEW_LINKS_TICKS
         has_turn = self._facts.turn == self.launch.run
         if is_early or not has_turn or not all(report.is_ready for report in reports.values()):
             return
+        if warning := placer.warning(names):
+            self._inform(warning)
         if len(placement) < (needed := self._orders.options.ranks_min):
             text = f"--min-ranks is {needed}, but there are devices for only {len(placement)}"
             self.end(RankFailure(text, "greedw status lists the members"))
@@ -164,6 +187,17 @@ class Coordinator:
         instances, links = tuple(reports[node].instance for node in placement), self._facts.links
         self._change(placement=placement, machines=machines, links=links, instances=instances)
         self._publish_status()
+
+    def _has_benchmark(self, nodes: Sequence[NodeId], names: Sequence[str]) -> bool:
+        """Order the benchmark once all nodes are ready, and pass on its results."""
+        reports = [self._reports[node] for node in nodes]
+        if not self._orders.needs_benchmark and all(report.is_ready for report in reports):
+            self._inform("Measuring the speeds of the devices ...")
+            self._change(needs_benchmark=True)
+        loads = {name: one.load for name, one in zip(names, reports, strict=True) if one.load}
+        if len(loads) == len(names):
+            self._placer.add_benchmark(loads)
+        return len(loads) == len(names)
 
     # -- sums -------------------------------------------------------------------------------------
 
@@ -209,7 +243,7 @@ class Coordinator:
         return self._orders.is_paused or self._failures > 0
 
     def _review(self) -> None:
-        self._pace = pace_of(self._orders, self._reports)
+        self._measure()
         links, orders = self._facts.links, self._orders
         is_complete = all(node in self._facts.members for node in orders.nodes)
         is_new = links.cells != orders.links.cells and len(orders.nodes) > 2
@@ -218,6 +252,36 @@ class Coordinator:
 
     def _new_generation(self, **fields: object) -> None:
         self._change(generation=self._orders.generation + 1, is_paused=True, repair=None, **fields)
+
+    # -- measurements -----------------------------------------------------------------------------
+
+    @property
+    def _has_times(self) -> bool:
+        return bool(self._loads) and all(self._loads[node].busy_us for node in self._orders.nodes)
+
+    def _measure(self) -> RankStatus:
+        """Take the newest loads. A report from before the start has the benchmark instead."""
+        for node in self._orders.placement:
+            report, known = self._reports.get(node), self._loads.setdefault(node, DeviceLoad())
+            if report and report.ranks and report.load and not known.lacks_memory:
+                self._loads[node] = report.load
+        self._pace = pace_of(self._launch_status())
+        return self._launch_status()
+
+    def _launch_status(self) -> RankStatus:
+        orders, loads = self._orders, tuple(self._loads.values())
+        details = orders.machines, orders.lost, self.launch.restarts, self._pace, loads
+        return RankStatus(RunState.RUNNING, "", *details)
+
+    def _explained(
+        self, node: NodeId, failure: RankFailure, load: DeviceLoad | None
+    ) -> RankFailure:
+        """Add a placement that fits to the failure of a rank that has run out of memory."""
+        if load is None or not load.lacks_memory or not self._orders.placement:
+            return failure
+        self._measure()
+        self._loads[node] = load
+        return RankFailure.of(failure.text, self._placer.memory_hint(self._launch_status()))
 
     # -- lost nodes -------------------------------------------------------------------------------
 
@@ -265,9 +329,11 @@ class Coordinator:
             self._dismiss([node])
             self._new_generation(lost=tuple(sorted(orders.lost + orders.ranks_on(node))))
         elif self._can_restart:
+            if orders.placement:
+                self._placer.add_launch(self._measure())
             self._dismiss(tuple(self.silences))
             self.launch = LaunchId(self.launch.run, self.launch.restarts + 1)
-            self._orders, self._pace = self._first_orders, None
+            self._orders, self._pace, self._loads = self._first_orders, None, {}
             self._failures = self._failed_sum = 0
             self._checked_sum = -1
             self._inform(
@@ -312,8 +378,7 @@ class Coordinator:
             is_behind = self._facts.turn not in {None, self.launch.run}
             state = RunState.QUEUED if is_behind else RunState.STARTING
         waits_for = "" if self.has_ended else self._wait_text(state)[:TEXT_CHARS_MAX]
-        restarts = self.launch.restarts
-        status = RankStatus(state, waits_for, orders.machines, orders.lost, restarts, self._pace)
+        status = replace(self._launch_status(), state=state, waits_for=waits_for)
         if status != self._status:
             self._status = status
             self._inform(status)

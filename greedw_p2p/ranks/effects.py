@@ -45,6 +45,10 @@ class PrepareRanks(msgspec.Struct, frozen=True):
     orders: Orders
 
 
+class RunBenchmark(msgspec.Struct, frozen=True):
+    """Measure this node's device."""
+
+
 class StartRanks(msgspec.Struct, frozen=True):
     """Start this node's ranks."""
 
@@ -88,5 +92,5 @@ class RunEnded(msgspec.Struct, frozen=True):
     failure: RankFailure | None
 
 
-HostEffect = StartRanks | BeginSum | AbortSum | Deliver
+HostEffect = RunBenchmark | StartRanks | BeginSum | AbortSum | Deliver
 RankEffect = SendToNode | PrepareRanks | HostEffect | Release | Inform | RunEnded

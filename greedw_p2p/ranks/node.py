@@ -1,13 +1,15 @@
 """All rank state of one daemon. It outlives the node's incarnations, as the ranks do."""
 
 import random
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.log.history import RankStatus
 from greedw_p2p.ranks import effects as fx
 from greedw_p2p.ranks.coordinator import Coordinator
 from greedw_p2p.ranks.participant import Participant
+from greedw_p2p.ranks.placer import Placer
 from greedw_p2p.ranks.records import Dismissal, LaunchId, Orders, RankFailure, Report
 from greedw_p2p.ranks.silence import REPLACEABLE_S, SILENCE_MAX_S, TICKS_PER_S
 
@@ -31,9 +33,16 @@ class RankNode:
         """The local runs, which need a place in the job queue."""
         return tuple(run for run, one in self._coordinators.items() if not one.has_ended)
 
-    def submit(self, run: JobId, orders: Orders, without: Collection[NodeId]) -> None:
-        """Accept a local run."""
-        self._coordinators[run] = Coordinator(self._me, run, orders, without, self.effects)
+    def submit(
+        self,
+        run: JobId,
+        orders: Orders,
+        without: Collection[NodeId],
+        earlier: Sequence[RankStatus] = (),
+    ) -> None:
+        """Accept a local run. ``earlier`` are the runs of the same command, newest first."""
+        placer = Placer(self._me, orders.options, without, earlier)
+        self._coordinators[run] = Coordinator(self._me, run, orders, placer, self.effects)
 
     def stop(self, run: JobId, failure: RankFailure) -> None:
         """End a local run, unless it has ended."""

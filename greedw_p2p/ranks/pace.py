@@ -1,43 +1,75 @@
-"""Finds the rank that sets the pace.
+"""Finds the device that sets the pace, and the placement that would train the most samples.
 
-The slowest node arrives last at the sums, so its time in them is communication. Any further time
-that another node spends in them is idle.
+A step takes the computing time of the slowest device, plus the communication that this computation
+does not hide. More ranks on every device would spread that communication over more samples, but so
+would a larger batch. A placement therefore gets no credit for it in the comparison.
 """
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Sequence
 from typing import Final
 
-from greedw_p2p.config import secondary_prefix
-from greedw_p2p.ids import NodeId
-from greedw_p2p.log.history import RankPace
-from greedw_p2p.ranks.records import Orders, Report
+from greedw_p2p.log.history import RankPace, RankStatus
+from greedw_p2p.ranks.placement import GAIN_PERCENT, Device, devices_of, step_us
+from greedw_p2p.ranks.records import WORLD_SIZE_MAX
 
-_GAIN_PERCENT: Final = 10
+_RANKS_PER_DEVICE_MAX: Final = 4
+"""More ranks would multiply the global batch for little gain."""
+
+_TOLERANCE_PERCENT: Final = 5
+"""The loss of throughput that a smaller global batch is worth."""
 
 
-def pace_of(orders: Orders, reports: Mapping[NodeId, Report]) -> RankPace | None:
-    """Return the pace; None without two nodes or two sums."""
-    if len(orders.nodes) < 2 or not all(reports[node].elapsed_us for node in orders.nodes):
+def pace_of(launch: RankStatus) -> RankPace | None:
+    """Return the pace; None without two devices whose steps are measured."""
+    ranks = Counter(name for rank, name in enumerate(launch.machines) if rank not in launch.lost)
+    names, loads = list(ranks), launch.loads_by_name
+    if len(names) < 2 or not all(name in loads and loads[name].busy_us for name in names):
         return None
-    names = dict(zip(orders.placement, orders.machines, strict=True))
-    summing = {n: 100 * reports[n].summing_us // reports[n].elapsed_us for n in orders.nodes}
-    slowest, *others = nodes = sorted(orders.nodes, key=summing.__getitem__)
-    idle = {node: min(summing[node] - summing[slowest], 99) for node in nodes}
-
-    def throughput(left_out: int) -> int:
-        # A machine's name also leaves out its further GPUs.
-        prefixes = tuple(secondary_prefix(names[node]) for node in nodes[:left_out])
-        remaining = (node for node in nodes[left_out:] if not names[node].startswith(prefixes))
-        ranks = sum(len(orders.ranks_on(node)) for node in remaining)
-        return 10_000 * ranks // (100 - idle[nodes[left_out]])
-
-    count = max(range(len(nodes)), key=throughput)
-    speed_percent = 100 * throughput(count) // throughput(0)
-    without = nodes[:count] if speed_percent >= 100 + _GAIN_PERCENT else []
+    slowest = max(names, key=lambda name: loads[name].busy_us)
+    busy_us = loads[slowest].busy_us
+    total_us = max(loads[slowest].step_us, busy_us)
+    idle_us = sum(busy_us - loads[name].busy_us for name in names) // (len(names) - 1)
+    current, devices = list(ranks.values()), devices_of(names, [launch])
+    best, speed_percent = _recommend(current, devices, total_us - busy_us)
+    counts = list(zip(names, best, strict=True)) if best != current else []
     return RankPace(
-        orders.placement.index(slowest),
-        sum(idle[node] for node in others) // len(others),
-        summing[slowest],
-        tuple(names[node] for node in without),
-        speed_percent if without else 100,
+        launch.machines.index(slowest),
+        100 * idle_us // total_us,
+        100 * (total_us - busy_us) // total_us,
+        tuple(name for name, count in counts if not count),
+        speed_percent,
+        tuple((name, count) for name, count in counts if count),
     )
+
+
+def _recommend(
+    current: list[int], devices: Sequence[Device], communication_us: int
+) -> tuple[list[int], int]:
+    """Return the best placement, and its throughput in percent of the current one."""
+
+    def throughput(counts: Sequence[int], *, is_compared: bool = True) -> int:
+        ranks = sum(counts)
+        exchange_us = communication_us if ranks > max(counts) else 0
+        if is_compared and ranks > sum(current):
+            exchange_us = exchange_us * ranks // sum(current)
+        return 10**15 * ranks // (step_us(counts, devices) + exchange_us)
+
+    candidates = [current, *_candidates(devices)]
+    least = (100 - _TOLERANCE_PERCENT) * max(map(throughput, candidates))
+    good = (one for one in candidates if 100 * throughput(one) >= least)
+    best = min(good, key=lambda one: (sum(one), -throughput(one), one))
+    if 100 * throughput(best) < (100 + GAIN_PERCENT) * throughput(current):
+        return current, 100
+    return best, 100 * throughput(best, is_compared=False) // throughput(current)
+
+
+def _candidates(devices: Sequence[Device]) -> list[list[int]]:
+    """Return the fullest placement for each step time, and the fastest device alone."""
+    limits = [min(one.ranks_max or WORLD_SIZE_MAX, _RANKS_PER_DEVICE_MAX) for one in devices]
+    pairs = list(zip(devices, limits, strict=True))
+    times = sorted({n * one.rank_us for one, limit in pairs for n in range(1, limit + 1)})
+    full = ([min(us // one.rank_us, limit) for one, limit in pairs] for us in times)
+    fastest = min(range(len(devices)), key=lambda at: devices[at].rank_us)
+    alone = [int(at == fastest) for at in range(len(devices))]
+    return [alone, *(one for one in full if sum(one) <= WORLD_SIZE_MAX)]

@@ -16,7 +16,9 @@ from msgspec.structs import replace
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.log.history import DeviceLoad
 from greedw_p2p.ranks import effects as fx
+from greedw_p2p.ranks.load_meter import LoadMeter
 from greedw_p2p.ranks.records import (
     LaunchId,
     Orders,
@@ -27,7 +29,7 @@ from greedw_p2p.ranks.records import (
     SumsDone,
 )
 from greedw_p2p.ranks.silence import Silence
-from greedw_p2p.ranks.sums import Sum
+from greedw_p2p.ranks.sums import RankUsage, Sum
 
 
 class Participant:
@@ -44,8 +46,9 @@ class Participant:
         self._report = report
         self._ranks: dict[int, RankState] = {}
         self._running: fx.BeginSum | None = None
-        self._is_repaired = False
-        self._requested_us = self._first_result_us = 0
+        self._is_repaired = self._lacks_memory = self._has_benchmark = False
+        self._usages: dict[int, RankUsage] = {}
+        self._meter = LoadMeter()
         out.append(start)
 
     def can_follow(self, orders: Orders) -> bool:
@@ -64,14 +67,24 @@ class Participant:
             if orders.generation != before.generation:
                 self._enter_generation()
             self._advance()
+        is_due = self.orders.needs_benchmark and not self.orders.placement
+        if is_due and self._report.is_ready and not self._has_benchmark:
+            self._has_benchmark = True
+            self._out.append(fx.RunBenchmark())
         self.send_report()
 
     def prepared(self) -> None:
         """Report that the ranks can start."""
         self._change(is_ready=True)
 
-    def failed(self, failure: RankFailure) -> None:
+    def measured(self, load: DeviceLoad) -> None:
+        """Report the benchmark's result, which is empty after a failure."""
+        self._change(load=load)
+
+    def failed(self, failure: RankFailure, *, is_out_of_memory: bool = False) -> None:
         """Report the failure of the preparation or of a rank. The first one counts."""
+        if self._report.failure is None:
+            self._lacks_memory = is_out_of_memory and len(self._ranks) > 1
         self._change(failure=self._report.failure or failure)
 
     def rank_finished(self, rank: int) -> None:
@@ -79,18 +92,18 @@ class Participant:
         self._ranks[rank] = replace(self._ranks[rank], has_finished=True)
         self.send_report()
 
-    def requested(self, rank: int, requested: Sum, now_us: int) -> None:
+    def requested(self, rank: int, requested: Sum, usage: RankUsage) -> None:
         """Record that a rank has filled its input."""
         done = self._report.done.count
         if self._ranks[rank].requests > done:
             text = f"rank {rank} has abandoned a collective, and has called {requested.label}"
             self.failed(RankFailure.of(text))
             return
-        self._ranks[rank], self._requested_us = RankState(rank, done + 1, requested), now_us
+        self._ranks[rank], self._usages[rank] = RankState(rank, done + 1, requested), usage
         self._advance()
 
-    def sum_finished(self, now_us: int) -> None:
-        """Deliver the result of the running sum."""
+    def sum_finished(self, now_us: int, sent_bytes: int) -> None:
+        """Deliver the result of the running sum. ``sent_bytes`` counts the whole launch."""
         running, self._running = self._running, None
         assert running is not None, "an aborted sum does not finish"
         if isinstance(running.subject, Repair):
@@ -98,7 +111,9 @@ class Participant:
         else:
             done = SumsDone(running.number, running.subject.nbytes, running.orders.lost)
         if done.count > self._report.done.count:
-            self._deliver(done, now_us)
+            self._report = replace(self._report, done=done)
+            self._meter.record([self._usages[rank] for rank in self._ranks], now_us, sent_bytes)
+            self._out.append(fx.Deliver(done.count, done.lost))
         self._advance()
 
     def sum_failed(self, reason: str) -> None:
@@ -111,6 +126,8 @@ class Participant:
         report = replace(
             self._report, version=self.orders.version, ranks=tuple(self._ranks.values())
         )
+        if self._ranks:
+            report = replace(report, load=self._meter.load(lacks_memory=self._lacks_memory))
         self._out.append(fx.SendToNode(self.origin, self.launch, report))
 
     def _change(self, **fields: object) -> None:
@@ -135,14 +152,3 @@ class Participant:
             self._running = fx.BeginSum(orders, number, first)
         if self._running is not None:
             self._out.append(self._running)
-
-    def _deliver(self, done: SumsDone, now_us: int) -> None:
-        if done.count == 1:  # the wait for the slowest start is no sign of the ranks' speeds
-            self._first_result_us = self._requested_us = now_us
-        self._report = replace(
-            self._report,
-            done=done,
-            elapsed_us=now_us - self._first_result_us,
-            summing_us=self._report.summing_us + now_us - self._requested_us,
-        )
-        self._out.append(fx.Deliver(done.count, done.lost))

@@ -13,6 +13,7 @@ from greedw_p2p.description.spec import Text
 from greedw_p2p.ids import ContentDigestField, Counter, JobIdField, NodeId, NodeIdField
 from greedw_p2p.limits import MEMBERS_MAX, MESSAGE_ITEMS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.links.cell import LinkCell
+from greedw_p2p.log.history import DeviceLoad, RankCounts
 from greedw_p2p.ranks.sums import FILE_MESSAGE_BYTES_MAX, Sum
 from greedw_p2p.record import Record
 
@@ -39,6 +40,8 @@ class RankOptions(Record, frozen=True):
     ranks_min: Counter = 0
     restarts_max: Counter = 0
     is_fastest: bool = False
+    counts: RankCounts = ()
+    """The placement by name, if the user has given one. It adds up to ``ranks``."""
 
 
 class RankLinks(Record, frozen=True):
@@ -84,6 +87,8 @@ class Orders(Record, frozen=True, tag=True):
     instances: Annotated[tuple[Counter, ...], _PER_RANK] = ()
     """The ``instance`` of each report at the start. A restarted daemon has another one."""
 
+    needs_benchmark: bool = False
+
     @property
     def nodes(self) -> tuple[NodeId, ...]:
         """The nodes of the generation, sorted."""
@@ -119,8 +124,8 @@ class RankState(Record, frozen=True):
 class Report(Record, frozen=True, tag=True):
     """A node's state under the orders with ``version``. Version 0 means that it has another run.
 
-    ``broken`` is why a sum of ``generation`` has failed. ``elapsed_us`` is the time from the first
-    result to the newest, of which the node's ranks have spent ``summing_us`` in sums.
+    ``broken`` is why a sum of ``generation`` has failed. Until the ranks start, ``load`` is the
+    result of the benchmark.
     """
 
     version: Counter = 0
@@ -131,9 +136,8 @@ class Report(Record, frozen=True, tag=True):
     ranks: Annotated[tuple[RankState, ...], _PER_RANK] = ()
     broken: Text = ""
     failure: RankFailure | None = None
-    elapsed_us: Counter = 0
-    summing_us: Counter = 0
     instance: Counter = 0
+    load: DeviceLoad | None = None
 
 
 class Dismissal(Record, frozen=True, tag=True):

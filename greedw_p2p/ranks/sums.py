@@ -5,6 +5,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from greedw_p2p.ids import Counter
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.record import Record
 
@@ -41,3 +42,15 @@ class Sum(Record, frozen=True):
         int, msgspec.Meta(ge=ALIGNMENT_BYTES, le=SUM_BYTES_MAX, multiple_of=ALIGNMENT_BYTES)
     ]
     label: Annotated[str, msgspec.Meta(max_length=LABEL_CHARS_MAX)]
+
+
+class RankUsage(Record, frozen=True):
+    """A rank's steps so far and its computing time for them, which it states with each sum.
+
+    ``peak_bytes`` is its memory on its device, which then has ``free_bytes``. 0 means unknown.
+    """
+
+    steps: Counter = 0
+    busy_us: Counter = 0
+    peak_bytes: Counter = 0
+    free_bytes: Counter = 0

@@ -6,11 +6,13 @@ Machines freeze, and ranks and daemons die. The checks are:
 - Each rank gets each result once, in order, with exactly the inputs of the ranks that are not lost.
 - All surviving ranks get the same bits: the results of two generations count as different.
 - The run ends. It succeeds unless a death or a faulty script exceeds the user's options.
+- All launches have the same number of ranks, and the first one follows the user's names.
 - No rank outlives the run.
 """
 
 import hashlib
 import random
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,6 +22,7 @@ from typing import Final, NamedTuple
 
 from greedw_p2p.ids import NO_CONTENT, JobId, NodeId
 from greedw_p2p.limits import TICK_US
+from greedw_p2p.log.history import DeviceLoad
 from greedw_p2p.ranks import effects as fx
 from greedw_p2p.ranks.node import RankNode
 from greedw_p2p.ranks.participant import Participant
@@ -33,7 +36,7 @@ from greedw_p2p.ranks.records import (
     Report,
 )
 from greedw_p2p.ranks.silence import SILENCE_MAX_S
-from greedw_p2p.ranks.sums import ALIGNMENT_BYTES, Sum, SumKind
+from greedw_p2p.ranks.sums import ALIGNMENT_BYTES, RankUsage, Sum, SumKind
 from greedw_p2p.testing.runner import RunOutcome
 
 PROFILE: Final = "ranks"
@@ -77,18 +80,22 @@ class _Simulation:
         ids = [NodeId(f"{rng.getrandbits(128):032x}") for _ in range(nodes or rng.randint(2, 5))]
         self._hosts = {one: _Host(one, _new_node(one, 0)) for one in ids}
         self._origin = self._hosts[ids[0]]
-        self._options = RankOptions(rng.choice((0, 0, 2, 7)), rng.randrange(2), rng.randrange(3))
+        named = ids[: rng.randint(1, len(ids))] if rng.random() < 0.2 else []
+        counts = tuple((one[:4], rng.randint(1, 3)) for one in named)
+        ranks = sum(n for _, n in counts) or rng.choice((0, 0, 2, 7))
+        self._options = RankOptions(ranks, rng.randrange(2), rng.randrange(3), counts=counts)
+        self._world_size = ranks
         self._script_fault = rng.choice(("", "", "", "", "", "", "calls", "has exited"))
         self._loss = rng.choice((0, 0.05, 0.3))
         self._events: list[tuple[int, int, _Host, Callable[[], None]]] = []
         self._order = count()
         self._parts: dict[tuple[LaunchId, int, int], list[_Part]] = {}
         self._starts: set[tuple[NodeId, LaunchId]] = set()
-        self._orders: Orders | None = None
+        self._orders = Orders(1, NO_CONTENT, 0, self._options)
         self._deaths, self._limit_us = 0, _LIMIT_US
         self.now_us = self.sums = self.repairs = 0
         self.trace = hashlib.blake2b(digest_size=16)
-        self._origin.node.submit(_RUN, Orders(1, NO_CONTENT, 0, self._options), ())
+        self._origin.node.submit(_RUN, self._orders, ())
         for host in self._hosts.values():
             self._after(TICK_US, host, partial(self._tick, host))
             for fault in (self._freeze, self._kill_rank, self._kill_daemon):
@@ -139,7 +146,7 @@ class _Simulation:
     def _kill_rank(self, host: _Host) -> None:
         if host.inputs and host.node.participant is not None:
             self._deaths += 1 if host is not self._origin else len(self._hosts) * 3
-            host.node.participant.failed(RankFailure("killed"))
+            host.node.participant.failed(RankFailure("killed"), is_out_of_memory=True)
 
     def _kill_daemon(self, host: _Host) -> None:
         self._deaths += 1
@@ -158,8 +165,11 @@ class _Simulation:
                 self._send(host, effect)
             case fx.PrepareRanks():
                 self._later(host, Participant.prepared)
+            case fx.RunBenchmark():
+                load = DeviceLoad(busy_us=self._rng.randrange(4))
+                self._later(host, partial(Participant.measured, load=load))
             case fx.StartRanks(orders):
-                self._check_first_start(host)
+                self._check_start(host, orders)
                 host.inputs, host.results = dict.fromkeys(orders.ranks_on(host.id), 0), []
                 self._continue_ranks(host)
             case fx.BeginSum():
@@ -201,7 +211,8 @@ class _Simulation:
             participant.rank_finished(rank)
         else:
             host.inputs[rank] = number
-            participant.requested(rank, Sum(SumKind.BITS, ALIGNMENT_BYTES, fault), self.now_us)
+            usage = RankUsage(number, self._rng.randrange(number * _S), 1, self._rng.randrange(4))
+            participant.requested(rank, Sum(SumKind.BITS, ALIGNMENT_BYTES, fault), usage)
 
     def _begin(self, host: _Host, request: fx.BeginSum) -> None:
         assert host.node.participant is not None, "it has emitted the effect"
@@ -230,15 +241,23 @@ class _Simulation:
             if result is None:
                 participant.sum_failed("reset")
             else:
-                participant.sum_finished(self.now_us)
+                participant.sum_finished(self.now_us, 0)
 
     # -- checks -----------------------------------------------------------------------------------
 
-    def _check_first_start(self, host: _Host) -> None:
+    def _check_start(self, host: _Host, orders: Orders) -> None:
         assert host.node.participant is not None, "it has emitted the effect"
         if (start := (host.id, host.node.participant.launch)) in self._starts:
             raise _ViolationError("a node has started its ranks twice in one launch")
         self._starts.add(start)
+        self._world_size = self._world_size or len(orders.placement)
+        if len(orders.placement) != self._world_size:
+            raise _ViolationError(
+                f"a launch has {len(orders.placement)} of {self._world_size} ranks"
+            )
+        named, counts = dict(self._options.counts), Counter(orders.machines)
+        if named and not (counts.keys() <= named.keys() if start[1].restarts else counts == named):
+            raise _ViolationError(f"the placement {counts} ignores the user's {named}")
 
     def _deliver(self, host: _Host, effect: fx.Deliver) -> None:
         assert host.node.participant is not None, "it has emitted the effect"
@@ -253,11 +272,11 @@ class _Simulation:
         self._continue_ranks(host)
 
     def _check_end(self, failure: RankFailure | None) -> None:
-        assert self._orders is not None, "the run has sent orders"
         options, orders = self._options, self._orders
         if failure is not None:
             tolerated = 2 * len(self._hosts) if options.ranks_min else options.restarts_max
             is_expected = self._script_fault and self._script_fault in failure.text
+            is_expected = is_expected or (self._deaths > 0 and "--ranks names" in failure.text)
             if not is_expected and self._deaths <= tolerated:
                 raise _ViolationError(f"the run has failed: {failure.text}")
         elif self._script_fault and len(orders.placement) - len(orders.lost) > 1:

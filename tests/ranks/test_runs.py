@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
+from greedw_daemon.runs.directory import RunDirectory
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
@@ -86,19 +87,77 @@ def test_more_ranks_than_nodes_get_every_sum(run, trio):
 
     assert done.code == 0, done
     assert "step 6 lost ()" in done.out
-    assert "4 ranks on a (2), b and c. The global batch is 4 times" in done.err
+    assert re.search(r"Measuring the speeds .*\nRun .*: 4 ranks on a.* is 4 times", done.err), done
+    assert "warning" not in done.err
 
 
 @pytest.mark.slow
 def test_the_summary_and_the_status_name_the_slowest_rank(run, greedw, trio):
-    done = run(trio, "--ranks", "all", "--without", "c", SCRIPT, 12, "slow")
+    Path("times").write_text('{"a": 1000000000, "b": 9000000000}')
+
+    done = run(trio, "--ranks", "all", "--without", "c", SCRIPT, 12)
 
     assert done.code == 0, done
     assert "2 ranks on a and b" in done.err
     wait_until(lambda: trio.daemons["c"].status()["runs"][-1]["state"] == "finished")
     for text in (done.err, greedw("status", "--state-dir", trio.daemons["c"].state_dir).out):
         assert "ank 1 on b is the slowest: the others are idle" in text
-        assert "--without b would train about" in text
+        assert "--ranks a=1 would train about 4.5 times" in text
+
+
+@pytest.mark.slow
+def test_a_number_of_ranks_is_placed_by_the_speeds_of_an_earlier_run(run, trio):
+    Path("times").write_text('{"a": 2000000000, "b": 1000000000}')
+
+    first = run(trio, "--ranks", "a=1,b=1", SCRIPT, 8)
+    second = run(trio, "--ranks", 3, "--without", "c", SCRIPT, 8)
+
+    assert (first.code, second.code) == (0, 0), (first, second)
+    advice = "--ranks a=1,b=2 would train about 1.5 times as many samples per second, with a global"
+    assert f"{advice} batch of 3 instead of 2 times" in first.err
+    assert "3 ranks on a and b (2)" in second.err
+    assert "Measuring" not in second.err
+    assert "would train" not in second.err
+
+
+@pytest.mark.slow
+def test_a_second_rank_on_a_node_adds_no_traffic(run, trio):
+    Path("times").write_text('{"a": 1, "b": 1}')
+    sent = []
+    for placement in "a=1,b=1", "a=2,b=3":
+        assert run(trio, "--ranks", placement, SCRIPT, 12).code == 0
+        _, newest = RunDirectory.all(trio.first.state_dir)[0]
+        sent.append([load.sent_bytes for load in newest.rank_status.loads])
+
+    assert sent[1] == pytest.approx(sent[0], rel=0.05)
+    assert sent[0] == pytest.approx([20_000, 20_000], rel=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rank", [0, 2])
+def test_a_rank_that_runs_out_of_memory_names_a_placement_and_a_restart_moves_it(run, trio, rank):
+    named = run(trio, "--ranks", "a=2,b=1", SCRIPT, 4, f"full-{rank}")
+    moved = run(trio, "--ranks", 3, "--without", "c", "--max-restarts", 1, SCRIPT, 4, "full-0")
+
+    assert named.code == 1, named
+    assert "This needs less of it: --ranks a=1,b=1" in " ".join(named.err.split())
+    assert moved.code == 0, moved
+    assert "Finished in" in moved.err
+    assert "3 ranks on a and b (2)" in moved.err.partition("Finished in")[2]
+
+
+@pytest.mark.slow
+def test_a_restart_keeps_the_number_of_ranks_without_a_dead_machine(start_greedw, form):
+    cluster = form(*"abc", **dict.fromkeys("abc", ENVIRONMENT))
+    Path("times").write_text('{"a": 2000000000, "b": 1000000000, "c": 2000000000}')
+    endless = EndlessRun(start_greedw, cluster, "--max-restarts", 1)
+    endless.wait_for("note: --ranks a=1,b=2,c=1 would train about 1.3 times")
+
+    cluster.daemons["c"].kill()
+
+    endless.wait_for("3 ranks on a and b (2)")
+    endless.proceed()
+    endless.finish()
 
 
 @pytest.mark.boundary(cases=1)
@@ -183,6 +242,13 @@ def test_ranks_without_any_collective_are_an_error(run, trio):
     ("options", "message"),
     [
         (("--ranks", "0"), "must be all, or a number"),
+        (("--ranks", "a=0"), "must be all, or a number"),
+        (("--ranks", "a=200,b=1"), "must be all, or a number"),
+        (("--ranks", "a=2,b"), "'b' is not a name with a number"),
+        (("--ranks", "a=2,a=1"), "names a twice"),
+        (("--ranks", "a=1,x=1"), "--ranks names x, which is not up, or no member"),
+        (("--ranks", "b=1"), "--ranks gives a no rank, but rank 0 runs here"),
+        (("--ranks", "a=1,b=1", "--without", "b"), "--ranks names b, which --without excludes"),
         (("--ranks", "2", "--min-ranks", "3"), "must be at most 2"),
         (("--max-restarts", "1"), "applies only with --ranks"),
         (("--ranks", "2", "--together"), "does not apply to ranks"),

@@ -1,17 +1,17 @@
-"""The pure part of runs with ranks: simulated faults, planted bugs, placement and pace."""
+"""The pure part of runs with ranks: simulated faults, planted bugs and the start."""
 
 import random
 
 import pytest
 from msgspec.structs import replace
 
-from greedw_p2p.log.history import RankPace, RankStatus, RunState
+from greedw_p2p.log.history import DeviceLoad, RankStatus, RunState
 from greedw_p2p.ranks import coordinator
 from greedw_p2p.ranks import effects as fx
 from greedw_p2p.ranks.coordinator import Coordinator
 from greedw_p2p.ranks.node import RankNode
-from greedw_p2p.ranks.pace import pace_of
 from greedw_p2p.ranks.participant import Participant
+from greedw_p2p.ranks.placer import Placer
 from greedw_p2p.ranks.records import LaunchId, Orders, RankOptions, RankState, Report, SumsDone
 from greedw_p2p.ranks.silence import Silence
 from greedw_p2p.ranks.sums import SCALED_LABEL, Sum, SumKind
@@ -49,6 +49,7 @@ def ignore_pause(self, orders, original=Participant.on_orders):
         (Coordinator, "_can_spare", lambda self, node: node != self._me),
         (Participant, "on_orders", ignore_pause),
         (Silence, "verdict", lambda self, _: "silent" * self.exceeds(10)),
+        (Placer, "add_launch", lambda *_: None),
         (coordinator, "disagreement", lambda *_: None),
     ],
 )
@@ -78,7 +79,11 @@ def start(ranks=0, gpus="", without=(), turn="run"):
     node.submit("run", Orders(1, b"", 0, RankOptions(ranks)), without)
     node.tick(fx.ClusterFacts(NAMES, turn))
     for to in [effect.to for effect in node.effects if isinstance(effect, fx.SendToNode)]:
-        node.on_message(to, LaunchId("run", 0), Report(1, NAMES[to] in gpus, is_ready=True))
+        node.on_message(
+            to,
+            LaunchId("run", 0),
+            Report(1, NAMES[to] in gpus, is_ready=True, load=DeviceLoad(busy_us=1)),
+        )
     return [effect.news for effect in node.effects if isinstance(effect, fx.Inform)]
 
 
@@ -103,7 +108,9 @@ def test_a_node_without_a_gpu_is_left_out_with_a_note():
 
 def test_a_link_check_pauses_the_sums_until_it_ends_and_only_once_per_sum():
     out, nodes = [], {A: "a", B: "b"}
-    run = Coordinator(A, "run", Orders(1, b"", 0, RankOptions()), (), out)
+    run = Coordinator(
+        A, "run", Orders(1, b"", 0, RankOptions()), Placer(A, RankOptions(), (), ()), out
+    )
 
     def is_paused_after(checks_links, done=0):
         run.tick(fx.ClusterFacts(nodes, "run", checks_links=checks_links))
@@ -122,21 +129,6 @@ def test_a_run_waits_for_its_turn():
     waits_for = "earlier, which is ahead of it in the queue"
 
     assert start(turn="earlier") == [RankStatus(RunState.QUEUED, waits_for)]
-
-
-@pytest.mark.parametrize(
-    ("summing", "expected"),
-    [
-        ((80, 10, 80), RankPace(1, 70, 10, ("b",), 222)),
-        ((30, 30, 10), RankPace(2, 20, 10, (), 100)),
-        ((90, 5, 10), RankPace(1, 45, 5, ("b", "c"), 222)),
-    ],
-)
-def test_the_pace_advises_leaving_out_machines_only_for_a_higher_throughput(summing, expected):
-    orders = Orders(2, b"", 0, RankOptions(), (A, B, C), tuple("abc"))
-    reports = (Report(elapsed_us=100, summing_us=one) for one in summing)
-
-    assert pace_of(orders, dict(zip(NAMES, reports, strict=True))) == expected
 
 
 def test_ranks_that_disagree_on_loss_scaling_get_its_remedy():

@@ -1,12 +1,13 @@
 """Describes the ranks of a run: their machines, and the rank that sets the pace."""
 
-import shlex
 from collections import Counter
 from collections.abc import Sequence
 
 from greedw_cli import formatting
 from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.runs.status import RankDetails
+from greedw_p2p.config import is_secondary_name
+from greedw_p2p.ranks.placement import option_text
 
 
 def placement_text(machines: Sequence[str]) -> str:
@@ -21,21 +22,46 @@ def rank_lines(ranks: RankDetails) -> list[str]:
         return []
     lost = f"; lost ranks: {', '.join(map(str, ranks.lost))}" if ranks.lost else ""
     restarts = f"; restarts: {ranks.restarts}" if ranks.restarts else ""
-    lines = [placement_text(ranks.machines) + lost + restarts]
+    speed = f", at {speed_text(ranks)}" if ranks.steps_per_second else ""
+    lines = [placement_text(ranks.machines) + speed + lost + restarts]
     if (slowest := ranks.slowest_rank) is not None:
+        name = ranks.machines[slowest]
+        count = ranks.machines.count(name)
+        subject = f"rank {slowest} on {name} is" if count == 1 else f"the ranks on {name} are"
         lines.append(
-            f"rank {slowest} on {ranks.machines[slowest]} is the slowest: the others are idle "
-            f"{ranks.idle_percent} % of the time, and communication takes "
-            f"{ranks.communication_percent} %"
+            f"{subject} the slowest: the others are idle {ranks.idle_percent} % of the time, and "
+            f"communication takes {ranks.communication_percent} %"
         )
-    if ranks.faster_without:
-        options = " ".join(f"--without {shlex.quote(name)}" for name in ranks.faster_without)
-        elsewhere = ", on another machine," if ranks.machines[0] in ranks.faster_without else ""
-        lines.append(
-            f"--ranks all {options}{elsewhere} would train about {ranks.speed_percent / 100:.1f} "
-            "times as many samples per second, with a smaller global batch"
-        )
-    return lines
+    return [*lines, *filter(None, [recommendation(ranks)])]
+
+
+def speed_text(ranks: RankDetails) -> str:
+    """Return a text such as ``2.5 steps per second``; empty until it is measured."""
+    if not (speed := ranks.steps_per_second):
+        return ""
+    if speed < 1:
+        return f"{1 / speed:,.1f} s per step"
+    return f"{speed:,.{int(speed < 100)}f} steps per second"
+
+
+def recommendation(ranks: RankDetails) -> str:
+    """Return the option that would train clearly more samples per second, if there is one."""
+    counts = ranks.recommended
+    if not counts and ranks.faster_without:  # a run of release 0.4.0
+        counts = Counter(name for name in ranks.machines if name not in ranks.faster_without)
+    if not counts:
+        return ""
+    host = next((name for name in counts if not is_secondary_name(name)), "")
+    where = "" if ranks.machines[0] in counts else f", started on {host},"
+    option = option_text(counts.items())
+    if where and not host:  # rank 0 always gets a machine's first GPU
+        option, where = f"a run on only {formatting.listing(list(counts))}", ""
+    size, before = sum(counts.values()), len(ranks.machines)
+    batch = f"a global batch of {size} instead of {before} times the batch of one rank"
+    return (
+        f"{option}{where} would train about {ranks.speed_percent / 100:.1f} times as many samples "
+        f"per second, with {'the same global batch' if size == before else batch}"
+    )
 
 
 def runs_with_local_ranks(status: DaemonStatus) -> list[str]:

@@ -7,18 +7,23 @@ import typer
 
 from greedw_cli.console import print_stderr
 from greedw_daemon.ranks.distributed.launch_commands import parse_launcher
+from greedw_p2p.limits import NAME_CHARS_MAX
 from greedw_p2p.ranks.records import WORLD_SIZE_MAX, RankOptions
 
 _ALL: Final = "all"
+_EXAMPLE: Final = "desk=2,laptop=1"
 _RESTARTS_MAX: Final = 1000
 _SHARED_OPTIONS: Final = ("fastest", "without")
 
 Ranks = Annotated[
     str | None,
     typer.Option(
-        metavar="N|all",
+        metavar="N|all|NAME=N,...",
         show_default=False,
-        help="Run the script's own loop as N ranks, or once per device, as torchrun would.",
+        help=(
+            "Run the script's own loop as torchrun would: as N ranks that are placed by speed, "
+            "once per device, or as in desk=2,laptop=1."
+        ),
     ),
 ]
 MinRanks = Annotated[
@@ -78,17 +83,32 @@ def rank_launch(
     if name := next((n for n, value in others.items() if value and n not in _SHARED_OPTIONS), ""):
         flag = f"--{name.replace('_', '-')}"
         raise typer.BadParameter("does not apply to ranks", param_hint=flag)
-    if 0 < (count := _count(ranks)) < ranks_min:
+    counts = _counts_by_name(ranks) if "=" in ranks else ()
+    count = _count(str(sum(number for _, number in counts)) if counts else ranks)
+    if 0 < count < ranks_min:
         raise typer.BadParameter(f"must be at most {count}", param_hint="--min-ranks")
     restarts_max = min(max(restarts_max, 0), _RESTARTS_MAX)
-    options = RankOptions(count, ranks_min, restarts_max, bool(others.get("fastest")))
+    options = RankOptions(count, ranks_min, restarts_max, bool(others.get("fastest")), counts)
     return RankLaunch(words, options, variables)
+
+
+def _counts_by_name(given: str) -> tuple[tuple[str, int], ...]:
+    counts: dict[str, int] = {}
+    for item in given.split(","):
+        name, _, number = (part.strip() for part in item.partition("="))
+        if not (0 < len(name) <= NAME_CHARS_MAX and name.isprintable() and number.isdecimal()):
+            rule = f"{item!r} is not a name with a number, as in {_EXAMPLE}"
+            raise typer.BadParameter(rule, param_hint="--ranks")
+        if name in counts:
+            raise typer.BadParameter(f"names {name} twice", param_hint="--ranks")
+        counts[name] = int(number)
+    return tuple((name, count) for name, count in counts.items() if count)
 
 
 def _count(given: str) -> int:
     if given == _ALL:
         return 0
     if not given.isdecimal() or not 1 <= int(given) <= WORLD_SIZE_MAX:
-        rule = f"must be {_ALL}, or a number from 1 to {WORLD_SIZE_MAX}"
+        rule = f"must be {_ALL}, or a number from 1 to {WORLD_SIZE_MAX} in total"
         raise typer.BadParameter(rule, param_hint="--ranks")
     return int(given)

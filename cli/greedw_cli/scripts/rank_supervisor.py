@@ -13,7 +13,7 @@ from greedw_cli import formatting
 from greedw_cli.console import print_stderr, report_error
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S
 from greedw_cli.jobs.program_start import PackedProgram, upload_program
-from greedw_cli.jobs.rank_text import placement_text, rank_lines
+from greedw_cli.jobs.rank_text import placement_text, rank_lines, recommendation
 from greedw_cli.scripts.command_process import CommandProcess, exit_code_of, handle_sigterm
 from greedw_cli.scripts.rank_program import credentials_note, pack_command, rank_0_environment
 from greedw_cli.scripts.user_command import start_error
@@ -23,15 +23,16 @@ from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
 from greedw_daemon.ranks.files.environment import command_processes, kill_command
 from greedw_daemon.ranks.files.server import OriginServer
-from greedw_daemon.runs.directory import PREEMPTED_EXIT, RANK_EXIT_S, RunDirectory
+from greedw_daemon.runs.directory import PREEMPTED_EXIT, RANK_EXIT_S, RunDirectory, RunRecord
 from greedw_daemon.runs.status import RankDetails
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
 from greedw_p2p.log.history import RankStatus
-from greedw_p2p.record import unpack
+from greedw_p2p.record import pack, unpack
 
 _POLL_S: Final = 0.05
 _EXIT_NOTE_S: Final = 3.0
 _WAIT_NOTE_S: Final = 10.0
+_TAIL_BYTES: Final = 3000
 
 
 class _RankZero(CommandProcess):
@@ -43,9 +44,18 @@ class _RankZero(CommandProcess):
         self.restarts: Final = settings.restarts
         self._scratch = directory.path / f"rank-0-{settings.restarts}"
         self._scratch.mkdir()
+        self._errors = directory.outputs[1]
+        self._errors_start = self._errors.stat().st_size
         self.files: Final = OriginServer(program.layout, self._scratch)
         variables = {"OMP_NUM_THREADS": str(settings.threads), **os.environ}
         super().__init__(directory, rank_0_environment(program, settings, variables, self._scratch))
+
+    def last_errors(self) -> str:
+        """Return the end of the failed command's standard error."""
+        self._recorders[-1].finish()
+        with self._errors.open("rb") as file:
+            file.seek(max(self._errors_start, self._errors.stat().st_size - _TAIL_BYTES))
+            return file.read(_TAIL_BYTES).decode(errors="replace")
 
     def end(self) -> None:
         """End all processes of a command that has not succeeded, and complete its output."""
@@ -80,6 +90,7 @@ class _RankSupervisor:
         self._status = RankStatus()
         self._notices: set[str] = set()
         self._next_wait_note_s = 0.0
+        self._has_recommended = False
         self.rank_status = 0
         """The exit status of rank 0, unless this process has ended it."""
 
@@ -111,7 +122,8 @@ class _RankSupervisor:
         options, without = record.ranks, tuple(record.job_options.get("without", ()))
         counts = options.ranks, options.ranks_min, options.restarts_max
         daemon = Connection(os.fsencode(state_dir))
-        daemon.send(protocol.Submit(record.id, digest, *counts, options.is_fastest, without))
+        placement = without, options.counts, _earlier_runs(self._directory, record)
+        daemon.send(protocol.Submit(record.id, digest, *counts, options.is_fastest, *placement))
         return daemon, program
 
     def _receive(self, daemon: Connection) -> protocol.LocalMessage:
@@ -124,7 +136,9 @@ class _RankSupervisor:
                 and (status := rank.process.poll()) is not None
             ):
                 rank.files.has_rank_0_exited, self.rank_status = True, status
-                daemon.send(protocol.Exited(rank.restarts, status))
+                daemon.send(
+                    protocol.Exited(rank.restarts, status, rank.last_errors() if status else "")
+                )
             if select.select([daemon.socket], [], [], _POLL_S)[0]:
                 return daemon.receive()
 
@@ -159,6 +173,12 @@ class _RankSupervisor:
                 self._rank.files.on_rank_lost(rank)
         with contextlib.suppress(StateDirError):  # only the status is then outdated
             self._directory.update(rank_status=status)
+        # The advice of the last status is in the summary.
+        is_training = self._rank is not None and not self._rank.files.has_rank_0_exited
+        advice = recommendation(RankDetails.of(status))
+        if advice and is_training and not self._has_recommended:
+            self._has_recommended = True
+            print_stderr(f"note: {advice}")
         is_new = status.waits_for and status.waits_for != before.waits_for
         if is_new and time.monotonic() > self._next_wait_note_s:
             self._next_wait_note_s = time.monotonic() + _WAIT_NOTE_S
@@ -168,6 +188,19 @@ class _RankSupervisor:
         rank, self._rank = self._rank, None
         if rank is not None:
             rank.end()
+
+
+def _earlier_runs(directory: RunDirectory, record: RunRecord) -> tuple[bytes, ...]:
+    """Return the measured runs of the same command in the same directory, newest first."""
+    records = sorted(
+        (one for _, one in RunDirectory.all(directory.state_dir)), key=lambda one: -one.started_s
+    )
+    return tuple(
+        pack(one.rank_status)
+        for one in records
+        if one.rank_status and one.rank_status.loads
+        if (one.directory, one.command) == (record.directory, record.command)
+    )
 
 
 def _start_text(settings: protocol.RankSettings) -> str:

@@ -10,7 +10,14 @@ from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.protocol import LENGTH_BYTES, LocalMessage, RankSettings
 from greedw_daemon.system.proc_files import descriptor_path
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.ranks.sums import ALIGNMENT_BYTES, LABEL_CHARS_MAX, SUM_BYTES_MAX, Sum, SumKind
+from greedw_p2p.ranks.sums import (
+    ALIGNMENT_BYTES,
+    LABEL_CHARS_MAX,
+    SUM_BYTES_MAX,
+    RankUsage,
+    Sum,
+    SumKind,
+)
 
 _Reply = TypeVar("_Reply")
 
@@ -102,19 +109,25 @@ class SumResult(NamedTuple):
 
 
 class SumConnection(RankConnection):
-    """The connection of a rank's process group. ``input`` is shared with the daemon."""
+    """The connection of a rank's process group.
+
+    Attributes:
+        input: the rank's part of the next sum, which is shared with the daemon.
+        usage: the measurements that accompany the next sum.
+    """
 
     def __init__(self, settings: RankSettings) -> None:
         super().__init__(settings, sums=True)
         self._memory = memoryview(mmap.mmap(self.descriptors[0], 0))
         os.close(self.descriptors.pop())
         self.input: Final = self._memory[self._region * SUM_BYTES_MAX :][:SUM_BYTES_MAX]
+        self.usage = RankUsage()
 
     def sum(self, kind: SumKind, nbytes: int, label: str, timeout_s: float | None) -> SumResult:
         """Sum the first bytes of all ranks' inputs; raises TimeoutError and DaemonError."""
         padded = max(-(-nbytes // ALIGNMENT_BYTES), 1) * ALIGNMENT_BYTES
         self.input[nbytes:padded] = bytes(padded - nbytes)
-        request = protocol.StartSum(Sum(kind, padded, label[:LABEL_CHARS_MAX]))
+        request = protocol.StartSum(Sum(kind, padded, label[:LABEL_CHARS_MAX]), self.usage)
         try:
             self.socket.settimeout(timeout_s and min(timeout_s, _TIMEOUT_S_MAX))
             done = self.call(request, protocol.SumDone)

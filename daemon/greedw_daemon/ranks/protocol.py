@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from greedw_p2p.ranks import sums
-from greedw_p2p.ranks.sums import Sum
+from greedw_p2p.ranks.sums import RankUsage, Sum
 
 SOCKET_NAME: Final = "ranks.sock"
 LENGTH_BYTES: Final = 4
@@ -73,6 +73,7 @@ class StartSum(_Message, frozen=True):
     """Says that the rank's input region is filled."""
 
     sum: Sum
+    usage: RankUsage = RankUsage()
 
 
 class SumDone(_Message, frozen=True):
@@ -118,6 +119,9 @@ class Submit(_Message, frozen=True):
     restarts_max: int
     is_fastest: bool
     without: tuple[str, ...]
+    counts: tuple[tuple[str, int], ...] = ()
+    earlier: tuple[bytes, ...] = ()
+    """The packed ``RankStatus`` of the command's earlier runs, newest first."""
 
 
 class StopRank(_Message, frozen=True):
@@ -129,6 +133,7 @@ class Exited(_Message, frozen=True):
 
     restarts: int
     status: int
+    last_output: str = ""
 
 
 class FileCall(_Message, frozen=True):

@@ -7,9 +7,24 @@ import msgspec
 
 from greedw_p2p.errors import NO_ROOM_HINT
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.history import RankStatus, RunState, RunSummary
+from greedw_p2p.log.history import DeviceLoad, RankStatus, RunState, RunSummary
 from greedw_p2p.node.scheduling.installations import DEVICE_WAIT
 from greedw_p2p.node.status import JobStage, JobStatus, TimeComparison
+
+
+class RankDevice(msgspec.Struct, frozen=True):
+    """One node of a run with ranks. A measurement is None until it is known.
+
+    ``idle_percent`` is the share of a step in which the device waits, also for communication.
+    """
+
+    name: str
+    ranks: int
+    is_lost: bool
+    idle_percent: int | None
+    sent_bytes_per_second: int | None
+    rank_peak_bytes: int | None
+    memory_bytes: int | None
 
 
 class RankDetails(msgspec.Struct, frozen=True):
@@ -23,12 +38,38 @@ class RankDetails(msgspec.Struct, frozen=True):
     communication_percent: int = 0
     faster_without: tuple[str, ...] = ()
     speed_percent: int = 100
+    recommended: dict[str, int] = {}
+    steps_per_second: float | None = None
+    devices: tuple[RankDevice, ...] = ()
 
     @classmethod
     def of(cls, status: RankStatus) -> Self:
         """Convert a run's record."""
         pace = {} if status.pace is None else msgspec.structs.asdict(status.pace)
-        return cls(status.machines, status.lost, status.restarts, **pace)
+        pace["recommended"] = dict(pace.get("recommended", ()))
+        step_us = status.loads[0].step_us if status.loads else 0
+        return cls(
+            status.machines,
+            status.lost,
+            status.restarts,
+            **pace,
+            steps_per_second=1e6 / step_us if step_us else None,
+            devices=tuple(_rank_device(status, name) for name in dict.fromkeys(status.machines)),
+        )
+
+
+def _rank_device(status: RankStatus, name: str) -> RankDevice:
+    is_lost = status.machines.index(name) in status.lost
+    load = DeviceLoad() if is_lost else status.loads_by_name.get(name, DeviceLoad())
+    return RankDevice(
+        name,
+        status.machines.count(name),
+        is_lost,
+        max(100 - 100 * load.busy_us // load.step_us, 0) if load.step_us else None,
+        10**6 * load.sent_bytes // load.step_us if load.step_us else None,
+        load.peak_bytes or None,
+        load.memory_bytes or None,
+    )
 
 
 class RunStatus(msgspec.Struct, frozen=True):

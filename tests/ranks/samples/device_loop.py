@@ -2,6 +2,7 @@
 
 import contextlib
 import threading
+from types import SimpleNamespace
 
 import strict_device
 import torch
@@ -26,6 +27,7 @@ class Stream:
 
     def record_event(self):
         note("record")
+        return SimpleNamespace(synchronize=lambda: None)
 
     def wait_event(self, event):
         note("wait")

@@ -1,9 +1,11 @@
 """Sums vectors through the daemon without PyTorch: plain_sums.py SUMS [FAULT].
 
-Rank 1 has the fault at the third sum. 0 sums means: until the file "enough" exists.
+Rank 1 has the fault at the third sum. 0 sums means: until the file "enough" exists. The file
+"times" can state each node's time for one rank's step, as in {"a": 1000}.
 """
 
 import hashlib
+import json
 import os
 import sys
 import time
@@ -13,7 +15,7 @@ import numpy as np
 
 from greedw_daemon.ranks.connection import SumConnection
 from greedw_daemon.ranks.files.records import HookSettings
-from greedw_p2p.ranks.sums import SumKind
+from greedw_p2p.ranks.sums import RankUsage, SumKind
 from greedw_p2p.record import unpack
 
 scratch = Path(os.get_exec_path()[0]).parent
@@ -21,6 +23,9 @@ settings = unpack((scratch / "settings").read_bytes(), HookSettings).rank
 connection, rank = SumConnection(settings), settings.rank
 count, fault = int(sys.argv[1]), "".join(sys.argv[2:]) if rank == 1 else ""
 digest, step, is_enough = hashlib.sha256(), 0, False
+name = settings.machines[rank]
+times_us = json.loads(Path("times").read_text()) if Path("times").exists() else {}
+busy_us = times_us.get(name, 0) * settings.machines.count(name)
 
 
 def vector(of, size):
@@ -36,7 +41,10 @@ while not is_enough:
         sys.exit()
     if step == 3 and fault == "other":
         size = 1_000_000
-    time.sleep(0.3 if fault == "slow" else 0.01)
+    if step == 3 and sys.argv[2:] == [f"full-{rank}"] and settings.machines.count(name) > 1:
+        sys.exit("torch.OutOfMemoryError: CUDA out of memory")
+    time.sleep(0.01)
+    connection.usage = RankUsage(step if times_us else 0, step * busy_us)
     own = np.frombuffer(connection.input, np.float32)[:size]
     own[:] = vector(rank, size)
     own[0] = rank == 0 and (step == count or (not count and os.path.exists("enough")))

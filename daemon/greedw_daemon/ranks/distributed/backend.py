@@ -23,6 +23,7 @@ from greedw_daemon.ranks.distributed.channel import (
 from greedw_daemon.ranks.distributed.collectives import Collective
 from greedw_daemon.ranks.distributed.group import DaemonGroup
 from greedw_daemon.ranks.distributed.guards import TrainingGuard
+from greedw_daemon.ranks.distributed.usage import UsageMeter
 from greedw_p2p.import_hooks import after_import
 
 _NAME: Final = "greedw"
@@ -76,7 +77,7 @@ def _exclude_from_compilation(_compiler: object) -> None:
     It compiles every Python function that runs below a compiled call, also if C++ calls it, as
     DDP's forward pass does with collectives and their handles.
     """
-    for owner in DaemonGroup, CollectiveWork:
+    for owner in DaemonGroup, CollectiveWork, UsageMeter:
         for name, method in tuple(vars(owner).items()):
             if inspect.isfunction(method):
                 setattr(owner, name, torch.compiler.disable(method))

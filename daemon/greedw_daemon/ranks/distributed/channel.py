@@ -15,7 +15,7 @@ import socket
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
@@ -24,7 +24,9 @@ from importlib import import_module
 from typing import Any, Final, NoReturn
 
 from greedw_daemon.ranks.connection import RankConnection, SumConnection
+from greedw_daemon.ranks.distributed.usage import UsageMeter
 from greedw_daemon.ranks.protocol import RankSettings
+from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.errors import DaemonError, GreedwError
 from greedw_p2p.limits import KIB
 from greedw_p2p.ranks.sums import SumKind
@@ -52,9 +54,11 @@ class UnsupportedCallError(GreedwError, NotImplementedError):
 class CollectiveWork(torch.distributed.Work):  # type: ignore[misc]
     """A collective's handle. The one from ``_create_work_from_future`` hides errors in ``wait``."""
 
-    def __init__(self, outputs: Sequence[Tensor]) -> None:
+    def __init__(self, outputs: Sequence[Tensor], events: Iterable[Any], meter: UsageMeter) -> None:
         torch.distributed.Work.__init__(self)
         self.outcome: Final = Future[None]()
+        self.ended_us: int | None = None
+        self._events, self._meter = events, meter
         self._outputs = [one.detach() if one.grad_fn else one for one in outputs]
         is_small = len(outputs) == 1 and not outputs[0].is_sparse
         is_small = is_small and outputs[0].untyped_storage().nbytes() <= _SMALL_BYTES
@@ -62,6 +66,7 @@ class CollectiveWork(torch.distributed.Work):  # type: ignore[misc]
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Block until the outputs are written, or raise the collective's error."""
+        self._meter.waits_for(self)
         try:
             self.outcome.result(timeout.total_seconds() if timeout else None)
         except TimeoutError:
@@ -70,6 +75,19 @@ class CollectiveWork(torch.distributed.Work):  # type: ignore[misc]
         return True
 
     synchronize = block_current_stream = wait
+
+    def wait_for_inputs(self) -> None:
+        """Block until the device has run the kernels that precede the collective."""
+        for event in self._events:
+            event.synchronize()
+
+    def end(self, error: BaseException | None) -> None:
+        """Complete the collective, which runs the callbacks of its futures."""
+        self.ended_us = monotonic_us()
+        if error is None:
+            self.outcome.set_result(None)
+        else:
+            self.outcome.set_exception(error)
 
     def is_completed(self) -> bool:
         """Return whether the collective has succeeded or failed."""
@@ -131,6 +149,9 @@ class SumChannel:
         self.on_lost: Callable[[], None] = lambda: None
         self.is_sharded = False
         self._before, self._after = before, after
+        self._meter = UsageMeter()
+        if settings.world_size > 1:
+            self._meter.watch_optimizers()
         self._has_summed = False
         self._connection: SumConnection | None = None
         self._reset()
@@ -144,12 +165,13 @@ class SumChannel:
         inputs: Sequence[Tensor] = (),
     ) -> CollectiveWork:
         """Queue a collective that writes ``outputs`` and reads ``inputs``."""
-        work, tensors = CollectiveWork(outputs), [*outputs, *inputs]
+        tensors = [*outputs, *inputs]
         events = {
             device: torch.get_device_module(device).current_stream(device).record_event()
             for device in {one.device for one in tensors}
             if _stream_of(device) is not None
         }
+        work = CollectiveWork(outputs, events.values(), self._meter)
 
         def run() -> None:
             try:
@@ -157,13 +179,14 @@ class SumChannel:
                 with torch.inference_mode(is_inference), torch.no_grad():
                     self._run(function, events)
             except BaseException as error:  # noqa: BLE001 - the handle raises it
-                work.outcome.set_exception(error)
+                work.end(error)
             else:
-                work.outcome.set_result(None)
+                work.end(None)
 
         if threading.current_thread() is self._thread:
             run()  # a future's callback may wait for a collective, as PowerSGD's does
             return work
+        self._meter.submitted(work, tensors)
         with self._lock:
             if self._thread.ident is None:
                 self._thread.start()
@@ -179,8 +202,10 @@ class SumChannel:
         if not self._has_summed:
             self._has_summed = True
             self._before()
+        connection = self._connect()
+        connection.usage = self._meter.usage
         try:
-            data, self.lost = self._connect().sum(kind, nbytes, label, timeout_s)
+            data, self.lost = connection.sum(kind, nbytes, label, timeout_s)
         except TimeoutError:
             raise torch.distributed.DistBackendError(
                 f"{label} timed out after {timeout_s:g} s on rank {self.settings.rank}. If another "

@@ -2,16 +2,20 @@
 
 import asyncio
 import os
+import re
 import shlex
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Final
+
+from msgspec.structs import replace
 
 from greedw_daemon.jobs.job_environment import JobEnvironment
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.hosting.context import RankContext
 from greedw_daemon.ranks.hosting.file_relay import FileReplies, FileRequests
-from greedw_daemon.ranks.hosting.process import PreparedProgram, run_rank
+from greedw_daemon.ranks.hosting.process import PreparedProgram, run_benchmark, run_rank
 from greedw_daemon.ranks.hosting.socket_server import Client
 from greedw_daemon.ranks.hosting.summation import Summation, load_kernels
 from greedw_daemon.store.local import remove_tree
@@ -26,6 +30,7 @@ from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, GreedwError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.log.history import DeviceLoad
 from greedw_p2p.ranks import effects as fx
 from greedw_p2p.ranks.participant import Participant
 from greedw_p2p.ranks.records import FileMessage, Orders, RankContent, RankFailure, RankNotice
@@ -33,6 +38,9 @@ from greedw_p2p.wire.messages import JobExpected
 
 SCRATCH_PREFIX: Final = ".rank-"
 """Start of the names of the ranks' private directories, in the state directory."""
+
+_OUT_OF_MEMORY: Final = re.compile("out of memory|MemoryError|can't allocate memory|_ALLOC_FAILED")
+"""Matches a rank's last output. Its exception is not visible if a shell or Hydra has handled it."""
 
 
 class HostedLaunch:
@@ -60,6 +68,8 @@ class HostedLaunch:
         self._tasks = TaskSet()
         self._is_released = False
         self._delivered_us = 0
+        self._rested_us = Counter[int]()
+        """Each rank's delays for the CPU limit, which count as its computing time."""
 
     async def prepare(self) -> None:
         """Fetch the program, its data and its packages, and report the outcome."""
@@ -92,6 +102,8 @@ class HostedLaunch:
     def perform(self, effect: fx.HostEffect) -> None:
         """Perform an effect of the participant."""
         match effect:
+            case fx.RunBenchmark():
+                self._tasks.start(self._benchmark(), "measure the device")
             case fx.StartRanks(orders):
                 self._start(orders)
             case fx.BeginSum():
@@ -118,8 +130,11 @@ class HostedLaunch:
         if ended.return_code == 0:
             self._report(partial(self._participant.rank_finished, rank))
         else:
-            output = ended.last_lines and f". Its last output:\n{ended.last_lines}"
-            self.fail(RankFailure.of(f"rank {rank} on {self._name} {ended}{output}"))
+            is_shown = not rank or not ended.last_lines
+            output = "" if is_shown else f". Its last output:\n{ended.last_lines}"
+            failure = RankFailure.of(f"rank {rank} on {self._name} {ended}{output}")
+            is_full = bool(_OUT_OF_MEMORY.search(ended.last_lines))
+            self._report(partial(self._participant.failed, failure, is_out_of_memory=is_full))
 
     async def serve(self, client: Client, attach: protocol.Attach) -> None:
         """Serve a connection of a rank; raises DaemonError."""
@@ -160,10 +175,10 @@ class HostedLaunch:
     async def _handle(self, client: Client, rank: int, message: protocol.LocalMessage) -> None:
         match message:
             case protocol.StartSum() if self._summing.get(rank) is client:
-                await self._respect_cpu_limit()
-                self._report(
-                    partial(self._participant.requested, rank, message.sum, monotonic_us())
-                )
+                busy_us = message.usage.busy_us + self._rested_us[rank]
+                usage = replace(message.usage, busy_us=busy_us)
+                await self._respect_cpu_limit(rank)
+                self._report(partial(self._participant.requested, rank, message.sum, usage))
             case protocol.FileMessages(payloads):
                 client.send(protocol.FileMessages(await self._requests.ask(rank, payloads)))
             case protocol.Notice(text):
@@ -175,12 +190,27 @@ class HostedLaunch:
             case _:
                 raise DaemonError(f"a rank cannot send {type(message).__name__}")
 
-    async def _respect_cpu_limit(self) -> None:
+    async def _respect_cpu_limit(self, rank: int) -> None:
         """Delay a sum until the computation before it is within the owner's share of the time."""
         percent = max(self._context().throttle.percent, PAUSED_PERCENT)
         if percent < 100 and self._delivered_us:
             rest_us = (monotonic_us() - self._delivered_us) * (100 - percent) // percent
-            await asyncio.sleep(min(rest_us, SLEEP_US_MAX) / 1e6)
+            self._rested_us[rank] += (rest_us := min(rest_us, SLEEP_US_MAX))
+            await asyncio.sleep(rest_us / 1e6)
+
+    async def _benchmark(self) -> None:
+        assert self.program is not None, "the benchmark follows the preparation"
+        context = self._context()
+        try:
+            load = await run_benchmark(self.program, resolve_threads(context.worker_threads))
+        except (OSError, DaemonError) as error:
+            self._notify(
+                f"warning: the benchmark on {self._name} has failed, so all devices count as "
+                f"equally fast: {error}"
+            )
+            load = DeviceLoad()
+        busy_us = load.busy_us * 100 // max(context.throttle.percent, PAUSED_PERCENT)
+        self._report(partial(self._participant.measured, replace(load, busy_us=busy_us)))
 
     def _start(self, orders: Orders) -> None:
         self.summation.open(orders)
@@ -218,7 +248,8 @@ class HostedLaunch:
 
     def _sum_ended(self, reason: str | None) -> None:
         if reason is None:
-            self._report(partial(self._participant.sum_finished, monotonic_us()))
+            sent_bytes = self.summation.sent_bytes
+            self._report(partial(self._participant.sum_finished, monotonic_us(), sent_bytes))
         else:
             self._report(partial(self._participant.sum_failed, reason))
 

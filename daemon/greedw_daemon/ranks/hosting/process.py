@@ -1,10 +1,12 @@
-"""The process of a rank other than rank 0."""
+"""The processes of the ranks other than rank 0, and of the benchmark."""
 
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import subprocess
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,14 +15,20 @@ from typing import IO, Final
 import msgspec
 
 from greedw_daemon.ranks.protocol import RankSettings
-from greedw_daemon.system.gpus import isolate_gpu
+from greedw_daemon.system.gpus import is_cpu_only, isolate_gpu
 from greedw_daemon.worker.hosting.masking import CredentialMask
 from greedw_daemon.worker.hosting.output import WorkerOutput
 from greedw_daemon.worker.hosting.process import ProcessExit, worker_environment
 from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
+from greedw_p2p.log.history import DeviceLoad
 
 _MODULE: Final = "greedw_daemon.ranks.files.member"
+_BENCHMARK_MODULE: Final = "greedw_daemon.ranks.benchmark"
+_BENCHMARK_TIMEOUT_S: Final = 120.0
+"""The first import of PyTorch in a new environment can take a minute."""
+
 _POLL_S: Final = 0.05
 _TERMINATE_S: Final = 10.0
 _READ_BYTES: Final = 2**16
@@ -80,6 +88,36 @@ async def run_rank(settings: RankSettings, program: PreparedProgram, scratch: Pa
                     await _wait(process)
         last_lines = output.close()
     return ProcessExit(process.returncode, last_lines)
+
+
+async def run_benchmark(program: PreparedProgram, threads: int) -> DeviceLoad:
+    """Measure the node's device; raises OSError and DaemonError."""
+    resources = program.resources
+    device, variables = isolate_gpu(resources.device, os.environ)
+    device = "cpu" if is_cpu_only(resources.device) else device
+    with tempfile.TemporaryFile() as output:
+        process = subprocess.Popen(  # noqa: ASYNC220, S603 - as for a rank
+            [resources.interpreter, "-P", "-m", _BENCHMARK_MODULE, device],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            env=worker_environment(threads, resources) | variables,
+        )
+        try:
+            async with asyncio.timeout(_BENCHMARK_TIMEOUT_S):
+                await _wait(process)
+        except TimeoutError:
+            raise DaemonError(f"it has not ended in {_BENCHMARK_TIMEOUT_S:.0f} s") from None
+        finally:
+            process.kill()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_TERMINATE_S):
+                    await _wait(process)
+        output.seek(0)
+        text = output.read(_READ_BYTES).decode(errors="replace").strip()
+    if process.returncode or not (found := re.search(r"^(\d+) (\d+)$", text, re.MULTILINE)):
+        raise DaemonError(text.rpartition("\n")[2] or f"it {ProcessExit(process.returncode, '')}")
+    return DeviceLoad(busy_us=int(found[1]), memory_bytes=int(found[2]))
 
 
 def _spawn(

@@ -19,6 +19,7 @@ from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.process import ProcessExit
 from greedw_p2p.errors import DaemonError, GreedwError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
+from greedw_p2p.log.history import RankStatus
 from greedw_p2p.ranks import effects as fx
 from greedw_p2p.ranks.node import RankNode
 from greedw_p2p.ranks.records import (
@@ -30,7 +31,7 @@ from greedw_p2p.ranks.records import (
     RankNotice,
     RankOptions,
 )
-from greedw_p2p.record import pack
+from greedw_p2p.record import pack, unpack
 from greedw_p2p.wire.messages import RankMessage
 
 _PIN_OWNER: Final = "ranks"
@@ -241,17 +242,18 @@ class RankService:
             )
         nbytes = context.store.path(program_entry(program), PACKED).stat().st_size
         counts = request.ranks, request.ranks_min, request.restarts_max
-        orders = Orders(1, program, nbytes, RankOptions(*counts, request.is_fastest))
+        options = RankOptions(*counts, request.is_fastest, request.counts)
+        earlier = [unpack(packed, RankStatus) for packed in request.earlier]
         self._supervisors[run] = client, program
         self._pin()
         context.data_sets.end_upload(program)
-        self._node.submit(run, orders, without)
+        self._node.submit(run, Orders(1, program, nbytes, options), without, earlier)
         try:
             while True:
                 match message := await client.receive():
-                    case protocol.Exited(restarts, status):
+                    case protocol.Exited(restarts, status, last_output):
                         if launch := self._hosted(LaunchId(run, restarts)):
-                            launch.rank_exited(0, ProcessExit(status, ""))
+                            launch.rank_exited(0, ProcessExit(status, last_output))
                     case protocol.FileCall() if self._launch is not None:
                         self._launch.replies.on_served(message)
                     case _:

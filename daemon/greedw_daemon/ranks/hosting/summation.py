@@ -70,6 +70,10 @@ class Summation:
         self._sampler = TrafficSampler(self.plane.flows, self._post_traffic)
         self.descriptor: Final = system_calls.memfd_create("greedw-ranks", system_calls.MFD_CLOEXEC)
         self._regions = np.empty((0, 0), np.float32)
+        self.sent_bytes = 0
+        self._own = np.empty(SUM_BYTES_MAX // ELEMENT_BYTES, np.float32)
+        """The sum of this node's ranks, if it has several. A repeated sum needs their inputs."""
+
         self._running: BeginSum | None = None
         self._last: tuple[BeginSum, Vector] | None = None
 
@@ -135,8 +139,9 @@ class Summation:
         dtype = np.int64 if subject.kind is SumKind.BITS else np.float32
         for region in range(RESULT_REGIONS + 1, len(self._regions)):
             with np.errstate(all="ignore"):  # a gradient scaler expects overflows
-                other = self._region(region, subject.nbytes)
-                own = np.add(own.view(dtype), other.view(dtype)).view(np.float32)
+                other, total = self._region(region, subject.nbytes), self._own[: len(own)]
+                np.add(own.view(dtype), other.view(dtype), out=total.view(dtype))
+                own = total
         if subject.kind is not SumKind.INT8:
             result = self._region(request.number % RESULT_REGIONS, subject.nbytes)
             return subject.kind, AttemptMemory(own, result)
@@ -174,6 +179,7 @@ class Summation:
         return self._names.get(node, short(node))
 
     def _finished(self, _event: AttemptFinished) -> None:
+        self.sent_bytes += self.plane.sent_bytes
         self._end(None)
 
     def _aborted(self, event: AttemptAborted) -> None:
