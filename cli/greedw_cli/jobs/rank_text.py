@@ -2,12 +2,15 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import Final
 
 from greedw_cli import formatting
 from greedw_daemon.control.status import DaemonStatus
-from greedw_daemon.runs.status import RankDetails
+from greedw_daemon.runs.status import RankDetails, RankDevice
 from greedw_p2p.config import is_secondary_name
 from greedw_p2p.ranks.placement import option_text
+
+DEVICE_TITLES: Final = ("device", "ranks", "idle", "sends", "memory")
 
 
 def placement_text(machines: Sequence[str]) -> str:
@@ -33,6 +36,39 @@ def rank_lines(ranks: RankDetails) -> list[str]:
             f"communication takes {ranks.communication_percent} %"
         )
     return [*lines, *filter(None, [recommendation(ranks)])]
+
+
+def device_rows(ranks: RankDetails) -> list[tuple[str, ...]]:
+    """Return each device's cells for ``DEVICE_TITLES``. Unknown values are empty."""
+    return [
+        (
+            one.name,
+            "lost" if one.is_lost else str(one.ranks),
+            "" if one.idle_percent is None else f"{one.idle_percent} %",
+            "" if (sent := one.sent_bytes_per_second) is None else f"{formatting.size(sent)}/s",
+            _memory_text(one),
+        )
+        for one in ranks.devices
+    ]
+
+
+def device_lines(ranks: RankDetails) -> list[str]:
+    """Return a table of the devices; empty until their steps are measured."""
+    if not ranks.steps_per_second:
+        return []
+    rows = [DEVICE_TITLES, *device_rows(ranks)]
+    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+    return [
+        "  ".join([name.ljust(first), *map(str.rjust, cells, widths)]).rstrip()
+        for name, *cells in rows
+    ]
+
+
+def _memory_text(device: RankDevice) -> str:
+    if device.rank_peak_bytes is None or device.memory_bytes is None:
+        return ""
+    used = formatting.size(min(device.ranks * device.rank_peak_bytes, device.memory_bytes))
+    return f"{used} of {formatting.size(device.memory_bytes)}"
 
 
 def speed_text(ranks: RankDetails) -> str:

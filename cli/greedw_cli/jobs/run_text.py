@@ -2,6 +2,8 @@
 
 import time
 
+from msgspec.structs import replace
+
 from greedw_cli.jobs.rank_text import rank_lines
 from greedw_cli.jobs.time_text import comparison_text
 from greedw_cli.status_details import NodeDetails, newest_job
@@ -19,6 +21,22 @@ def running_ranks(node: NodeDetails) -> RunStatus | None:
     """Return the run whose ranks are running."""
     runs = (run for run in reversed(node.runs) if run.ranks and run.state is RunState.RUNNING)
     return next(runs, None)
+
+
+def current_ranks(node: NodeDetails) -> RunStatus | None:
+    """Return the run with ranks that is running, or that is known to follow the newest job."""
+    job, last = newest_job(node), node.runs[-1] if node.runs else None
+    if last is None or last.ranks is None or (job is not None and not job.state.has_ended):
+        return running_ranks(node)
+    follows_job = job is None or not last.has_ended or run_of_newest_job(node) is not None
+    return running_ranks(node) or (last if follows_job else None)
+
+
+def without_earlier_jobs(node: NodeDetails) -> NodeDetails:
+    """Omit the ended jobs before a run with ranks, whose progress would seem to be the run's."""
+    if current_ranks(node) is None:
+        return node
+    return replace(node, jobs=tuple(job for job in node.jobs if not job.state.has_ended))
 
 
 def notable_runs(node: NodeDetails) -> list[RunStatus]:

@@ -28,7 +28,8 @@ from greedw_cli.jobs.job_text import (
     warnings_of,
     work_text,
 )
-from greedw_cli.jobs.run_text import notable_runs, run_lines
+from greedw_cli.jobs.rank_text import device_lines
+from greedw_cli.jobs.run_text import current_ranks, notable_runs, run_lines, without_earlier_jobs
 from greedw_cli.observation import event_text
 from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status_advice import NAMED_MAX, advice, remedies
@@ -139,10 +140,11 @@ def _print_status(
             ]
             print_line(labelled("next", "\n".join(next_steps)))
         return "unprepared"
-    health = health_of(node)
+    health = health_of(without_earlier_jobs(node))
     if as_json:
         print_json(reply_json(node) | reply_json(BottleneckReply(bottleneck)))
     else:
+        node = without_earlier_jobs(node)
         for label, text in status_lines(
             node, seconds_left(state_dir, newest_job(node)), bottleneck
         ):
@@ -220,7 +222,7 @@ def status_lines(
                 ):  # the prediction assumes that all members take part
                     lines += _bottleneck_lines(bottleneck)
     lines += _queue_lines(node.jobs)
-    lines += [("run", f"{run.id}, " + "\n".join(run_lines(run))) for run in notable_runs(node)]
+    lines += _run_lines(node)
     lines += _tree_lines(node.topology, node.jobs)
     lines += _checkpoint_lines(node)
     if node.last_event is not None:
@@ -451,6 +453,17 @@ def _last_seen_text(member: MemberStatus) -> str:
     return (
         "never seen" if member.heard_ms is None else f"last seen {formatting.ago(member.heard_ms)}"
     )
+
+
+def _run_lines(node: NodeDetails) -> list[Line]:
+    lines: list[Line] = []
+    for run in notable_runs(node):
+        first, *notes = run_lines(run)
+        notes = _wrapped("\n".join(notes)) if run.ranks else notes
+        lines.append(("run", "\n".join([f"{run.id}, {first}", *notes])))
+        if run.ranks and run is current_ranks(node) and (table := device_lines(run.ranks)):
+            lines.append(("ranks", "\n".join(table)))
+    return lines
 
 
 def _queue_lines(jobs: Sequence[JobDetails]) -> list[Line]:

@@ -21,6 +21,7 @@ from greedw_cli.console import make_console
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
 from greedw_cli.jobs.job_history import CurveHistory, seconds_left
 from greedw_cli.jobs.job_text import terms_of
+from greedw_cli.jobs.run_text import current_ranks, without_earlier_jobs
 from greedw_cli.observation.node_table import BY_KEY, COLUMNS, Column, node_table, sort_members
 from greedw_cli.observation.status import labelled, status_lines
 from greedw_cli.scale import HEIGHT, Scale
@@ -33,6 +34,7 @@ REFRESH_S: Final = 1.0
 QUIT: Final = "q"
 _HELP: Final = "Press an underlined letter to sort by that column, again to reverse; q quits."
 _STATUS_LABELS: Final = frozenset({"job", "missing", "devices", "work", "balance"})
+_RANK_LABELS: Final = frozenset({"missing", "queue", "run", "ranks"})
 _KEY_BYTES: Final = 16
 """Read size that holds a whole escape sequence, so that arrow keys are ignored as a unit."""
 
@@ -94,8 +96,8 @@ class TopScreen:
 
     def update(self, node: NodeDetails) -> None:
         """Replace the displayed status."""
-        self._node, self._error = node, ""
-        job = newest_job(node)
+        self._node, self._error = without_earlier_jobs(node), ""
+        job = newest_job(self._node)
         if job is not None and job.id != self._history.job:
             self._history = CurveHistory(self._state_dir, job.id)
 
@@ -113,17 +115,20 @@ class TopScreen:
             return Group(Text(self._error))
         job = newest_job(node)
         first, *rest = status_lines(node, seconds_left(self._state_dir, job))
-        rows = [first, *((label, text) for label, text in rest if label in _STATUS_LABELS)]
+        has_ranks = current_ranks(node) is not None  # the members' times are those of rounds
+        labels = _RANK_LABELS if has_ranks else _STATUS_LABELS
+        rows = [first, *((label, text) for label, text in rest if label in labels)]
         if job is not None:
             rows += sparkline_rows(job, self._history.update(node.jobs), width)
         lines = "\n".join(labelled(*row) for row in rows).splitlines()
         members = sort_members(node.members, self._sort_column, is_reversed=self._is_reversed)
+        table = () if has_ranks else (node_table(members, shows_keys=True, width=width), Text())
+        keys = "q quits." if has_ranks else _HELP
         return Group(
             *(Text(line, no_wrap=True, overflow="ellipsis") for line in lines),
             Text(),
-            node_table(members, shows_keys=True, width=width),
-            Text(),
-            Text(self._error or _HELP, style="yellow" if self._error else "dim"),
+            *table,
+            Text(self._error or keys, style="yellow" if self._error else "dim"),
         )
 
 

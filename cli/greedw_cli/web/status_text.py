@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from greedw_cli import formatting
 from greedw_cli.jobs.job_text import live_loss_text, loss_text, scores_text, skipped_text, terms_of
 from greedw_cli.jobs.rank_text import placement_text
-from greedw_cli.jobs.run_text import run_of_newest_job, running_ranks
+from greedw_cli.jobs.run_text import current_ranks, run_of_newest_job
 from greedw_cli.observation.status import HEALTHY, health_of, status_lines
 from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
 from greedw_daemon.runs.status import RunStatus
@@ -26,7 +26,7 @@ _TONES: Final = {
 _ROUTINE_LABELS: Final = frozenset(
     {
         "members", "outbound", "excluded", "job", "work", "balance", "tree", "checkpoint",
-        "devices", "last event", "next", "warning", "queue", "run",
+        "devices", "last event", "next", "warning", "queue", "run", "ranks",
     }
 )  # fmt: skip
 """Labels of ``greedw status`` lines that report no problem or appear elsewhere on the page."""
@@ -77,8 +77,8 @@ def headline_of(node: NodeDetails) -> Headline:
         return headline(health, _capitalize(text or "waiting for a member to return"))
     members, unavailable = len(node.members), len(unavailable_members(node.members))
     machines = formatting.plural(members, "machine")
-    if (run := running_ranks(node)) and run.ranks:
-        return headline(health, f"{run.id} runs as {placement_text(run.ranks.machines)}.")
+    if run := current_ranks(node):
+        return _ranks_headline(run, health)
     if job is None:
         ready = f"{members - unavailable} of {machines}" if unavailable else machines
         ready += " is ready" if members == 1 else " are ready"
@@ -89,6 +89,13 @@ def headline_of(node: NodeDetails) -> Headline:
         activity = "the machines are loading data and compiling kernels"
         return headline("preparing", f"{display_name(job)} is starting: {activity}.")
     return headline(health, _running_text(node, job, members - unavailable, machines))
+
+
+def _ranks_headline(run: RunStatus, health: str) -> Headline:
+    if run.state is RunState.RUNNING and run.ranks:
+        return headline(health, f"{run.id} runs as {placement_text(run.ranks.machines)}.")
+    verb = "has" if run.state in {RunState.FINISHED, RunState.FAILED} else "is"
+    return headline(run.state if health == HEALTHY else health, f"{run.id} {verb} {run.state}.")
 
 
 def _ended_headline(node: NodeDetails, job: JobDetails, health: str) -> Headline:
@@ -194,14 +201,14 @@ def next_steps(node: NodeDetails, *, has_checkpoint: bool = True) -> list[NextSt
     job = newest_job(node)
     if not any(member.is_self for member in node.members):
         return []
+    if run := current_ranks(node) or (job and job.state.has_ended and run_of_newest_job(node)):
+        return _run_steps(run)
     if job is None:
         return [
             NextStep("Add a machine through SSH", "greedw up HOST"),
             NextStep("Train your script", "greedw run train.py"),
             NextStep("Or try a built-in model", "greedw train mnist-2nn"),
         ]
-    if (run := run_of_newest_job(node)) is not None and job.state.has_ended:
-        return _run_steps(run)
     if not job.state.has_ended:
         return []
     is_ranking = is_pagerank(job.kind)
@@ -226,7 +233,7 @@ def next_steps(node: NodeDetails, *, has_checkpoint: bool = True) -> list[NextSt
 
 
 def _run_steps(run: RunStatus) -> list[NextStep]:
-    if run.is_closed or run.state is RunState.FINISHING:
+    if run.is_closed or run.ranks or run.state is RunState.FINISHING:
         return [NextStep(f"Read the output on {run.machine}", f"greedw run --attach {run.id}")]
     command = "greedw resume" if run.has_ended or run.needs_job else "greedw run --attach"
     return [NextStep(f"Complete the run on {run.machine}", f"{command} {run.id}")]

@@ -13,7 +13,8 @@ from greedw_cli import formatting
 from greedw_cli.daemon import read_status
 from greedw_cli.jobs.job_history import CurveHistory, seconds_left
 from greedw_cli.jobs.job_text import terms_of
-from greedw_cli.jobs.run_text import notable_runs, run_note
+from greedw_cli.jobs.rank_text import DEVICE_TITLES, device_rows, rank_lines, speed_text
+from greedw_cli.jobs.run_text import current_ranks, notable_runs, run_note, without_earlier_jobs
 from greedw_cli.jobs.time_text import job_comparison_text, machines_text
 from greedw_cli.observation import event_text
 from greedw_cli.observation.status import unavailable_text
@@ -26,6 +27,7 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.diagnostic_calls import AuditJob, ExplainPlan, FindBottleneck
 from greedw_daemon.history.curves import JobCurves
+from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.errors import DaemonError, Exit, GreedwError
 from greedw_p2p.explain.responses import BottleneckStatus, ExplanationStatus
 from greedw_p2p.log.audit_report import AuditReport
@@ -110,7 +112,9 @@ class DashboardView:
             ]
             no_cluster = headline("new", "This node is not in a cluster yet.")
             return {"headline": no_cluster, "steps": steps, "version": node.version}
-        job = newest_job(node)
+        node = without_earlier_jobs(node)
+        ranks_run = current_ranks(node)
+        job = None if ranks_run else newest_job(node)
         self._read_events()
         if time.monotonic() - self._refreshed_at_s >= EXPENSIVE_REFRESH_S:
             self._refresh_expensive(job)
@@ -119,7 +123,8 @@ class DashboardView:
             "headline": status_text.headline_of(node),
             "trouble": status_text.problems_of(node, self._bottleneck),
             "steps": status_text.next_steps(node, has_checkpoint=self._has_checkpoint(job)),
-            "runs": [(run, run_note(run)) for run in notable_runs(node)],
+            "runs": [(run, _run_note(run)) for run in notable_runs(node)],
+            "ranks": ranks_run and _ranks(ranks_run),
             "node": node,
             "alone": "" if job is None or job.mode is None else job.mode.solo_trainer,
             "members": self._members(node, job),
@@ -240,6 +245,21 @@ class DashboardView:
             self._events_call = calls.GetEvents(page.feed, since)
             if since >= page.newest:
                 return
+
+
+def _run_note(run: RunStatus) -> str:
+    return "\n".join(rank_lines(run.ranks)) if run.ranks and not run.waits_for else run_note(run)
+
+
+def _ranks(run: RunStatus) -> dict[str, Any] | None:
+    """Return the speed and the devices of a run whose ranks have started."""
+    if run.ranks is None or not run.ranks.devices:
+        return None
+    return {
+        "speed": "" if run.waits_for else speed_text(run.ranks),
+        "titles": DEVICE_TITLES,
+        "rows": list(zip(run.ranks.devices, device_rows(run.ranks), strict=True)),
+    }
 
 
 def _shares(node: NodeDetails, job: JobDetails | None) -> Mapping[str, float]:
