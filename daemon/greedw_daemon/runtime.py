@@ -567,7 +567,7 @@ class NodeRuntime:
             plane.peer_lost(node, reason)
 
     def _planes(self) -> list[DataPlane]:
-        return [plane for plane in (self.data_plane, self.ranks.plane) if plane is not None]
+        return [self.data_plane, *self.ranks.planes]
 
     def _committed(self, effect: fx.Committed) -> None:
         """Update the job history and metrics; a failure in either does not stop the node."""
@@ -675,11 +675,11 @@ class NodeRuntime:
             self.exchange.handle_message(sender, message, body)
 
     def bulk_accepted(self, member: MemberId, tree: int, transport: asyncio.Transport) -> None:
-        """Hand a bulk connection to the data plane of the jobs, or to that of the ranks."""
-        if (plane := self.data_plane if tree < STRIPES_MAX else self.ranks.plane) is None:
+        """Hand a bulk connection to the data plane of the jobs, or to one of the ranks."""
+        if tree // STRIPES_MAX >= len(planes := self._planes()):
             transport.abort()
         else:
-            plane.adopt(member, tree % STRIPES_MAX, transport)
+            planes[tree // STRIPES_MAX].adopt(member, tree % STRIPES_MAX, transport)
 
     # -- rank interface ----------------------------------------------------------------------------
 

@@ -185,6 +185,9 @@ def _has_autocast_forward(trainer: Any) -> bool:
 def _autograd_rows() -> Iterator[PrivateName]:
     yield from _rows(_module("torch"), _READS, _SCRIPTS, "_C.DisableTorchFunction")
     yield from _rows(_module("torch"), _READS, _RANKS, "_C._current_graph_task_id")
+    yield from _rows(
+        _module("torch"), _REPLACES, _RANKS, "_C.Future.then", "_C.Future.add_done_callback"
+    )
     yield from _rows(_module("torch"), _REPLACES, _SCRIPTS, "autograd._engine_run_backward")
     yield from _rows(_class("torch", "Tensor"), _READS, _SCRIPTS, "_base", "_version")
     yield from _rows(

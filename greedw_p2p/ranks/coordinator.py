@@ -8,9 +8,9 @@ Rules:
    failures, a lost node, or clearly better trees change them.
 3. A silent node is awaited. The run continues without a dead one if ``ranks_min`` allows it, or
    else restarts if ``restarts_max`` allows it, or else fails.
-4. A node whose ranks have finished is needed until all others have the last result.
+4. A node whose ranks have finished is needed until all others have the last results.
 5. A link check needs an idle network. It starts a generation, which stays paused until it ends.
-   That repeats the open sum, so it happens at most once per sum.
+   That repeats the open sums, so it happens at most once per sum.
 """
 
 from collections.abc import Collection, Sequence
@@ -214,13 +214,13 @@ class Coordinator:
     def _resume_if_ready(self) -> None:
         generations = {report.generation for report in self._reports.values()}
         if generations == {self._orders.generation} and not self._facts.checks_links:
-            self._change(is_paused=False, repair=self._repair())
+            self._change(is_paused=False, repairs=self._repairs())
 
-    def _repair(self) -> Repair | None:
+    def _repairs(self) -> tuple[Repair, ...]:
         counts = {node: report.done.count for node, report in self._reports.items()}
-        holder = max(counts, key=counts.__getitem__)
-        is_needed = min(counts.values()) < counts[holder]
-        return Repair(holder, self._reports[holder].done) if is_needed else None
+        report = self._reports[holder := max(counts, key=counts.__getitem__)]
+        results = *report.earlier, report.done
+        return tuple(Repair(holder, one) for one in results if one.count > min(counts.values()))
 
     @property
     def _sums_done(self) -> int:
@@ -251,7 +251,7 @@ class Coordinator:
             self._new_generation(links=links)
 
     def _new_generation(self, **fields: object) -> None:
-        self._change(generation=self._orders.generation + 1, is_paused=True, repair=None, **fields)
+        self._change(generation=self._orders.generation + 1, is_paused=True, repairs=(), **fields)
 
     # -- measurements -----------------------------------------------------------------------------
 

@@ -56,7 +56,7 @@ class StartRanks(msgspec.Struct, frozen=True):
 
 
 class BeginSum(msgspec.Struct, frozen=True):
-    """Take part in the sum with a number from 1, or in a repair, which has the number 0."""
+    """Take part in the sum with a number from 1, or in the repair of its result."""
 
     orders: Orders
     number: int
@@ -64,11 +64,11 @@ class BeginSum(msgspec.Struct, frozen=True):
 
 
 class AbortSum(msgspec.Struct, frozen=True):
-    """End the running sum."""
+    """End all running sums."""
 
 
 class Deliver(msgspec.Struct, frozen=True):
-    """Give the result of the sum or repair that has just finished to this node's ranks."""
+    """Give the result of a finished sum or repair to this node's ranks."""
 
     number: int
     lost: tuple[int, ...]

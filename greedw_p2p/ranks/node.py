@@ -134,6 +134,6 @@ class RankNode:
 
 def _is_valid(orders: Orders, sender: NodeId, me: NodeId) -> bool:
     if not orders.placement:
-        return orders.repair is None
+        return not orders.repairs
     is_complete = len(orders.placement) == len(orders.machines) and orders.placement[0] == sender
     return is_complete and me in orders.nodes and sender in orders.nodes

@@ -2,15 +2,19 @@
 
 Rules:
 
-1. A sum begins when all ranks of the node have requested it identically.
-2. A sum finishes on a node only after all nodes have begun it, so nodes are at most one sum apart.
-3. A new generation ends the running sum. The node reports its finished sums, and finishes no
+1. Sums begin and are delivered in order. One begins when all ranks of the node have requested it
+   identically, and the sum before it in its lane has been delivered.
+2. A sum finishes on a node only after all nodes have begun it, so nodes are at most ``LANES`` sums
+   apart.
+3. A new generation ends the running sums. The node reports its delivered sums, and finishes no
    further one until the coordinator has all reports.
-4. If some nodes have the last result, the others get those same bytes. Otherwise all repeat the
-   sum, from inputs that the waiting ranks have not changed. No step is lost or counted twice.
+4. If some nodes have delivered a result, the others get those same bytes, in a repair that takes
+   the place of that sum. All nodes repeat the later sums, from inputs that the waiting ranks have
+   not changed. No step is lost or counted twice.
 """
 
-from typing import Final
+from collections import deque
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -29,7 +33,12 @@ from greedw_p2p.ranks.records import (
     SumsDone,
 )
 from greedw_p2p.ranks.silence import Silence
-from greedw_p2p.ranks.sums import RankUsage, Sum
+from greedw_p2p.ranks.sums import LANES, RankUsage, Sum
+
+
+class _Request(NamedTuple):
+    sum: Sum
+    usage: RankUsage
 
 
 class Participant:
@@ -45,9 +54,19 @@ class Participant:
         self._me, self._out = me, out
         self._report = report
         self._ranks: dict[int, RankState] = {}
-        self._running: fx.BeginSum | None = None
-        self._is_repaired = self._lacks_memory = self._has_benchmark = False
-        self._usages: dict[int, RankUsage] = {}
+        """Each rank's newest request."""
+
+        self._requests: dict[int, deque[_Request]] = {}
+        """Each rank's requests that are not delivered."""
+
+        self._running: deque[fx.BeginSum] = deque()
+        self._finished: set[int] = set()
+        """The running sums that only wait for the delivery of an earlier one."""
+
+        self._begun: int | None = None
+        """The number of the newest sum of this generation; None until the generation resumes."""
+
+        self._lacks_memory = self._has_benchmark = False
         self._meter = LoadMeter()
         out.append(start)
 
@@ -63,6 +82,7 @@ class Participant:
             self.orders = orders
             if orders.placement and not before.placement:
                 self._ranks = {rank: RankState(rank) for rank in orders.ranks_on(self._me)}
+                self._requests = {rank: deque() for rank in self._ranks}
                 self._out.append(fx.StartRanks(orders))
             if orders.generation != before.generation:
                 self._enter_generation()
@@ -92,63 +112,95 @@ class Participant:
         self._ranks[rank] = replace(self._ranks[rank], has_finished=True)
         self.send_report()
 
+    def next_sum(self, rank: int) -> int | None:
+        """Return the number of a new process's first sum, or fail if the rank has left one open."""
+        if requests := self._requests[rank]:
+            self.failed(RankFailure.of(f"rank {rank} has abandoned {requests[0].sum.label}"))
+            return None
+        return self._ranks[rank].requests + 1
+
     def requested(self, rank: int, requested: Sum, usage: RankUsage) -> None:
-        """Record that a rank has filled its input."""
-        done = self._report.done.count
-        if self._ranks[rank].requests > done:
-            text = f"rank {rank} has abandoned a collective, and has called {requested.label}"
-            self.failed(RankFailure.of(text))
+        """Record that a rank has filled the input of its next sum."""
+        if len(self._requests[rank]) >= LANES:
+            self.failed(RankFailure.of(f"rank {rank} has no free lane for {requested.label}"))
             return
-        self._ranks[rank], self._usages[rank] = RankState(rank, done + 1, requested), usage
+        self._requests[rank].append(_Request(requested, usage))
+        self._ranks[rank] = RankState(rank, self._ranks[rank].requests + 1, requested)
         self._advance()
 
-    def sum_finished(self, now_us: int, sent_bytes: int) -> None:
-        """Deliver the result of the running sum. ``sent_bytes`` counts the whole launch."""
-        running, self._running = self._running, None
-        assert running is not None, "an aborted sum does not finish"
-        if isinstance(running.subject, Repair):
-            self._is_repaired, done = True, running.subject.done
-        else:
-            done = SumsDone(running.number, running.subject.nbytes, running.orders.lost)
-        if done.count > self._report.done.count:
-            self._report = replace(self._report, done=done)
-            self._meter.record([self._usages[rank] for rank in self._ranks], now_us, sent_bytes)
-            self._out.append(fx.Deliver(done.count, done.lost))
+    def sum_finished(self, number: int, now_us: int, sent_bytes: int) -> None:
+        """Deliver the results that are due. ``sent_bytes`` counts the whole launch."""
+        if self._running:  # otherwise another sum has just failed, and this one is being aborted
+            self._finished.add(number)
+        while self._running and self._running[0].number in self._finished:
+            first = self._running.popleft()
+            self._finished.remove(first.number)
+            if first.number > self._report.done.count:
+                usages = [requests.popleft().usage for requests in self._requests.values()]
+                self._meter.record(usages, now_us, sent_bytes)
+                self._deliver(first)
         self._advance()
 
     def sum_failed(self, reason: str) -> None:
-        """Ask for a new generation, because the running sum has failed."""
-        self._running = None
+        """Ask for a new generation, because a running sum has failed."""
+        self._abort()
         self._change(broken=reason[:TEXT_CHARS_MAX] or "unknown")
 
     def send_report(self) -> None:
         """Send the node's state to the coordinator."""
-        report = replace(
-            self._report, version=self.orders.version, ranks=tuple(self._ranks.values())
-        )
-        if self._ranks:
+        ranks = tuple(map(self._state_of, self._ranks))
+        report = replace(self._report, version=self.orders.version, ranks=ranks)
+        if ranks:
             report = replace(report, load=self._meter.load(lacks_memory=self._lacks_memory))
         self._out.append(fx.SendToNode(self.origin, self.launch, report))
+
+    def _state_of(self, rank: int) -> RankState:
+        """Ranks that disagree on a sum all stay at it, so the coordinator can compare them."""
+        state, requests = self._ranks[rank], self._requests[rank]
+        if state.has_finished or not requests:
+            return state
+        return RankState(rank, self._report.done.count + 1, requests[0].sum)
 
     def _change(self, **fields: object) -> None:
         self._report = replace(self._report, **fields)
         self.send_report()
 
     def _enter_generation(self) -> None:
-        if self._running is not None:
-            self._out.append(fx.AbortSum())
-        self._running, self._is_repaired = None, False
+        self._abort()
+        self._begun = None
         self._report = replace(self._report, generation=self.orders.generation, broken="")
+
+    def _abort(self) -> None:
+        if self._running:
+            self._out.append(fx.AbortSum())
+        self._running.clear()
+        self._finished.clear()
 
     def _advance(self) -> None:
         orders, report = self.orders, self._report
-        if self._running or orders.is_paused or report.broken or report.failure:
+        if orders.is_paused or report.broken or report.failure or not self._ranks:
             return
-        number = report.done.count + 1
-        sums = [one.sum if one.requests == number else None for one in self._ranks.values()]
-        if orders.repair is not None and not self._is_repaired:
-            self._running = fx.BeginSum(orders, 0, orders.repair)
-        elif sums and (first := sums[0]) is not None and all(one == first for one in sums):
-            self._running = fx.BeginSum(orders, number, first)
-        if self._running is not None:
-            self._out.append(self._running)
+        if self._begun is None:
+            self._begun = orders.repairs[0].done.count - 1 if orders.repairs else report.done.count
+        while len(self._running) < LANES and (subject := self._subject_of(self._begun + 1)):
+            self._begun += 1
+            self._running.append(fx.BeginSum(orders, self._begun, subject))
+            self._out.append(self._running[-1])
+
+    def _subject_of(self, number: int) -> Sum | Repair | None:
+        for repair in self.orders.repairs:
+            if repair.done.count == number:
+                return repair
+        at = number - self._report.done.count - 1
+        first, *others = (one[at].sum if at < len(one) else None for one in self._requests.values())
+        return first if all(one == first for one in others) else None
+
+    def _deliver(self, finished: fx.BeginSum) -> None:
+        report, subject = self._report, finished.subject
+        if isinstance(subject, Repair):
+            done = subject.done
+        else:
+            done = SumsDone(finished.number, subject.nbytes, finished.orders.lost)
+        earlier = tuple(deque((*report.earlier, report.done), LANES - 1))
+        self._report = replace(report, done=done, earlier=earlier)
+        self._out.append(fx.Deliver(done.count, done.lost))

@@ -14,12 +14,13 @@ from greedw_p2p.ids import ContentDigestField, Counter, JobIdField, NodeId, Node
 from greedw_p2p.limits import MEMBERS_MAX, MESSAGE_ITEMS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.log.history import DeviceLoad, RankCounts
-from greedw_p2p.ranks.sums import FILE_MESSAGE_BYTES_MAX, Sum
+from greedw_p2p.ranks.sums import FILE_MESSAGE_BYTES_MAX, LANES, Sum
 from greedw_p2p.record import Record
 
 WORLD_SIZE_MAX: Final = MEMBERS_MAX
 
 _PER_RANK: Final = msgspec.Meta(max_length=WORLD_SIZE_MAX)
+_PER_LANE: Final = msgspec.Meta(max_length=LANES)
 _PER_LINK: Final = msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)
 
 Rank = Annotated[int, msgspec.Meta(ge=0, lt=WORLD_SIZE_MAX)]
@@ -60,7 +61,7 @@ class SumsDone(Record, frozen=True):
 
 
 class Repair(Record, frozen=True):
-    """The last result, which ``holder`` passes to the nodes that a failure has kept from it."""
+    """A result that ``holder`` passes to the nodes that a failure has kept from it."""
 
     holder: NodeIdField
     done: SumsDone
@@ -81,7 +82,7 @@ class Orders(Record, frozen=True, tag=True):
     machines: Annotated[tuple[Name, ...], _PER_RANK] = ()
     generation: Counter = 0
     is_paused: bool = False
-    repair: Repair | None = None
+    repairs: Annotated[tuple[Repair, ...], _PER_LANE] = ()
     lost: Ranks = ()
     links: RankLinks = RankLinks()
     instances: Annotated[tuple[Counter, ...], _PER_RANK] = ()
@@ -113,7 +114,7 @@ class RankFailure(Record, frozen=True):
 
 
 class RankState(Record, frozen=True):
-    """The number of sums that a rank has requested, and the newest one."""
+    """A rank's oldest unfinished request, or else its last one. ``requests`` is its number."""
 
     rank: Rank
     requests: Counter = 0
@@ -138,6 +139,8 @@ class Report(Record, frozen=True, tag=True):
     failure: RankFailure | None = None
     instance: Counter = 0
     load: DeviceLoad | None = None
+    earlier: Annotated[tuple[SumsDone, ...], _PER_LANE] = ()
+    """The results just before ``done``, which other nodes may also lack."""
 
 
 class Dismissal(Record, frozen=True, tag=True):

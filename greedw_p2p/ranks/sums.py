@@ -12,6 +12,10 @@ from greedw_p2p.record import Record
 SUM_BYTES_MAX: Final = 32 * MIB
 """Larger tensors are summed in pieces. DistributedDataParallel's buckets have about 25 MiB."""
 
+LANES: Final = 2
+"""The sums that can be in flight together. Sum ``n`` uses the connections and the input memory of
+lane ``n % LANES``. The second lane hides the copies and the latency of the first."""
+
 ALIGNMENT_BYTES: Final = 64
 LABEL_CHARS_MAX: Final = 300
 

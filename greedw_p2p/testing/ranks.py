@@ -1,7 +1,7 @@
 """Simulates a run with ranks: real ``RankNode`` machines with modeled sums and processes.
 
-Messages are lost, repeated and reordered. A sum can finish on some nodes and fail on others.
-Machines freeze, and ranks and daemons die. The checks are:
+Messages are lost, repeated and reordered. A sum can finish on some nodes and fail on others, and
+before the sum in another lane. Machines freeze, and ranks and daemons die. The checks are:
 
 - Each rank gets each result once, in order, with exactly the inputs of the ranks that are not lost.
 - All surviving ranks get the same bits: the results of two generations count as different.
@@ -36,7 +36,7 @@ from greedw_p2p.ranks.records import (
     Report,
 )
 from greedw_p2p.ranks.silence import SILENCE_MAX_S
-from greedw_p2p.ranks.sums import ALIGNMENT_BYTES, RankUsage, Sum, SumKind
+from greedw_p2p.ranks.sums import ALIGNMENT_BYTES, LANES, RankUsage, Sum, SumKind
 from greedw_p2p.testing.runner import RunOutcome
 
 PROFILE: Final = "ranks"
@@ -66,9 +66,12 @@ class _Host:
     is_port_closed: bool = False
     frozen_until_us: int = 0
     inputs: dict[int, int] = field(default_factory=dict[int, int])
+    """The number of sums that each rank has requested."""
+
     results: list[_Result] = field(default_factory=list[_Result])
-    running: fx.BeginSum | None = None
-    finished: _Result | None = None
+    running: dict[int, fx.BeginSum] = field(default_factory=dict[int, fx.BeginSum])
+    finished: dict[int, _Result] = field(default_factory=dict[int, _Result])
+    """The running sum and the newest result of each lane."""
 
 
 _Part = tuple[_Host, fx.BeginSum, _Result]
@@ -86,6 +89,7 @@ class _Simulation:
         self._options = RankOptions(ranks, rng.randrange(2), rng.randrange(3), counts=counts)
         self._world_size = ranks
         self._script_fault = rng.choice(("", "", "", "", "", "", "calls", "has exited"))
+        self._faulty_sum = _SUMS - rng.randrange(LANES + 1)
         self._loss = rng.choice((0, 0.05, 0.3))
         self._events: list[tuple[int, int, _Host, Callable[[], None]]] = []
         self._order = count()
@@ -150,7 +154,7 @@ class _Simulation:
 
     def _kill_daemon(self, host: _Host) -> None:
         self._deaths += 1
-        host.node, host.running, host.inputs = _new_node(host.id, self.now_us), None, {}
+        host.node, host.running, host.inputs = _new_node(host.id, self.now_us), {}, {}
         host.is_down = self._rng.random() < 0.5
         host.is_port_closed = host.is_down and self._rng.random() < 0.9
         if host.is_down and not host.is_port_closed:
@@ -177,9 +181,9 @@ class _Simulation:
             case fx.Deliver():
                 self._deliver(host, effect)
             case fx.AbortSum():
-                host.running = None
+                host.running = {}
             case fx.Release():
-                host.running, host.inputs = None, {}
+                host.running, host.inputs = {}, {}
             case fx.RunEnded():
                 self._check_end(effect.failure)
             case fx.Inform():
@@ -205,26 +209,32 @@ class _Simulation:
             self._later(host, partial(self._step, host, rank))
 
     def _step(self, host: _Host, rank: int, participant: Participant) -> None:
-        number = len(host.results) + 1
-        fault = self._script_fault if (rank, number) == (0, _SUMS) else ""
-        if number > _SUMS or fault == "has exited":
-            participant.rank_finished(rank)
-        else:
+        """Request a rank's next sum. Some requests wait for the earlier results."""
+        number, is_idle = host.inputs[rank] + 1, host.inputs[rank] == len(host.results)
+        if not is_idle and (number > len(host.results) + LANES or self._rng.random() < 0.2):
+            return
+        fault = self._script_fault if (rank, number) == (0, self._faulty_sum) else ""
+        if number <= _SUMS and fault != "has exited":
             host.inputs[rank] = number
             usage = RankUsage(number, self._rng.randrange(number * _S), 1, self._rng.randrange(4))
             participant.requested(rank, Sum(SumKind.BITS, ALIGNMENT_BYTES, fault), usage)
+            self._later(host, partial(self._step, host, rank))
+        elif is_idle:
+            participant.rank_finished(rank)
 
     def _begin(self, host: _Host, request: fx.BeginSum) -> None:
         assert host.node.participant is not None, "it has emitted the effect"
-        generation, subject = request.orders.generation, request.subject
-        parts = self._parts.setdefault(
-            (host.node.participant.launch, generation, request.number), []
-        )
-        if host.running is not None or any(other is host for other, _, _ in parts):
-            raise _ViolationError(f"sum {request.number} has begun twice, or beside another")
+        generation, number, subject = request.orders.generation, request.number, request.subject
+        parts = self._parts.setdefault((host.node.participant.launch, generation, number), [])
+        if number % LANES in host.running or any(other is host for other, _, _ in parts):
+            raise _ViolationError(f"sum {number} has begun twice, or in a busy lane")
+        # A lane's input is that of the rank's newest request in it.
+        inputs = tuple((rank, n - (n - number) % LANES) for rank, n in host.inputs.items())
         is_holder = isinstance(subject, Repair) and subject.holder == host.id
-        own = host.results[-1] if is_holder else _Result(generation, tuple(host.inputs.items()))
-        host.running = request
+        if is_holder and not 0 <= len(host.results) - number < LANES:
+            raise _ViolationError(f"the holder of result {number} no longer has it")
+        own = host.results[number - 1] if is_holder else _Result(generation, inputs)
+        host.running[number % LANES] = request
         parts.insert(0 if is_holder else len(parts), (host, request, own))
         self.repairs += is_holder
         if self._rng.random() < self._loss / 2:
@@ -236,12 +246,14 @@ class _Simulation:
                 self._after(TICK_US, other, partial(self._end_sum, other, begun, result))
 
     def _end_sum(self, host: _Host, request: fx.BeginSum, result: _Result | None) -> None:
-        if host.running is request and (participant := host.node.participant) is not None:
-            host.running, host.finished = None, result
+        lane, participant = request.number % LANES, host.node.participant
+        if host.running.get(lane) is request and participant is not None:
+            del host.running[lane]
             if result is None:
                 participant.sum_failed("reset")
             else:
-                participant.sum_finished(self.now_us, 0)
+                host.finished[lane] = result
+                participant.sum_finished(request.number, self.now_us, 0)
 
     # -- checks -----------------------------------------------------------------------------------
 
@@ -263,11 +275,12 @@ class _Simulation:
         assert host.node.participant is not None, "it has emitted the effect"
         number, ranks = len(host.results) + 1, range(len(host.node.participant.orders.placement))
         expected = tuple((rank, number) for rank in ranks if rank not in effect.lost)
-        if host.finished is None or (effect.number, host.finished.inputs) != (number, expected):
-            raise _ViolationError(f"sum {number} has the wrong inputs: {host.finished}")
+        result = host.finished.get(number % LANES)
+        if result is None or (effect.number, result.inputs) != (number, expected):
+            raise _ViolationError(f"sum {number} has the wrong inputs: {result}")
         if effect.lost and not self._options.ranks_min:
             raise _ViolationError(f"sum {number} lacks ranks without the user's permission")
-        host.results.append(host.finished)
+        host.results.append(result)
         self.sums += host is self._origin
         self._continue_ranks(host)
 

@@ -52,6 +52,7 @@ from greedw_p2p.membership.gossip_update import GossipUpdate as GossipUpdate
 from greedw_p2p.membership.heartbeat import Heartbeat as Heartbeat
 from greedw_p2p.plan.mode_records import ChosenMode, StepTime
 from greedw_p2p.ranks.records import LaunchId, RankContent
+from greedw_p2p.ranks.sums import LANES
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport, View
@@ -89,7 +90,7 @@ class Hello(Record, frozen=True):
     is random and fixed for the lifetime of the process: two concurrent processes with one node id
     indicate a cloned node.
 
-    The stripes of ranks are numbered from ``STRIPES_MAX``, and use a data plane of their own.
+    The stripes of ranks are numbered from ``STRIPES_MAX``, and each lane has a data plane.
 
     A bulk ``Hello`` on a control connection asks the peer to dial that bulk connection.
     """
@@ -98,7 +99,7 @@ class Hello(Record, frozen=True):
     channel: Channel
     cluster: ClusterIdField
     member: Member
-    stripe: Annotated[int, msgspec.Meta(ge=0, le=2 * STRIPES_MAX - 1)]
+    stripe: Annotated[int, msgspec.Meta(ge=0, le=(1 + LANES) * STRIPES_MAX - 1)]
     process: ProcessId
 
 

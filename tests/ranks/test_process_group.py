@@ -77,7 +77,8 @@ def test_device_tensors_equal_cpu_tensors_and_a_disagreement_is_named(run):
     for on_device, on_cpu in zip(recorded("strict"), recorded("cpu"), strict=True):
         assert on_device == pytest.approx(on_cpu, abs=1e-6)
     # The call, whether the script's thread makes it, and the earlier copies in each direction.
-    order = [["record", True, 0, 0], ["wait", False, 0, 0], ["synchronize", False, 1, 1]]
+    order = [["record", True, 0, 0], ["wait", False, 0, 0], ["synchronize", False, 1, 0]]
+    order += [["wait", False, 1, 0], ["synchronize", False, 1, 1]]
     assert recorded("streams") == [order, order]
 
 

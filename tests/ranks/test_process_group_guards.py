@@ -38,6 +38,11 @@ OUTCOMES = {
     "lost_with_own_head": [LOST + "the script trains parameters outside*"],
     "timeout": 3 * ["*all_reduce(sum) in group 1 of 2 float32 values timed out after 0.01 s*"],
     "overlap": ["[2-4] buckets"],
+    "separate_tensors": ["2 open: ?0.0, 2.0, 4.0?"],
+    "shared_memory": ["1 open: ?4.0, 4.0?"],
+    "with_callback": ["1 open: ?0.0, 2.0, 4.0?"],
+    "large_tensor": ["2 open: ?2.0?"],
+    "half_precision": ["?2000, 4000? bytes"],
     "callbacks": ["before, broadcast, broadcast, after"],
 }
 

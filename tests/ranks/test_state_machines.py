@@ -31,9 +31,13 @@ def test_simulated_runs_keep_their_invariants_and_repair_results():
     assert run_ranks(7) == outcomes[7]
 
 
-def repair_without_lost_ranks(self, original=Coordinator._repair):
-    repair = original(self)
-    return repair and replace(repair, done=replace(repair.done, lost=self._orders.lost))
+def repair_without_lost_ranks(self, original=Coordinator._repairs):
+    lost = self._orders.lost
+    return tuple(replace(one, done=replace(one.done, lost=lost)) for one in original(self))
+
+
+def repair_only_the_last(self, original=Coordinator._repairs):
+    return original(self)[-1:]
 
 
 def ignore_pause(self, orders, original=Participant.on_orders):
@@ -44,8 +48,10 @@ def ignore_pause(self, orders, original=Participant.on_orders):
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
     [
-        (Coordinator, "_repair", lambda _: None),
-        (Coordinator, "_repair", repair_without_lost_ranks),
+        (Coordinator, "_repairs", lambda _: ()),
+        (Coordinator, "_repairs", repair_only_the_last),
+        (Participant, "_state_of", lambda self, rank: self._ranks[rank]),
+        (Coordinator, "_repairs", repair_without_lost_ranks),
         (Coordinator, "_can_spare", lambda self, node: node != self._me),
         (Participant, "on_orders", ignore_pause),
         (Silence, "verdict", lambda self, _: "silent" * self.exceeds(10)),

@@ -3,6 +3,7 @@
 import mmap
 import os
 import socket
+from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple, TypeVar
 
@@ -13,6 +14,7 @@ from greedw_p2p.errors import DaemonError
 from greedw_p2p.ranks.sums import (
     ALIGNMENT_BYTES,
     LABEL_CHARS_MAX,
+    LANES,
     SUM_BYTES_MAX,
     RankUsage,
     Sum,
@@ -56,10 +58,13 @@ class Connection:
     def call(self, message: LocalMessage, expected: type[_Reply]) -> _Reply:
         """Send a request and return its reply."""
         self.send(message)
+        return self._reply(expected)
+
+    def _reply(self, expected: type[_Reply]) -> _Reply:
         reply = self.receive()
         if isinstance(reply, protocol.LocalFailure):
             raise DaemonError(reply.text, hint=reply.hint)
-        assert isinstance(reply, expected), f"{reply} does not answer {message}"
+        assert isinstance(reply, expected), f"{reply} is no {expected.__name__}"
         return reply
 
     def close(self) -> None:
@@ -86,7 +91,7 @@ class RankConnection(Connection):
     def __init__(self, settings: RankSettings, *, sums: bool = False) -> None:
         super().__init__(settings.state_dir)
         attach = protocol.Attach(settings.run, settings.restarts, settings.rank, sums)
-        self._region = self.call(attach, protocol.Attached).region
+        self._attached = self.call(attach, protocol.Attached)
 
     def ask_origin(self, requests: Sequence[bytes]) -> tuple[bytes, ...]:
         """Return the supervisor's replies to file requests. It serves each once, in any order."""
@@ -102,38 +107,46 @@ class RankConnection(Connection):
 
 
 class SumResult(NamedTuple):
-    """A sum's bytes, which must not be changed and are valid until the next sum."""
+    """A sum's bytes, which must not be changed and are valid until its lane is used again."""
 
     data: memoryview
     lost: tuple[int, ...]
 
 
 class SumConnection(RankConnection):
-    """The connection of a rank's process group.
-
-    Attributes:
-        input: the rank's part of the next sum, which is shared with the daemon.
-        usage: the measurements that accompany the next sum.
-    """
+    """The connection of a rank's process group. ``usage`` accompanies the next sum."""
 
     def __init__(self, settings: RankSettings) -> None:
         super().__init__(settings, sums=True)
         self._memory = memoryview(mmap.mmap(self.descriptors[0], 0))
         os.close(self.descriptors.pop())
-        self.input: Final = self._memory[self._region * SUM_BYTES_MAX :][:SUM_BYTES_MAX]
+        self._lane = self._attached.lane
+        self._sizes = deque[int]()
         self.usage = RankUsage()
 
-    def sum(self, kind: SumKind, nbytes: int, label: str, timeout_s: float | None) -> SumResult:
-        """Sum the first bytes of all ranks' inputs; raises TimeoutError and DaemonError."""
+    @property
+    def input(self) -> memoryview:
+        """The shared memory for this rank's part of the next sum."""
+        assert len(self._sizes) < LANES, "a lane is free"
+        return self._memory[(self._attached.region + self._lane) * SUM_BYTES_MAX :][:SUM_BYTES_MAX]
+
+    def begin(self, kind: SumKind, nbytes: int, label: str) -> None:
+        """Begin to sum the first bytes of all ranks' inputs; raises DaemonError."""
         padded = max(-(-nbytes // ALIGNMENT_BYTES), 1) * ALIGNMENT_BYTES
         self.input[nbytes:padded] = bytes(padded - nbytes)
-        request = protocol.StartSum(Sum(kind, padded, label[:LABEL_CHARS_MAX]), self.usage)
+        self.send(protocol.StartSum(Sum(kind, padded, label[:LABEL_CHARS_MAX]), self.usage))
+        self._lane = (self._lane + 1) % LANES
+        self._sizes.append(nbytes)
+
+    def finish(self, timeout_s: float | None) -> SumResult:
+        """Wait for the oldest open sum; raises TimeoutError and DaemonError."""
         try:
             self.socket.settimeout(timeout_s and min(timeout_s, _TIMEOUT_S_MAX))
-            done = self.call(request, protocol.SumDone)
+            done = self._reply(protocol.SumDone)
         except TimeoutError:
             self.socket.shutdown(socket.SHUT_RDWR)  # the late reply would answer the next sum
             raise
+        nbytes = self._sizes.popleft()
         return SumResult(self._memory[done.region * SUM_BYTES_MAX :][:nbytes], done.lost)
 
 

@@ -10,8 +10,8 @@ from greedw_p2p.ranks.sums import RankUsage, Sum
 SOCKET_NAME: Final = "ranks.sock"
 LENGTH_BYTES: Final = 4
 
-RESULT_REGIONS: Final = 2
-"""Results alternate, because the frames of one may still be queued while the next is summed."""
+RESULT_REGIONS: Final = 2 * sums.LANES
+"""A lane's results alternate, because other nodes may still need one while the next is summed."""
 
 FILE_MESSAGE_BYTES_MAX: Final = sums.FILE_MESSAGE_BYTES_MAX
 FILE_REQUESTS_MAX: Final = 32
@@ -64,13 +64,14 @@ class Attach(_Message, frozen=True):
 
 
 class Attached(_Message, frozen=True):
-    """The index of the rank's input region, which follows the result regions."""
+    """The first of the rank's input regions, one per lane, and the lane of its next sum."""
 
-    region: int
+    region: int = 0
+    lane: int = 0
 
 
 class StartSum(_Message, frozen=True):
-    """Says that the rank's input region is filled."""
+    """Says that the rank's next input region is filled."""
 
     sum: Sum
     usage: RankUsage = RankUsage()

@@ -24,7 +24,7 @@ from greedw_daemon.ranks.protocol import RankSettings
 from greedw_p2p.ranks.sums import SUM_BYTES_MAX, SumKind
 
 SETTINGS = RankSettings(b"", "run", 0, ("a", "b"))
-events, answers = [], threading.Event()
+events, open_counts, answers = [], [], threading.Event()
 
 
 def report(text):
@@ -36,12 +36,17 @@ class Mirror:
 
     def __init__(self, settings):
         self.input, self.socket = np.zeros(SUM_BYTES_MAX, np.uint8).data, self
+        self.open = []
 
-    def sum(self, kind, nbytes, label, timeout_s):
+    def begin(self, kind, nbytes, label):
         events.append(label)
+        self.open.append((kind, nbytes, label, np.array(self.input[:nbytes])))
+        open_counts.append(len(self.open))
+
+    def finish(self, timeout_s):
         if not answers.wait(timeout_s):
             raise TimeoutError
-        total = np.array(self.input[:nbytes])
+        kind, nbytes, label, total = self.open.pop(0)
         if kind == SumKind.FLOAT32:
             total.view(np.float32)[:] *= 2 - len(self.lost)
         elif label.startswith("all_") and not self.lost:
@@ -217,6 +222,42 @@ def overlap():
     model.module[0].weight.register_hook(lambda _: answers.set())
     fit(model, 1)
     report(f"{events.count('before')} buckets")
+
+
+def queue_sums(tensors, callback=None):
+    """Report the most sums in flight, and the results. All are queued behind a barrier."""
+    answers.clear()
+    first = dist.barrier(async_op=True)
+    if callback:
+        first.get_future().then(callback)
+    handles = [dist.all_reduce(one, async_op=True) for one in tensors]
+    answers.set()
+    assert all(one.wait() for one in handles)
+    report(f"{max(open_counts)} open: {[one[-1].item() for one in tensors]}")
+
+
+def separate_tensors():
+    queue_sums(list(torch.arange(3.0).view(3, 1)))
+
+
+def shared_memory():
+    queue_sums([whole := torch.ones(2), whole[1:]])
+
+
+def with_callback():
+    queue_sums(list(torch.arange(3.0).view(3, 1)), lambda _: None)
+
+
+def large_tensor():
+    queue_sums([torch.ones(SUM_BYTES_MAX // 4 + 1)])
+
+
+def half_precision():
+    sizes, begin = [], Mirror.begin
+    Mirror.begin = lambda *words: (sizes.append(words[2]), begin(*words))
+    dist.broadcast(values := torch.ones(1000, dtype=torch.bfloat16), 0)
+    dist.all_gather_into_tensor(values.new_empty(2000), values)
+    report(f"{sizes} bytes")
 
 
 def callbacks():

@@ -1,6 +1,6 @@
 """Sums vectors through the daemon without PyTorch: plain_sums.py SUMS [FAULT].
 
-Rank 1 has the fault at the third sum. 0 sums means: until the file "enough" exists. The file
+Rank 1 has the fault at the third step. 0 sums means: until the file "enough" exists. The file
 "times" can state each node's time for one rank's step, as in {"a": 1000}.
 """
 
@@ -48,7 +48,14 @@ while not is_enough:
     own = np.frombuffer(connection.input, np.float32)[:size]
     own[:] = vector(rank, size)
     own[0] = rank == 0 and (step == count or (not count and os.path.exists("enough")))
-    data, lost = connection.sum(SumKind.FLOAT32, own.nbytes, f"a sum of {size} values", 300)
+    connection.begin(SumKind.FLOAT32, own.nbytes, f"a sum of {size} values")
+    # Each step has a second sum in flight, whose result differs in every step.
+    np.frombuffer(connection.input, np.int64)[:8] = step << rank
+    connection.begin(SumKind.BITS, 64, "the step's number")
+    data, lost = connection.finish(300)
+    numbers, missing = connection.finish(300)
+    present = (one for one in range(settings.world_size) if one not in missing)
+    assert set(numbers.cast("q")) == {sum(step << one for one in present)}, f"sum {step} is wrong"
     result = np.frombuffer(data, np.float32)
     expected = sum(vector(one, size) for one in range(settings.world_size) if one not in lost)
     assert np.allclose(result[1:], expected[1:]), f"sum {step} is wrong"

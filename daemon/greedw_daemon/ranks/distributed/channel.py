@@ -4,6 +4,11 @@ One thread runs the collectives of all groups in the order of their calls, while
 continues with its backward pass. On a GPU, it uses its own stream, which first waits for the
 kernels that the caller had queued. A collective is complete once that stream is idle, so its
 result is valid on every stream.
+
+A collective may leave its last sum open. If the next one is already queued, may do the same, and
+uses other memory, it begins before that sum is finished. DDP's buckets thus travel together. This
+ends once the script gives a future a callback, because a collective in a callback must have the
+same place in the order on all ranks.
 """
 
 # ruff: noqa: ANN401
@@ -18,8 +23,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
 from datetime import timedelta
-from functools import cache
+from functools import cache, wraps
 from importlib import import_module
 from typing import Any, Final, NoReturn
 
@@ -36,6 +42,13 @@ Tensor = Any
 
 DEFAULT_TIMEOUT_S: Final = 1800.0
 """PyTorch's default for gloo."""
+
+then: Final = torch._C.Future.then  # noqa: SLF001
+"""Chains a callback that starts no collective, and so need not end the overlap."""
+
+_LATE_CALLBACK: Final = (
+    "a collective in a callback that was added after the next collective had started"
+)
 
 _SMALL_BYTES: Final = 16 * KIB
 _SMALL_WORK: Final = deque[object](maxlen=2048)
@@ -122,7 +135,7 @@ class CollectiveWork(torch.distributed.Work):  # type: ignore[misc]
                 raise errors[0]
             return outputs
 
-        future = finished.then(result)
+        future = then(finished, result)
         self.outcome.add_done_callback(finish)
         self._release()
         return future
@@ -132,8 +145,29 @@ class CollectiveWork(torch.distributed.Work):  # type: ignore[misc]
             _UNAWAITED_WORK.remove(self)
 
 
+@dataclass(slots=True)
+class _Task:
+    """A queued collective. ``phase`` is its function, and then the rest that this has returned.
+
+    ``memory`` has the addresses of its only tensor, if it may overlap its neighbors.
+    """
+
+    work: CollectiveWork
+    phase: Callable[[], object]
+    events: dict[Any, Any]
+    is_inference: bool
+    memory: range | None
+    has_summed: bool = False
+
+    def can_overlap(self, other: "_Task") -> bool:
+        own, theirs = self.memory, other.memory
+        if own is None or theirs is None:
+            return False
+        return own.stop <= theirs.start or theirs.stop <= own.start
+
+
 class SumChannel:
-    """Runs functions on the collective thread, where they may use ``input`` and ``sum``.
+    """Runs functions on the collective thread, where they may use ``input`` and the sums.
 
     Attributes:
         lost: the ranks that did not contribute to the last sum.
@@ -152,7 +186,8 @@ class SumChannel:
         self._meter = UsageMeter()
         if settings.world_size > 1:
             self._meter.watch_optimizers()
-        self._has_summed = False
+        self._has_summed = self._has_callbacks = self._is_next_open = False
+        self._watch_callbacks()
         self._connection: SumConnection | None = None
         self._reset()
         os.register_at_fork(after_in_child=self._reset)
@@ -163,8 +198,14 @@ class SumChannel:
         function: Callable[[], object],
         outputs: Sequence[Tensor] = (),
         inputs: Sequence[Tensor] = (),
+        *,
+        is_split: bool = False,
     ) -> CollectiveWork:
-        """Queue a collective that writes ``outputs`` and reads ``inputs``."""
+        """Queue a collective that writes ``outputs`` and reads ``inputs``.
+
+        ``function`` may return another one that finishes its open sum. If it ``is_split``, that is
+        its only sum, and it uses one contiguous tensor.
+        """
         tensors = [*outputs, *inputs]
         events = {
             device: torch.get_device_module(device).current_stream(device).record_event()
@@ -172,40 +213,41 @@ class SumChannel:
             if _stream_of(device) is not None
         }
         work = CollectiveWork(outputs, events.values(), self._meter)
-
-        def run() -> None:
-            try:
-                is_inference = any(one.is_inference() for one in tensors)
-                with torch.inference_mode(is_inference), torch.no_grad():
-                    self._run(function, events)
-            except BaseException as error:  # noqa: BLE001 - the handle raises it
-                work.end(error)
-            else:
-                work.end(None)
-
+        memory = None
+        if is_split:
+            memory = range(start := outputs[0].data_ptr(), start + outputs[0].nbytes)
+        task = _Task(work, function, events, any(one.is_inference() for one in tensors), memory)
         if threading.current_thread() is self._thread:
-            run()  # a future's callback may wait for a collective, as PowerSGD's does
+            # A future's callback may wait for a collective, as PowerSGD's does.
+            if self._is_next_open:
+                raise UnsupportedCallError(_LATE_CALLBACK)
+            if self._run(task):
+                self._run(task)
             return work
         self._meter.submitted(work, tensors)
         with self._lock:
             if self._thread.ident is None:
                 self._thread.start()
-        self._tasks.put(run)
+        self._tasks.put(task)
         return work
 
     def input(self, nbytes: int) -> Tensor:
         """Return the shared memory for this rank's part of the next sum, as bytes."""
         return _as_tensor(self._connect().input[:nbytes])
 
-    def sum(self, kind: SumKind, nbytes: int, label: str, timeout_s: float) -> Tensor:
-        """Return the bytes of the inputs' sum, which are read-only and valid until the next sum."""
+    def begin_sum(self, kind: SumKind, nbytes: int, label: str) -> None:
+        """Begin the sum of the inputs. At most one other sum may be open."""
         if not self._has_summed:
             self._has_summed = True
             self._before()
         connection = self._connect()
         connection.usage = self._meter.usage
+        connection.begin(kind, nbytes, label)
+
+    def finish_sum(self, label: str, timeout_s: float) -> Tensor:
+        """Return the oldest open sum's bytes, which are read-only and valid until the next sum."""
         try:
-            data, self.lost = connection.sum(kind, nbytes, label, timeout_s)
+            data, self.lost = self._connect().finish(timeout_s)
         except TimeoutError:
             raise torch.distributed.DistBackendError(
                 f"{label} timed out after {timeout_s:g} s on rank {self.settings.rank}. If another "
@@ -243,7 +285,7 @@ class SumChannel:
         self._connection = None
         self._failure: BaseException | None = None
         self._lock = threading.Lock()
-        self._tasks = queue.Queue[Callable[[], None]]()
+        self._tasks = queue.Queue[_Task]()
         self._thread = threading.Thread(target=self._serve, name="greedw-collectives", daemon=True)
 
     def _connect(self) -> SumConnection:
@@ -251,28 +293,68 @@ class SumChannel:
             self._connection = SumConnection(self.settings)
         return self._connection
 
-    def _serve(self) -> None:
-        while True:
-            self._tasks.get()()
-            self._tasks.task_done()
+    def _watch_callbacks(self) -> None:
+        def watched(add: Callable[..., object]) -> Callable[..., object]:
+            @wraps(add)
+            def add_watched(*args: object, **kwargs: object) -> object:
+                self._has_callbacks = True
+                return add(*args, **kwargs)
 
-    def _run(self, function: Callable[[], object], events: dict[Any, Any]) -> None:
-        if self._failure is not None:  # this rank's sums would be paired with the wrong ones
-            raise RuntimeError(f"an earlier collective has failed: {self._failure}")
-        self._has_summed = False
+            return add_watched
+
+        future = torch._C.Future  # noqa: SLF001
+        future.then, future.add_done_callback = map(watched, (then, future.add_done_callback))
+
+    def _serve(self) -> None:
+        earlier: _Task | None = None
+        while True:
+            task = None if earlier and self._tasks.empty() else self._tasks.get()
+            if earlier and (self._has_callbacks or not (task and task.can_overlap(earlier))):
+                self._run_queued(earlier)
+                earlier = None
+            is_open = task is not None and self._run_queued(task)
+            if earlier:
+                self._is_next_open = is_open
+                self._run_queued(earlier)
+                self._is_next_open = False
+            earlier = task if is_open else None
+            del task  # its tensors must not wait for the next collective
+
+    def _run_queued(self, task: _Task) -> bool:
+        if not (is_open := self._run(task)):
+            self._tasks.task_done()
+        return is_open
+
+    def _run(self, task: _Task) -> bool:
+        """Run a collective's next phase, and return whether another one follows."""
         try:
-            with ExitStack() as streams:
-                for device, event in events.items():
-                    stream = _stream_of(device)
-                    streams.enter_context(torch.get_device_module(device).stream(stream))
-                    streams.callback(stream.synchronize)
-                    stream.wait_event(event)
-                function()
-            if self._has_summed:
+            if self._failure is not None:  # this rank's sums would be paired with the wrong ones
+                raise RuntimeError(f"an earlier collective has failed: {self._failure}")  # noqa: TRY301
+            with torch.inference_mode(task.is_inference), torch.no_grad():
+                rest = self._run_on_streams(task)
+            if callable(rest):
+                task.phase = rest
+                return True
+            if task.has_summed:
                 self._after()
-        except BaseException as error:
-            self._failure = error
-            raise
+        except BaseException as error:  # noqa: BLE001 - the handle raises it
+            self._failure = self._failure or error
+            task.work.end(error)
+        else:
+            task.work.end(None)
+        return False
+
+    def _run_on_streams(self, task: _Task) -> object:
+        self._has_summed = task.has_summed
+        with ExitStack() as streams:
+            for device, event in task.events.items():
+                stream = _stream_of(device)
+                streams.enter_context(torch.get_device_module(device).stream(stream))
+                streams.callback(stream.synchronize)
+                stream.wait_event(event)
+            rest = task.phase()
+        task.has_summed = self._has_summed
+        return rest
 
     def _finish(self) -> None:
         """Leave the thread idle: Python aborts if it ends a thread inside PyTorch."""

@@ -10,14 +10,15 @@ the lost ones in gathers. A collective that moves a lost rank's data to given ra
 """
 
 import ctypes
-from collections.abc import Generator, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from functools import reduce
 from itertools import product
 from typing import Final
 
 from greedw_daemon.ranks.distributed.channel import DEFAULT_TIMEOUT_S, SumChannel, Tensor, torch
-from greedw_p2p.ranks.sums import SUM_BYTES_MAX, SumKind
+from greedw_p2p.ranks.sums import LANES, SUM_BYTES_MAX, SumKind
 
 REDUCTIONS: Final = {
     "sum": torch.add,
@@ -56,7 +57,8 @@ class Collective:
     def barrier(self) -> None:
         """Wait for all ranks."""
         if self._size == self._channel.settings.world_size:
-            self._channel.sum(SumKind.BITS, 0, self._label, self._timeout_s)
+            self._channel.begin_sum(SumKind.BITS, 0, self._label)
+            self._channel.finish_sum(self._label, self._timeout_s)
 
     def gather_counts(self, count: int) -> list[int]:
         """Return one integer of each rank."""
@@ -70,6 +72,11 @@ class Collective:
             self._sum_sparse(tensor, op)
         else:
             self.reduce(tensor, [tensor], op, kind=kind)
+
+    def begin_all_reduce(self, tensor: Tensor, op: str) -> Callable[[], None]:
+        """Begin to reduce a tensor that ``is_one_sum``, and return the function that finishes."""
+        finish = self._begin_floats(values := tensor.view(-1), op, SumKind.FLOAT32)
+        return lambda: _copy(values, finish())
 
     def reduce(
         self,
@@ -154,20 +161,33 @@ class Collective:
         return sent
 
     def _reduced(self, source: Tensor, op: str, kind: SumKind) -> _Pieces:
-        if op in {"sum", "avg"} and source.is_floating_point() and source.itemsize <= 4:
+        if _is_float_sum(source, op):
+            pieces = deque[tuple[int, Callable[[], Tensor]]]()
             for start, count in _spans(len(source), 4):
-                memory = self._input(4 * count)
-                _copy(memory.view(torch.float32), source[start : start + count])
-                total = self._sum(kind, memory).view(torch.float32)
-                divisor = (self._size - len(self._lost)) / (1 if op == "avg" else self._size)
-                if divisor != 1:
-                    total = torch.div(total, divisor, out=memory.view(torch.float32))
-                yield start, total
+                pieces.append((start, self._begin_floats(source[start : start + count], op, kind)))
+                if len(pieces) == LANES:
+                    yield pieces[0][0], pieces.popleft()[1]()
+            yield from ((start, finish()) for start, finish in pieces)
             return
         rounding = None if source.is_floating_point() or source.is_complex() else "trunc"
         for start, rows in self._gathered(source):
             total = reduce(REDUCTIONS[op], rows)
             yield start, total.div(self._size, rounding_mode=rounding) if op == "avg" else total
+
+    def _begin_floats(self, source: Tensor, op: str, kind: SumKind) -> Callable[[], Tensor]:
+        """Begin the sum of a piece, and return the function that waits for its values."""
+        memory = self._input(4 * len(source))
+        _copy(memory.view(torch.float32), source)
+        self._begin(kind, memory)
+
+        def finish() -> Tensor:
+            total = self._finish(memory).view(torch.float32)
+            divisor = (self._size - len(self._lost)) / (1 if op == "avg" else self._size)
+            if divisor == 1:
+                return total
+            return torch.div(total, divisor, out=memory.view(torch.float32))
+
+        return finish
 
     def _sum_sparse(self, tensor: Tensor, op: str) -> None:
         own = tensor.detach().coalesce()
@@ -205,7 +225,8 @@ class Collective:
                     _copy(row[:count], sources[at][start : start + count])
                 rest = row[count:] if at in sources else row
                 ctypes.memset(rest.data_ptr(), 0, rest.nbytes)
-            total = self._sum(SumKind.BITS, memory)
+            self._begin(SumKind.BITS, memory)
+            total = self._finish(memory)
             yield start, list(total.view(like.dtype).view(row_count, width)[:, :count])
 
     def _input(self, nbytes: int) -> Tensor:
@@ -213,10 +234,14 @@ class Collective:
             return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
         return self._channel.input(nbytes)
 
-    def _sum(self, kind: SumKind, memory: Tensor) -> Tensor:
+    def _begin(self, kind: SumKind, memory: Tensor) -> None:
+        if self._size > 1:
+            self._channel.begin_sum(kind, len(memory), self._label)
+
+    def _finish(self, memory: Tensor) -> Tensor:
         if self._size == 1:
             return memory
-        return self._channel.sum(kind, len(memory), self._label, self._timeout_s)
+        return self._channel.finish_sum(self._label, self._timeout_s)
 
     @property
     def _lost(self) -> tuple[int, ...]:
@@ -228,6 +253,16 @@ class Collective:
                 f"rank {rank} on {self._channel.settings.machines[rank]} is lost, and the run "
                 f"cannot continue without its data for {self._label}"
             )
+
+
+def is_one_sum(tensor: Tensor, op: str) -> bool:
+    """Return whether a tensor's reduction is a single sum, directly from and into its memory."""
+    is_plain = type(tensor) is torch.Tensor and not tensor.is_sparse and tensor.is_contiguous()
+    return is_plain and _is_float_sum(tensor, op) and 4 * tensor.numel() <= SUM_BYTES_MAX
+
+
+def _is_float_sum(tensor: Tensor, op: str) -> bool:
+    return op in {"sum", "avg"} and tensor.is_floating_point() and tensor.itemsize <= 4
 
 
 def _spans(count: int, bytes_each: int) -> Iterator[tuple[int, int]]:

@@ -16,7 +16,7 @@ from greedw_daemon.ranks.distributed.channel import (
     UnsupportedCallError,
     torch,
 )
-from greedw_daemon.ranks.distributed.collectives import REDUCTIONS, Collective
+from greedw_daemon.ranks.distributed.collectives import REDUCTIONS, Collective, is_one_sum
 from greedw_daemon.ranks.distributed.guards import TrainingGuard
 
 _Tensors = Sequence[Tensor]
@@ -101,7 +101,19 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
             for check in checks:
                 check()
 
-        return self._start(f"all_reduce({name})", run, tensors, tensors, opts)
+        def begin(collective: Collective) -> Callable[[], None]:
+            finish = collective.begin_all_reduce(aliases[0], name)
+
+            def finish_and_check() -> None:
+                finish()
+                for check in checks:
+                    check()
+
+            return finish_and_check
+
+        is_split = len(aliases) == 1 and factor is None and is_one_sum(aliases[0], name)
+        label, function = f"all_reduce({name})", begin if is_split else run
+        return self._start(label, function, tensors, tensors, opts, is_split=is_split)
 
     def reduce(self, tensors: _Tensors, opts: Any) -> CollectiveWork:
         (op, factor), (source,) = _reduction(opts, tensors), _aliases(tensors)
@@ -259,12 +271,13 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
     def _start(
         self,
         name: str,
-        run: Callable[[Collective], None],
+        run: Callable[[Collective], object],
         outputs: _Tensors,
         inputs: _Tensors,
         opts: Any,
         *,
         content: str = "",
+        is_split: bool = False,
     ) -> CollectiveWork:
         """Queue a collective. Ranks must agree on ``content``, by default the inputs' sizes."""
         if len(self._ranks) not in {1, self._channel.settings.world_size}:
@@ -281,7 +294,7 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         own_timeout = opts if isinstance(opts, timedelta) else getattr(opts, "timeout", timedelta())
         timeout = own_timeout if own_timeout > timedelta() else self._timeout  # unset is negative
         collective = Collective(self._channel, label, timeout.total_seconds(), self._ranks)
-        return self._channel.submit(lambda: run(collective), outputs, inputs)
+        return self._channel.submit(lambda: run(collective), outputs, inputs, is_split=is_split)
 
     def _root(self, opts: Any) -> int:
         if not 0 <= (root := int(getattr(opts, "rootRank", opts))) < len(self._ranks):

@@ -13,7 +13,7 @@ from functools import partial, wraps
 from importlib import import_module
 from typing import Any, Final
 
-from greedw_daemon.ranks.distributed.channel import SumChannel, torch
+from greedw_daemon.ranks.distributed.channel import SumChannel, then, torch
 from greedw_daemon.ranks.distributed.collectives import Collective
 from greedw_daemon.ranks.fastest.compression import BucketCompressor, compressed_values
 from greedw_p2p.limits import RANKS
@@ -66,7 +66,7 @@ class _ModelExchange:
             work = self._channel.submit(task, [buffer])
         else:
             work = self._exchange_exactly(buffer)
-        return work.get_future().then(_first_output)
+        return then(work.get_future(), _first_output)
 
     def _exchange_exactly(self, buffer: Any) -> Any:
         is_last = not self._is_in_step

@@ -17,7 +17,7 @@ from greedw_daemon.ranks.hosting.context import RankContext
 from greedw_daemon.ranks.hosting.file_relay import FileReplies, FileRequests
 from greedw_daemon.ranks.hosting.process import PreparedProgram, run_benchmark, run_rank
 from greedw_daemon.ranks.hosting.socket_server import Client
-from greedw_daemon.ranks.hosting.summation import Summation, load_kernels
+from greedw_daemon.ranks.hosting.summation import Summation, input_region, load_kernels
 from greedw_daemon.store.local import remove_tree
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.gpus import is_cpu_only, isolate_gpu
@@ -34,6 +34,7 @@ from greedw_p2p.log.history import DeviceLoad
 from greedw_p2p.ranks import effects as fx
 from greedw_p2p.ranks.participant import Participant
 from greedw_p2p.ranks.records import FileMessage, Orders, RankContent, RankFailure, RankNotice
+from greedw_p2p.ranks.sums import LANES
 from greedw_p2p.wire.messages import JobExpected
 
 SCRATCH_PREFIX: Final = ".rank-"
@@ -67,7 +68,7 @@ class HostedLaunch:
         self._summing: dict[int, Client] = {}
         self._tasks = TaskSet()
         self._is_released = False
-        self._delivered_us = 0
+        self._computing_since_us: dict[int, int] = {}
         self._rested_us = Counter[int]()
         """Each rank's delays for the CPU limit, which count as its computing time."""
 
@@ -111,7 +112,7 @@ class HostedLaunch:
             case fx.AbortSum():
                 self.summation.abort()
             case fx.Deliver(number, lost):
-                self._delivered_us = monotonic_us()
+                self._computing_since_us = dict.fromkeys(self._summing, monotonic_us())
                 done = protocol.SumDone(self.summation.publish(number), lost)
                 for client in self._summing.values():
                     client.send(done)
@@ -141,15 +142,18 @@ class HostedLaunch:
         rank, ranks = attach.rank, self._participant.orders.ranks_on(self._me)
         if rank not in ranks:
             raise DaemonError(f"{self._name} has no rank {rank}")
-        attached = protocol.Attached(protocol.RESULT_REGIONS + ranks.index(rank))
         if not attach.sums:
-            client.send(attached)
+            client.send(protocol.Attached())
         elif rank in self._summing:
             raise DaemonError(
                 f"two processes of rank {rank} use torch.distributed at the same time",
                 hint="greedw starts the ranks, so the script must not start its own",
             )
+        elif (number := self._participant.next_sum(rank)) is None:
+            self._settle()
+            raise DaemonError(f"an earlier process of rank {rank} has left a collective open")
         else:
+            attached = protocol.Attached(input_region(ranks.index(rank)), number % LANES)
             client.send_descriptor(attached, self.summation.descriptor)
             self._summing[rank] = client
         try:
@@ -193,10 +197,11 @@ class HostedLaunch:
     async def _respect_cpu_limit(self, rank: int) -> None:
         """Delay a sum until the computation before it is within the owner's share of the time."""
         percent = max(self._context().throttle.percent, PAUSED_PERCENT)
-        if percent < 100 and self._delivered_us:
-            rest_us = (monotonic_us() - self._delivered_us) * (100 - percent) // percent
+        if percent < 100 and (since_us := self._computing_since_us.get(rank)):
+            rest_us = (monotonic_us() - since_us) * (100 - percent) // percent
             self._rested_us[rank] += (rest_us := min(rest_us, SLEEP_US_MAX))
             await asyncio.sleep(rest_us / 1e6)
+            self._computing_since_us[rank] = monotonic_us()
 
     async def _benchmark(self) -> None:
         assert self.program is not None, "the benchmark follows the preparation"
@@ -246,10 +251,10 @@ class HostedLaunch:
         finally:
             await asyncio.to_thread(remove_tree, scratch)
 
-    def _sum_ended(self, reason: str | None) -> None:
+    def _sum_ended(self, number: int, reason: str | None) -> None:
         if reason is None:
-            sent_bytes = self.summation.sent_bytes
-            self._report(partial(self._participant.sum_finished, monotonic_us(), sent_bytes))
+            progress = number, monotonic_us(), self.summation.sent_bytes
+            self._report(partial(self._participant.sum_finished, *progress))
         else:
             self._report(partial(self._participant.sum_failed, reason))
 

@@ -67,9 +67,9 @@ class RankService:
         return self._node.participant is not None and bool(self._node.participant.orders.placement)
 
     @property
-    def plane(self) -> DataPlane | None:
-        """The data plane of the current launch."""
-        return None if self._launch is None else self._launch.summation.plane
+    def planes(self) -> list[DataPlane]:
+        """The data planes of the current launch's lanes."""
+        return [] if self._launch is None else self._launch.summation.planes
 
     def programs(self) -> list[ContentDigest]:
         """Return the programs that are in use."""
