@@ -368,6 +368,17 @@ def machine_directory(directory: Path) -> Path:
     )
 
 
+def machine_nodes(directory: Path) -> dict[NodeId, Path]:
+    """Return the state directories of a node's primary node and of all its secondary nodes."""
+    primary = machine_directory(directory)
+    files = (path / IDENTITY for path in (primary, *secondary_directories(primary)))
+    return {
+        _parse_json(file, data, Identity).node: file.parent
+        for file in files
+        if (data := read_file(file)) is not None
+    }
+
+
 def default_name() -> str:
     """Return the node name to use without ``--name``: the sanitized short host name."""
     return clean_name(socket.gethostname().split(".")[0]) or "node"

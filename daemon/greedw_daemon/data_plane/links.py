@@ -104,6 +104,9 @@ class BulkLink(asyncio.BufferedProtocol):
         self.is_superseded = False
         """Whether the peer has opened a newer connection and abandoned this one."""
 
+        self.is_local = False
+        """Whether this is a Unix socket, which has no TCP options and needs no acknowledgments."""
+
         self.has_received = False
         """Whether bytes have arrived since this flag was last cleared."""
 
@@ -151,8 +154,8 @@ class BulkLink(asyncio.BufferedProtocol):
 
     def is_delivering(self, now_us: int) -> bool:
         """Return whether sent bytes are being acknowledged. Must be polled to track progress."""
-        if not self.is_open:
-            return False
+        if not self.is_open or self.is_local:
+            return self.is_open
         transport = self._open_transport()
         sock = _socket_of(transport)
         if sock is None:
@@ -181,11 +184,13 @@ class BulkLink(asyncio.BufferedProtocol):
             self._mark_lost("the connection was closed right after the handshake")
             self._closed.set()
             return
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # A NAT would forget a connection that waits for a rank's long evaluation.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
-            sock.setsockopt(socket.IPPROTO_TCP, option, _KEEPALIVE_S)
+        self.is_local = sock.family == socket.AF_UNIX
+        if not self.is_local:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            # A NAT would forget a connection that waits for a rank's long evaluation.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+                sock.setsockopt(socket.IPPROTO_TCP, option, _KEEPALIVE_S)
         # With a limit of 0, uvloop writes immediately instead of after all reads of the loop
         # iteration. This cuts the time to send 0.8 MB up and down a four-node chain on loopback
         # from 10 ms to 6.5 ms. With TLS, a limit of 0 would report an empty buffer as full.
@@ -203,7 +208,7 @@ class BulkLink(asyncio.BufferedProtocol):
         if not nbytes or nbytes == self._send_buffer_bytes or not self.is_open:
             return
         sock = _socket_of(self._open_transport())
-        if sock is not None:
+        if sock is not None and not self.is_local:
             self._send_buffer_bytes = nbytes
             segment = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, max(nbytes, 2 * segment))

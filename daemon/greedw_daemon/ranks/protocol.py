@@ -103,6 +103,19 @@ class Notice(_Message, frozen=True):
     text: str
 
 
+# -- from another node of this machine ------------------------------------------------------------
+
+
+class OpenLink(_Message, frozen=True):
+    """Asks for a bulk connection of a launch. ``Attached`` carries its descriptor."""
+
+    run: str
+    restarts: int
+    source: str
+    lane: int
+    stripe: int
+
+
 # -- from and to the run's supervisor -------------------------------------------------------------
 
 
@@ -170,6 +183,7 @@ LocalMessage = (
     | FileCall
     | Finished
     | Status
+    | OpenLink
 )
 
 _DECODER: "msgspec.msgpack.Decoder[LocalMessage]" = msgspec.msgpack.Decoder(LocalMessage)

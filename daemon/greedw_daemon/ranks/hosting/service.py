@@ -230,6 +230,10 @@ class RankService:
                 LaunchId(JobId(first.run), first.restarts)
             ):
                 await launch.serve(client, first)
+            case protocol.OpenLink() if launch := self._hosted(
+                LaunchId(JobId(first.run), first.restarts)
+            ):
+                await launch.summation.accept_link(client, first)
             case _:
                 raise DaemonError("the run has ended")
 

@@ -8,17 +8,22 @@ import mmap
 import os
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from greedw_daemon.cluster.state_dir import machine_nodes
 from greedw_daemon.data_plane.attempt_spec import AttemptMemory, AttemptSpec, Vector
 from greedw_daemon.data_plane.links import BulkLink
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.data_plane.sampler import TrafficSampler
 from greedw_daemon.jobs.attempts import stripe_specs
 from greedw_daemon.ranks.hosting.context import RankContext
-from greedw_daemon.ranks.protocol import RESULT_REGIONS
+from greedw_daemon.ranks.hosting.local_links import accept_local, dial_local
+from greedw_daemon.ranks.hosting.socket_server import Client
+from greedw_daemon.ranks.protocol import RESULT_REGIONS, OpenLink
 from greedw_daemon.system import system_calls
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.tcp_info import TcpInfo
@@ -88,9 +93,10 @@ class Summation:
         context: Callable[[], RankContext],
         on_end: Callable[[int, str | None], None],
     ) -> None:
-        self._context, self._on_end = context, on_end
+        self._context, self._on_end, self._launch = context, on_end, launch
         self._me, self._launch_digest = context().me.node, digest(launch)
         self._names: dict[NodeId, str] = {}
+        self._local_nodes: dict[NodeId, Path] = {}
         self.planes: Final = [
             DataPlane(
                 me=_member(self._me),
@@ -105,6 +111,9 @@ class Summation:
         self.descriptor: Final = system_calls.memfd_create("greedw-ranks", system_calls.MFD_CLOEXEC)
         self._regions = np.empty((0, 0), np.float32)
         self.sent_bytes = 0
+        """The traffic to other machines."""
+
+        self._counted_bytes = WeakKeyDictionary[BulkLink, int]()
         self._own = np.empty((LANES, SUM_BYTES_MAX // ELEMENT_BYTES), np.float32)
         """The sums of this node's ranks, if it has several. A repeated sum needs their inputs."""
 
@@ -115,6 +124,7 @@ class Summation:
     def open(self, orders: Orders) -> None:
         """Create the shared memory. Only its used parts take space."""
         self._names = dict(zip(orders.placement, orders.machines, strict=True))
+        self._local_nodes = machine_nodes(self._context().state_dir)
         count = input_region(len(orders.ranks_on(self._me)))
         os.ftruncate(self.descriptor, count * SUM_BYTES_MAX)
         self._regions = np.frombuffer(mmap.mmap(self.descriptor, 0), np.float32).reshape(count, -1)
@@ -132,6 +142,11 @@ class Summation:
         contribution = Contribution(spec.me, spec.participants.index(spec.me), 1)
         report = RoundReport(self._me, 0, 0, 0, 0, 0, 0)
         plane.own_finished(*spec.key, (contribution,), MetricSums(1, 0.0, 0), report, ())
+
+    async def accept_link(self, client: Client, request: OpenLink) -> None:
+        """Open a connection that another node of this machine has asked for."""
+        transport = await accept_local(client, self._context().mesh.me)
+        self.planes[request.lane].adopt(_member(NodeId(request.source)), request.stripe, transport)
 
     def publish(self, number: int) -> int:
         """Put the result of a lane's newest sum into the shared memory, and return its region."""
@@ -212,6 +227,9 @@ class Summation:
         )
 
     async def _dial(self, lane: int, node: NodeId, stripe: int) -> asyncio.Transport:
+        if node in self._local_nodes:
+            request = OpenLink(self._launch.run, self._launch.restarts, self._me, lane, stripe)
+            return await dial_local(self._local_nodes[node], request)
         return await self._context().mesh.dial_bulk(node, (1 + lane) * STRIPES_MAX + stripe)
 
     def _flows(self) -> list[_Flow]:
@@ -219,6 +237,7 @@ class Summation:
             _Flow(link, link.peer, lane * STRIPES_MAX + link.stripe)
             for lane, plane in enumerate(self.planes)
             for link in plane.flows()
+            if not link.is_local
         ]
 
     def _post_traffic(self, event: TrafficSeen) -> None:
@@ -228,7 +247,9 @@ class Summation:
         return self._names.get(node, short(node))
 
     def _finished(self, lane: int, _event: AttemptFinished) -> None:
-        self.sent_bytes += self.planes[lane].sent_bytes
+        for link, _, _ in self._flows():
+            self.sent_bytes += link.sent_bytes - self._counted_bytes.get(link, 0)
+            self._counted_bytes[link] = link.sent_bytes
         self._end(lane, None)
 
     def _aborted(self, lane: int, event: AttemptAborted) -> None:
