@@ -42,9 +42,10 @@ class Inventory:
         self.versions: Final[dict[str, Version]] = {}
         for distribution in metadata.distributions(path=list(path)):
             with suppress(ValueError, KeyError, OSError):  # damaged, or a system's own format
-                fields = distribution.metadata.json
-                name = canonicalize_name(str(fields["name"]), validate=True)
-                self.versions.setdefault(name, Version(str(fields["version"])))
+                fields = distribution.metadata  # its ``json`` takes seconds for all distributions
+                given, version = (str(fields.get_all(n, [""])[0]) for n in ("Name", "Version"))
+                name = canonicalize_name(given, validate=True)
+                self.versions.setdefault(name, Version(version))
                 self.distributions.setdefault(name, distribution)
 
     def is_local(self, name: str) -> bool:
