@@ -41,6 +41,8 @@ OUTCOMES = {
     "separate_tensors": ["2 open: ?0.0, 2.0, 4.0?"],
     "shared_memory": ["1 open: ?4.0, 4.0?"],
     "with_callback": ["1 open: ?0.0, 2.0, 4.0?"],
+    "late_callback": ["raised: *does not support a collective in a callback that was added*"],
+    "busy_time": ["?100, 100? us"],
     "large_tensor": ["2 open: ?2.0?"],
     "half_precision": ["?2000, 4000? bytes"],
     "callbacks": ["before, broadcast, broadcast, after"],

@@ -10,6 +10,7 @@ import json
 import os
 import sys
 import threading
+import time
 from datetime import timedelta
 
 import numpy as np
@@ -19,7 +20,7 @@ from rank_cases import network, numbers
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
-from greedw_daemon.ranks.distributed import channel, hooks
+from greedw_daemon.ranks.distributed import channel, hooks, usage
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_p2p.ranks.sums import SUM_BYTES_MAX, SumKind
 
@@ -224,6 +225,28 @@ def overlap():
     report(f"{events.count('before')} buckets")
 
 
+def busy_time():
+    """Each step computes for 100 us while its sums are open, and then waits 1,000 us for them."""
+    fit(model := DistributedDataParallel(network(), bucket_cap_mb=1e-5), 2)
+    clock, waits_for, found = [time.monotonic_ns() // 1000], usage.UsageMeter.waits_for, []
+    usage.monotonic_us = channel.monotonic_us = lambda: clock[0]
+
+    def advance(by_us):
+        clock[0] += by_us
+
+    def wait(meter, work):
+        waits_for(meter, work)
+        found.append(meter.usage.busy_us)
+        advance(1000)
+        answers.set()
+
+    usage.UsageMeter.waits_for = wait
+    model.register_forward_hook(lambda *_: answers.clear())
+    model.module[0].weight.register_hook(lambda _: advance(100))
+    fit(model, 4)
+    report(f"{np.diff(found[1:]).tolist()} us")
+
+
 def queue_sums(tensors, callback=None):
     """Report the most sums in flight, and the results. All are queued behind a barrier."""
     answers.clear()
@@ -246,6 +269,24 @@ def shared_memory():
 
 def with_callback():
     queue_sums(list(torch.arange(3.0).view(3, 1)), lambda _: None)
+
+
+def late_callback():
+    """The second sum is open when the first one gets a callback with a further collective."""
+    begin, tensors, handles, futures = Mirror.begin, list(torch.ones(2, 1)), [], []
+
+    def begin_and_chain(*arguments):
+        begin(*arguments)
+        if open_counts[-1] == 2:
+            futures.append(handles[0].get_future().then(lambda _: dist.all_reduce(torch.ones(1))))
+
+    Mirror.begin = begin_and_chain
+    answers.clear()
+    dist.barrier(async_op=True)
+    handles += [dist.all_reduce(one, async_op=True) for one in tensors]
+    answers.set()
+    handles[1].wait()
+    futures[0].wait()
 
 
 def large_tensor():
