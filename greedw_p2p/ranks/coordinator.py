@@ -194,9 +194,9 @@ class Coordinator:
         if not self._orders.needs_benchmark and all(report.is_ready for report in reports):
             self._inform("Measuring the speeds of the devices ...")
             self._change(needs_benchmark=True)
-        loads = {name: one.load for name, one in zip(names, reports, strict=True) if one.load}
+        loads = [report.load for report in reports if report.load]
         if len(loads) == len(names):
-            self._placer.add_benchmark(loads)
+            self._placer.add_benchmark(dict(zip(names, loads, strict=True)))
         return len(loads) == len(names)
 
     # -- sums -------------------------------------------------------------------------------------
