@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from greedw_p2p.log.history import RankPace, RankStatus
-from greedw_p2p.ranks.placement import GAIN_PERCENT, Device, devices_of, step_us
+from greedw_p2p.ranks.placement import GAIN_PERCENT, DeviceEstimate, devices_of, step_us
 from greedw_p2p.ranks.records import WORLD_SIZE_MAX
 
 _RANKS_PER_DEVICE_MAX: Final = 4
@@ -44,7 +44,7 @@ def pace_of(launch: RankStatus) -> RankPace | None:
 
 
 def _recommend(
-    current: list[int], devices: Sequence[Device], communication_us: int
+    current: list[int], devices: Sequence[DeviceEstimate], communication_us: int
 ) -> tuple[list[int], int]:
     """Return the best placement, and its throughput in percent of the current one."""
 
@@ -64,7 +64,7 @@ def _recommend(
     return best, 100 * throughput(best, is_compared=False) // throughput(current)
 
 
-def _candidates(devices: Sequence[Device]) -> list[list[int]]:
+def _candidates(devices: Sequence[DeviceEstimate]) -> list[list[int]]:
     """Return the fullest placement for each step time, and the fastest device alone."""
     limits = [min(one.ranks_max or WORLD_SIZE_MAX, _RANKS_PER_DEVICE_MAX) for one in devices]
     pairs = list(zip(devices, limits, strict=True))

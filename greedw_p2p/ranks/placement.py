@@ -24,37 +24,40 @@ _USABLE_MEMORY_PERCENT: Final = 90
 """The rest allows for fragmentation, and for batches that are larger than the measured ones."""
 
 
-class Device(NamedTuple):
+class DeviceEstimate(NamedTuple):
     """A device's time for one rank's step, and the ranks that fit. 0 means unknown."""
 
     rank_us: int = 0
     ranks_max: int = 0
 
 
-def devices_of(names: Sequence[str], launches: Sequence[RankStatus]) -> list[Device]:
+def devices_of(names: Sequence[str], launches: Sequence[RankStatus]) -> list[DeviceEstimate]:
     """Estimate devices from earlier launches, newest first. All or none of them get a time."""
     times = [0] * len(names)
     for launch in reversed(launches):
         counts, loads = Counter(launch.machines), launch.loads_by_name
         if all(name in loads and loads[name].busy_us for name in names):
             times = [max(loads[name].busy_us // counts[name], 1) for name in names]
-    return [Device(us, _ranks_max(name, launches)) for name, us in zip(names, times, strict=True)]
+    return [
+        DeviceEstimate(us, _ranks_max(name, launches))
+        for name, us in zip(names, times, strict=True)
+    ]
 
 
-def place(count: int, devices: Sequence[Device]) -> list[int]:
+def place(count: int, devices: Sequence[DeviceEstimate]) -> list[int]:
     """Return the number of ranks on each device."""
     best = _fill(count, devices)
-    equal = _fill(count, [Device()] * len(devices))
+    equal = _fill(count, [DeviceEstimate()] * len(devices))
     is_close = 100 * step_us(equal, devices) <= (100 + GAIN_PERCENT) * step_us(best, devices)
     return equal if is_close and fits(equal, devices) else best
 
 
-def fits(counts: Sequence[int], devices: Sequence[Device]) -> bool:
+def fits(counts: Sequence[int], devices: Sequence[DeviceEstimate]) -> bool:
     """Return whether no device is known to lack the memory for its ranks."""
     return all(n <= (one.ranks_max or n) for n, one in zip(counts, devices, strict=True))
 
 
-def step_us(counts: Sequence[int], devices: Sequence[Device]) -> int:
+def step_us(counts: Sequence[int], devices: Sequence[DeviceEstimate]) -> int:
     """Return the computing time of the device that finishes last."""
     return max(n * one.rank_us for n, one in zip(counts, devices, strict=True))
 
@@ -68,7 +71,7 @@ def fitting_option(launches: Sequence[RankStatus]) -> str:
     """Return a smaller load after the newest launch has run out of memory on a shared device."""
     current = Counter(launches[0].machines)
     devices = [
-        Device(one.rank_us, one.ranks_max or current[name])
+        DeviceEstimate(one.rank_us, one.ranks_max or current[name])
         for name, one in zip(current, devices_of(list(current), launches), strict=True)
     ]
     counts = place(min(current.total(), sum(one.ranks_max for one in devices)), devices)
@@ -80,7 +83,7 @@ def option_text(counts: Iterable[tuple[str, int]]) -> str:
     return "--ranks " + ",".join(f"{name}={count}" for name, count in counts if count)
 
 
-def _fill(count: int, devices: Sequence[Device]) -> list[int]:
+def _fill(count: int, devices: Sequence[DeviceEstimate]) -> list[int]:
     counts = [1] + [0] * (len(devices) - 1)
 
     def cost(at: int) -> tuple[int, ...]:

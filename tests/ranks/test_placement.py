@@ -13,7 +13,14 @@ from greedw_daemon.runs.status import RankDetails
 from greedw_p2p.log.history import DeviceLoad, RankPace, RankStatus
 from greedw_p2p.ranks.load_meter import STEPS_MIN, LoadMeter
 from greedw_p2p.ranks.pace import pace_of
-from greedw_p2p.ranks.placement import Device, devices_of, fits, fitting_option, place, step_us
+from greedw_p2p.ranks.placement import (
+    DeviceEstimate,
+    devices_of,
+    fits,
+    fitting_option,
+    place,
+    step_us,
+)
 from greedw_p2p.ranks.placer import Placer
 from greedw_p2p.ranks.records import RankOptions
 from greedw_p2p.ranks.sums import RankUsage
@@ -34,7 +41,7 @@ def launch(machines, busy=(), *, communication=0, peak=0, memory=(), full=""):
 
 
 def random_devices(rng):
-    return [Device(rng.randint(1, 50), rng.randrange(4)) for _ in range(rng.randint(1, 4))]
+    return [DeviceEstimate(rng.randint(1, 50), rng.randrange(4)) for _ in range(rng.randint(1, 4))]
 
 
 @pytest.mark.parametrize(
@@ -53,7 +60,7 @@ def random_devices(rng):
     ],
 )
 def test_devices_finish_together_as_far_as_their_memory_allows(count, devices, expected):
-    assert place(count, [Device(*one) for one in devices]) == expected
+    assert place(count, [DeviceEstimate(*one) for one in devices]) == expected
 
 
 def test_a_placement_is_within_a_tenth_of_the_best_one_that_fits():
