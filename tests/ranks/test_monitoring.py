@@ -39,6 +39,7 @@ def test_all_views_show_the_ranks_and_not_the_earlier_job(
         console.print(screen.render(120))
     status, view = greedw("status", *at_c).out, DashboardView(observer.state_dir, client)
     page = " ".join(re.sub("<[^>]*>", " ", DashboardPage(view)().decode()).split())
+    assert "3 ranks on a (2) and b" in greedw("jobs", *at_c).out
     endless.finish()
 
     for text in status, top.get(), page.partition("Events")[0]:

@@ -82,7 +82,7 @@ def speed_text(ranks: RankDetails) -> str:
 
 def recommendation(ranks: RankDetails) -> str:
     """Return the option that would train clearly more samples per second, if there is one."""
-    counts = ranks.recommended
+    counts = dict(ranks.recommended)
     if not counts and ranks.faster_without:  # a run of release 0.4.0
         counts = Counter(name for name in ranks.machines if name not in ranks.faster_without)
     if not counts:

@@ -38,7 +38,7 @@ class RankDetails(msgspec.Struct, frozen=True):
     communication_percent: int = 0
     faster_without: tuple[str, ...] = ()
     speed_percent: int = 100
-    recommended: dict[str, int] = {}
+    recommended: tuple[tuple[str, int], ...] = ()
     steps_per_second: float | None = None
     devices: tuple[RankDevice, ...] = ()
 
@@ -46,7 +46,6 @@ class RankDetails(msgspec.Struct, frozen=True):
     def of(cls, status: RankStatus) -> Self:
         """Convert a run's record."""
         pace = {} if status.pace is None else msgspec.structs.asdict(status.pace)
-        pace["recommended"] = dict(pace.get("recommended", ()))
         step_us = status.loads[0].step_us if status.loads else 0
         return cls(
             status.machines,
