@@ -13,12 +13,14 @@ from greedw_p2p.description.spec import Text
 from greedw_p2p.ids import ContentDigestField, Counter, JobIdField, NodeId, NodeIdField
 from greedw_p2p.limits import MEMBERS_MAX, MESSAGE_ITEMS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.ranks.sums import FILE_MESSAGE_BYTES_MAX, Sum
+from greedw_p2p.log.history import DeviceLoad, RankCounts
+from greedw_p2p.ranks.sums import FILE_MESSAGE_BYTES_MAX, LANES, Sum
 from greedw_p2p.record import Record
 
 WORLD_SIZE_MAX: Final = MEMBERS_MAX
 
 _PER_RANK: Final = msgspec.Meta(max_length=WORLD_SIZE_MAX)
+_PER_LANE: Final = msgspec.Meta(max_length=LANES)
 _PER_LINK: Final = msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)
 
 Rank = Annotated[int, msgspec.Meta(ge=0, lt=WORLD_SIZE_MAX)]
@@ -39,6 +41,8 @@ class RankOptions(Record, frozen=True):
     ranks_min: Counter = 0
     restarts_max: Counter = 0
     is_fastest: bool = False
+    counts: RankCounts = ()
+    """The placement by name, if the user has given one. It adds up to ``ranks``."""
 
 
 class RankLinks(Record, frozen=True):
@@ -57,7 +61,7 @@ class SumsDone(Record, frozen=True):
 
 
 class Repair(Record, frozen=True):
-    """The last result, which ``holder`` passes to the nodes that a failure has kept from it."""
+    """A result that ``holder`` passes to the nodes that a failure has kept from it."""
 
     holder: NodeIdField
     done: SumsDone
@@ -78,11 +82,13 @@ class Orders(Record, frozen=True, tag=True):
     machines: Annotated[tuple[Name, ...], _PER_RANK] = ()
     generation: Counter = 0
     is_paused: bool = False
-    repair: Repair | None = None
+    repairs: Annotated[tuple[Repair, ...], _PER_LANE] = ()
     lost: Ranks = ()
     links: RankLinks = RankLinks()
     instances: Annotated[tuple[Counter, ...], _PER_RANK] = ()
     """The ``instance`` of each report at the start. A restarted daemon has another one."""
+
+    needs_benchmark: bool = False
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
@@ -108,7 +114,7 @@ class RankFailure(Record, frozen=True):
 
 
 class RankState(Record, frozen=True):
-    """The number of sums that a rank has requested, and the newest one."""
+    """A rank's oldest unfinished request, or else its last one. ``requests`` is its number."""
 
     rank: Rank
     requests: Counter = 0
@@ -119,8 +125,8 @@ class RankState(Record, frozen=True):
 class Report(Record, frozen=True, tag=True):
     """A node's state under the orders with ``version``. Version 0 means that it has another run.
 
-    ``broken`` is why a sum of ``generation`` has failed. ``elapsed_us`` is the time from the first
-    result to the newest, of which the node's ranks have spent ``summing_us`` in sums.
+    ``broken`` is why a sum of ``generation`` has failed. Until the ranks start, ``load`` is the
+    result of the benchmark.
     """
 
     version: Counter = 0
@@ -131,9 +137,10 @@ class Report(Record, frozen=True, tag=True):
     ranks: Annotated[tuple[RankState, ...], _PER_RANK] = ()
     broken: Text = ""
     failure: RankFailure | None = None
-    elapsed_us: Counter = 0
-    summing_us: Counter = 0
     instance: Counter = 0
+    load: DeviceLoad | None = None
+    earlier: Annotated[tuple[SumsDone, ...], _PER_LANE] = ()
+    """The results just before ``done``, which other nodes may also lack."""
 
 
 class Dismissal(Record, frozen=True, tag=True):

@@ -5,13 +5,13 @@ from typing import Final
 import msgspec
 
 from greedw_p2p.ranks import sums
-from greedw_p2p.ranks.sums import Sum
+from greedw_p2p.ranks.sums import RankUsage, Sum
 
 SOCKET_NAME: Final = "ranks.sock"
 LENGTH_BYTES: Final = 4
 
-RESULT_REGIONS: Final = 2
-"""Results alternate, because the frames of one may still be queued while the next is summed."""
+RESULT_REGIONS: Final = 2 * sums.LANES
+"""A lane's results alternate, because other nodes may still need one while the next is summed."""
 
 FILE_MESSAGE_BYTES_MAX: Final = sums.FILE_MESSAGE_BYTES_MAX
 FILE_REQUESTS_MAX: Final = 32
@@ -64,15 +64,17 @@ class Attach(_Message, frozen=True):
 
 
 class Attached(_Message, frozen=True):
-    """The index of the rank's input region, which follows the result regions."""
+    """The first of the rank's input regions, one per lane, and the lane of its next sum."""
 
-    region: int
+    region: int = 0
+    lane: int = 0
 
 
 class StartSum(_Message, frozen=True):
-    """Says that the rank's input region is filled."""
+    """Says that the rank's next input region is filled."""
 
     sum: Sum
+    usage: RankUsage = RankUsage()
 
 
 class SumDone(_Message, frozen=True):
@@ -101,6 +103,19 @@ class Notice(_Message, frozen=True):
     text: str
 
 
+# -- from another node of this machine ------------------------------------------------------------
+
+
+class OpenLink(_Message, frozen=True):
+    """Asks for a bulk connection of a launch. ``Attached`` carries its descriptor."""
+
+    run: str
+    restarts: int
+    source: str
+    lane: int
+    stripe: int
+
+
 # -- from and to the run's supervisor -------------------------------------------------------------
 
 
@@ -118,6 +133,9 @@ class Submit(_Message, frozen=True):
     restarts_max: int
     is_fastest: bool
     without: tuple[str, ...]
+    counts: tuple[tuple[str, int], ...] = ()
+    earlier: tuple[bytes, ...] = ()
+    """The packed ``RankStatus`` of the command's earlier runs, newest first."""
 
 
 class StopRank(_Message, frozen=True):
@@ -129,6 +147,7 @@ class Exited(_Message, frozen=True):
 
     restarts: int
     status: int
+    last_output: str = ""
 
 
 class FileCall(_Message, frozen=True):
@@ -164,6 +183,7 @@ LocalMessage = (
     | FileCall
     | Finished
     | Status
+    | OpenLink
 )
 
 _DECODER: "msgspec.msgpack.Decoder[LocalMessage]" = msgspec.msgpack.Decoder(LocalMessage)

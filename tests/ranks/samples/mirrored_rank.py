@@ -10,6 +10,7 @@ import json
 import os
 import sys
 import threading
+import time
 from datetime import timedelta
 
 import numpy as np
@@ -19,12 +20,12 @@ from rank_cases import network, numbers
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
-from greedw_daemon.ranks.distributed import channel, hooks
+from greedw_daemon.ranks.distributed import channel, hooks, usage
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_p2p.ranks.sums import SUM_BYTES_MAX, SumKind
 
 SETTINGS = RankSettings(b"", "run", 0, ("a", "b"))
-events, answers = [], threading.Event()
+events, open_counts, answers = [], [], threading.Event()
 
 
 def report(text):
@@ -36,12 +37,17 @@ class Mirror:
 
     def __init__(self, settings):
         self.input, self.socket = np.zeros(SUM_BYTES_MAX, np.uint8).data, self
+        self.open = []
 
-    def sum(self, kind, nbytes, label, timeout_s):
+    def begin(self, kind, nbytes, label):
         events.append(label)
+        self.open.append((kind, nbytes, label, np.array(self.input[:nbytes])))
+        open_counts.append(len(self.open))
+
+    def finish(self, timeout_s):
         if not answers.wait(timeout_s):
             raise TimeoutError
-        total = np.array(self.input[:nbytes])
+        kind, nbytes, label, total = self.open.pop(0)
         if kind == SumKind.FLOAT32:
             total.view(np.float32)[:] *= 2 - len(self.lost)
         elif label.startswith("all_") and not self.lost:
@@ -217,6 +223,82 @@ def overlap():
     model.module[0].weight.register_hook(lambda _: answers.set())
     fit(model, 1)
     report(f"{events.count('before')} buckets")
+
+
+def busy_time():
+    """Each step computes for 100 us while its sums are open, and then waits 1,000 us for them."""
+    fit(model := DistributedDataParallel(network(), bucket_cap_mb=1e-5), 2)
+    clock, waits_for, found = [time.monotonic_ns() // 1000], usage.UsageMeter.waits_for, []
+    usage.monotonic_us = channel.monotonic_us = lambda: clock[0]
+
+    def advance(by_us):
+        clock[0] += by_us
+
+    def wait(meter, work):
+        waits_for(meter, work)
+        found.append(meter.usage.busy_us)
+        advance(1000)
+        answers.set()
+
+    usage.UsageMeter.waits_for = wait
+    model.register_forward_hook(lambda *_: answers.clear())
+    model.module[0].weight.register_hook(lambda _: advance(100))
+    fit(model, 4)
+    report(f"{np.diff(found[1:]).tolist()} us")
+
+
+def queue_sums(tensors, callback=None):
+    """Report the most sums in flight, and the results. All are queued behind a barrier."""
+    answers.clear()
+    first = dist.barrier(async_op=True)
+    if callback:
+        first.get_future().then(callback)
+    handles = [dist.all_reduce(one, async_op=True) for one in tensors]
+    answers.set()
+    assert all(one.wait() for one in handles)
+    report(f"{max(open_counts)} open: {[one[-1].item() for one in tensors]}")
+
+
+def separate_tensors():
+    queue_sums(list(torch.arange(3.0).view(3, 1)))
+
+
+def shared_memory():
+    queue_sums([whole := torch.ones(2), whole[1:]])
+
+
+def with_callback():
+    queue_sums(list(torch.arange(3.0).view(3, 1)), lambda _: None)
+
+
+def late_callback():
+    """The second sum is open when the first one gets a callback with a further collective."""
+    begin, tensors, handles, futures = Mirror.begin, list(torch.ones(2, 1)), [], []
+
+    def begin_and_chain(*arguments):
+        begin(*arguments)
+        if open_counts[-1] == 2:
+            futures.append(handles[0].get_future().then(lambda _: dist.all_reduce(torch.ones(1))))
+
+    Mirror.begin = begin_and_chain
+    answers.clear()
+    dist.barrier(async_op=True)
+    handles += [dist.all_reduce(one, async_op=True) for one in tensors]
+    answers.set()
+    handles[1].wait()
+    futures[0].wait()
+
+
+def large_tensor():
+    queue_sums([torch.ones(SUM_BYTES_MAX // 4 + 1)])
+
+
+def half_precision():
+    sizes, begin = [], Mirror.begin
+    Mirror.begin = lambda *words: (sizes.append(words[2]), begin(*words))
+    dist.broadcast(values := torch.ones(1000, dtype=torch.bfloat16), 0)
+    dist.all_gather_into_tensor(values.new_empty(2000), values)
+    report(f"{sizes} bytes")
 
 
 def callbacks():
