@@ -92,7 +92,7 @@ class WriteOrder:
         return not status or status.st_ctime_ns < synchronized_ns
 
     def begun_ns(self, collectives: int) -> int:
-        """Return the time at which rank 0 entered one of its last two collectives, or started."""
+        """Return the time at which rank 0 entered one of its newest collectives, or started."""
         return self.collectives.begun_ns(collectives) if collectives else self._started_ns
 
 

@@ -78,13 +78,17 @@ class SharedPaths:
         return path
 
 
+_FIRST_TIME, _TIMES_KEPT = 5, 8
+"""The slots for the times of the collectives. With two in flight, a rank can be four ahead."""
+
+
 class Collectives:
     """A rank's points of synchronization, in memory that its processes share."""
 
     def __init__(self, scratch: Path) -> None:
         with (scratch / "collectives").open("a+b") as file:
-            file.truncate(56)
-            self._values = memoryview(mmap.mmap(file.fileno(), 56)).cast("q")
+            file.truncate(nbytes := 8 * (_FIRST_TIME + _TIMES_KEPT))
+            self._values = memoryview(mmap.mmap(file.fileno(), nbytes)).cast("q")
 
     @property
     def begun(self) -> int:
@@ -99,33 +103,33 @@ class Collectives:
     @property
     def acquired_ns(self) -> int:
         """The time at which the rank last acquired a lock."""
-        return self._values[4]
+        return self._values[2]
 
     @property
     def blocked_ns(self) -> int:
         """The time at which the rank last found a lock busy."""
-        return self._values[5]
+        return self._values[3]
 
     @property
     def has_run_ended(self) -> bool:
         """On rank 0, whether the origin's server has stopped answering."""
-        return bool(self._values[6])
+        return bool(self._values[4])
 
     def end_run(self) -> None:
         """Record that the origin's server has stopped answering."""
-        self._values[6] = 1
+        self._values[4] = 1
 
     def record_attempt(self, *, is_acquired: bool) -> None:
         """Record the time of an attempt to take a lock."""
-        self._values[4 if is_acquired else 5] = time.time_ns()
+        self._values[2 if is_acquired else 3] = time.time_ns()
 
     def begun_ns(self, number: int) -> int:
-        """Return the time at which the rank entered one of its last two collectives."""
-        return self._values[2 + number % 2]
+        """Return the time at which the rank entered one of its newest collectives."""
+        return self._values[_FIRST_TIME + number % _TIMES_KEPT]
 
     def begin(self) -> None:
         """Count the start of a collective."""
-        self._values[2 + (self.begun + 1) % 2] = time.time_ns()
+        self._values[_FIRST_TIME + (self.begun + 1) % _TIMES_KEPT] = time.time_ns()
         self._values[0] += 1
 
     def end(self) -> None:
