@@ -52,7 +52,6 @@ KNOWN_EXECUTION = {
     ("batch_memory.py", "imports multiprocessing.reduction.ForkingPickler"),
     ("contents.py", "imports pickle"),
     ("contents.py", "uses pickle.Pickler"),
-    ("restart.py", "uses torch.load with weights_only"),
     ("running.py", "calls compile"),
     ("running.py", "calls exec"),
     ("script_changes.py", "imports pickle"),

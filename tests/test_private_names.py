@@ -29,7 +29,7 @@ UNRELATED = {
         "_opt_called", "_similarity", "_similarity_fn_name", "_similarity_pairwise", "_step_count",
     },
     "greedw": {
-        "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_own_modules",
+        "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_draw", "_own_modules",
         "_undone_variables",
     },
     "no object, as parts of longer names": {"__pycache", "_hooks", "_like", "_loss"},

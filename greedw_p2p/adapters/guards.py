@@ -124,6 +124,8 @@ def _copy_scheduler(scheduler: Scheduler, optimizer: Optimizer) -> Scheduler:
         parts: list[Any] = list(value) if is_list_or_tuple(value) else []
         if parts and all(isinstance(part, torch.optim.lr_scheduler.LRScheduler) for part in parts):
             setattr(result, name, [_copy_scheduler(part, optimizer) for part in parts])
+        elif isinstance(value, list):  # the script may add a parameter group to its own lists
+            setattr(result, name, parts)
     return result
 
 

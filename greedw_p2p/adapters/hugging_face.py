@@ -130,6 +130,7 @@ class _TrainerAdapter:
         self._batches_done = 0
         """The number of batches of the current step."""
 
+        self._epoch = -1
         self._divides_by_items = self._divides_by_batches = False
 
     def replace_methods(self) -> None:
@@ -240,17 +241,15 @@ class _TrainerAdapter:
         )
         self._session.watch_optimizer(optimizer)
         if not self._session.is_member:
-            self.replacements.enter_context(
-                self._recipe.orders.imposed(
-                    lambda: trainer.state.global_step // settings.steps_per_epoch
-                )
-            )
+            self._epoch = settings.first_step // settings.steps_per_epoch - 1
+            imposed = self._recipe.orders.imposed(lambda: max(self._epoch, 0), settings.first_step)
+            self.replacements.enter_context(imposed)
         self._restarts.start(self._recipe)
         if self._session.restart_checkpoint is not None:  # no step may be left
             self._follow(self._recipe)
 
     def _on_epoch_begin(self, *_: object, **__: object) -> None:
-        self._batches_done = 0
+        self._batches_done, self._epoch = 0, self._epoch + 1
         if self._recipe and self.remote_training and self._has_begun:
             step = self.remote_training.step
             self.remote_training.begin_epoch(-(-step // self._recipe.settings.steps_per_epoch))

@@ -76,6 +76,8 @@ class TrainerRestarts:
             self._attributes.restore(state["attributes"])
             attributes_of(trainer.state).update(state["trainer_state"])
             attributes_of(trainer).update(state["counters"])
+            if state.get("scaler") and trainer.accelerator.scaler is not None:
+                trainer.accelerator.scaler.load_state_dict(state["scaler"])
             if state["is_finished"]:
                 attributes_of(trainer)["_total_loss_scalar"] += self.pop_unlogged_loss()
 
@@ -115,6 +117,7 @@ class TrainerRestarts:
                 name: one for name, one in attributes_of(trainer).items() if name in _COUNTERS
             },
             "unlogged_loss": unlogged_loss,
+            "scaler": trainer.accelerator.scaler and trainer.accelerator.scaler.state_dict(),
             "optimizer": optimizer_settings(recipe),
             "attributes": self._attributes.state(),
             "log_directories": {name: one.logging_dir for name, one in self._log_owners().items()},

@@ -40,6 +40,7 @@ from greedw_p2p.adapters.remote_training import RemoteTraining
 from greedw_p2p.adapters.sample_orders import SamplerOrders
 from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.side_effects import assigned, followed_by
+from greedw_p2p.adapters.step_probe import calibrate_loss_scale
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.host import print_warning
@@ -170,7 +171,10 @@ class _FitAdapter:
         settings = self._settings()
         self._scaler = getattr(trainer.precision_plugin, "scaler", None)
         if self._scaler is not None:  # the members scale the loss
-            passive = {"scaler": None, "state_dict": self._scaler.state_dict}
+            stored = {
+                name: getattr(self._scaler, name) for name in ("state_dict", "load_state_dict")
+            }
+            passive = {"scaler": None, **stored}
             self.replacements.enter_context(assigned(trainer.precision_plugin, **passive))
         for owner in (self._module, trainer.datamodule):
             getattr(owner, "hparams", None)  # its first use, as for a checkpoint, creates it
@@ -220,11 +224,12 @@ class _FitAdapter:
     def _after_train_start(self, recipe: Recipe) -> None:
         # Before the trainer's set-up, asking for a writer would create its directory.
         self._session.libraries.check_objects(*self.restarts.csv_writers())
+        self.restarts.start(recipe, self.replacements)
         trainer = self._trainer
-        if self.replacements.enter_context(recipe.orders.imposed(lambda: trainer.current_epoch)):
+        imposed = recipe.orders.imposed(lambda: trainer.current_epoch, recipe.settings.first_step)
+        if self.replacements.enter_context(imposed):
             base_of(recipe.loader)._iterator = None  # noqa: SLF001 - persistent workers keep it
             iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001 - the first epoch has begun to read
-        self.restarts.start(recipe, self.replacements)
         if self.restarts.step:  # the next hooks need the weights, and no step may be left
             self._follow(recipe)
 
@@ -290,6 +295,8 @@ class _FitAdapter:
                 self._values.discover(self._recipe, batch)
             if self.remote_training is None:
                 self._follow(self._recipe)
+                if self.remote_training is not None and not self.remote_training.is_following:
+                    calibrate_loss_scale(self._recipe, self.remote_training.step)  # for one step
             else:
                 self.remote_training.accept_set_up()
         if self.remote_training is None:

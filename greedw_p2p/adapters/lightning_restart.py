@@ -89,6 +89,9 @@ class FitRestarts:
             names = os.fsdecode((checkpoint.path / _SAVED_FILES).read_bytes())
             self._replaceable = set(names.split("\0"))
 
+        self._usable = [] if checkpoint is None else [checkpoint]
+        """The checkpoints from which a restart may continue."""
+
     def start(self, recipe: Recipe, replacements: ExitStack) -> None:
         """Jump to the checkpoint's state, if any. Call it after all ``on_train_start`` hooks."""
         trainer, state, module = self._trainer, self._state, recipe.model
@@ -106,6 +109,8 @@ class FitRestarts:
         trainer.callback_metrics.update(state["callback_metrics"])
         trainer.logged_metrics.update(state["logged_metrics"])
         trainer.should_stop = state["should_stop"]
+        if state.get("precision"):
+            trainer.precision_plugin.load_state_dict(state["precision"])
         self._restore_progress()
         loop = trainer.fit_loop.epoch_loop
         replacements.enter_context(followed_by(loop, "on_run_start", self._enter_epoch))
@@ -139,8 +144,8 @@ class FitRestarts:
     def record_file(self, path: str) -> None:
         """Record that the script is about to write one of its own checkpoints."""
         self._replaceable.discard(path)
-        if self._checkpoint is not None:  # after a failure, a restart only chooses another name
-            with suppress(OSError), (self._checkpoint.path / _SAVED_FILES).open("ab") as file:
+        for checkpoint in self._usable:  # after a failure, a restart only chooses another name
+            with suppress(OSError), (checkpoint.path / _SAVED_FILES).open("ab") as file:
                 file.write(os.fsencode(path) + b"\0")
 
     def complete_epoch_means(self) -> None:
@@ -164,7 +169,8 @@ class FitRestarts:
         loggers = (one for one in self._trainer.loggers if _VERSIONED_LOGGERS & class_names(one))
         versions = {_key_of(logger): logger.version for logger in loggers}
         saved = remote_training.save_restart(lambda: {_VERSIONS: versions, **parts()})
-        self._checkpoint = saved or self._checkpoint
+        if saved is not None:
+            self._usable = [one for one in (*self._usable, saved) if one.path.exists()]
 
     def _loop_state(self, recipe: Recipe, *, is_in_epoch: bool) -> dict[str, object]:
         trainer = self._trainer
@@ -182,6 +188,7 @@ class FitRestarts:
             "step": trainer.global_step,
             "is_in_epoch": is_in_epoch,
             "should_stop": trainer.should_stop,
+            "precision": trainer.precision_plugin.state_dict(),
             "progress": {key: one.state_dict() for key, one in _trackers(trainer.fit_loop)},
             "log_step": trainer.fit_loop.epoch_loop._batches_that_stepped,
             "validation_log_steps": dict(_validation_log_steps(trainer)),

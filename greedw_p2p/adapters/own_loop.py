@@ -13,6 +13,7 @@ Rules:
 import math
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -22,7 +23,7 @@ import msgspec
 from greedw_p2p.adapters.debugging import without_breakpoints
 from greedw_p2p.adapters.guards import InputGuard, OwnStepWatch
 from greedw_p2p.adapters.job_follower import Divergence
-from greedw_p2p.adapters.own_states import OWN_STATE, SavingSchedule, write_own_state
+from greedw_p2p.adapters.own_states import SavingSchedule, write_own_state
 from greedw_p2p.adapters.pending_guard import PendingGuard, state_mark
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.recipe_summary import with_kept_steps
@@ -31,6 +32,7 @@ from greedw_p2p.adapters.script_changes import ScriptChanges
 from greedw_p2p.adapters.script_job import PendingJob, ScriptJob, ScriptRun
 from greedw_p2p.adapters.step_timer import StepTimer
 from greedw_p2p.adapters.weight_averages import AverageRule
+from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.errors import Exit, GreedwError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_note, print_warning
@@ -193,6 +195,17 @@ class OwnLoop:
             finally:
                 self._schedule.add(started_s)
 
+    def save_start(self, step: int, parts: Mapping[str, object]) -> RestartCheckpoint | None:
+        """Write a restart checkpoint before the first step, whose state the set-up repeats."""
+        if self._pending is None or not self._run.needs_own_states:
+            return None
+        checkpoint = RestartCheckpoint(Path(self._run.own_restart_path(step)))
+        with suppress(OSError, GreedwError):  # a restart then begins as a new run would
+            checkpoint.write(parts)
+            self._run.record_own_state(step, str(checkpoint.path), is_published=True)
+            return checkpoint
+        return None
+
     def _save(self, step: int, parts: Callable[[], Mapping[str, object]]) -> RestartCheckpoint:
         recipe, run = self._recipe, self._run
         if self._pending is not None and (step == recipe.settings.steps or recipe.is_ending()):
@@ -200,11 +213,9 @@ class OwnLoop:
         if self._pending is not None and (change := self._pending[1].check(step)):
             self.note_change(step, change)
         pending = None if self._pending is None else self._pending[0]
-        changes = (
-            self._changes.encode(replace(recipe, orders=self.orders))
-            if pending is None
-            else pending.changes
-        )
+        if pending is None:  # the script may train other parameters by now
+            recipe = replace(recipe, orders=self.orders)
+        changes = self._changes.encode(recipe) if pending is None else pending.changes
         is_ready = pending is not None and pending.is_ready
         is_published = pending is not None and pending.wants_state and not is_ready
         path = Path(run.own_restart_path(step))
@@ -245,8 +256,11 @@ class OwnLoop:
         assert self._pending is not None, "a job is pending"
         pending, guard = self._pending
         with self._run.excluding_time():
+            change = guard.check_optimizer()
             if saved is not None and saved.mark != state_mark(self._recipe):
-                self.note_change(step, Divergence("changed its weights or its optimizer"))
+                change = change or Divergence("changed its weights or its optimizer")
+            if change is not None:
+                self.note_change(step, change)
                 return None
             self._report_steps()
             try:

@@ -9,12 +9,10 @@ from typing import Any, Final
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.restart import RestartCheckpoint
 from greedw_p2p.adapters.start_state import check_readable, save_start
+from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.pytorch.tensors import flatten_arguments, torch
-
-OWN_STATE: Final = "state"
-"""The part of a restart checkpoint with the weights and the optimizer state, if no job has them."""
 
 _FREE_S: Final = 1.0
 _FRACTION: Final = 0.01

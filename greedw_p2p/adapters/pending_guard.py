@@ -38,14 +38,16 @@ class PendingGuard:
         """Return why no job could compute the script's steps, if that is known."""
         return lasting_divergence(self._recipe, self.inputs)
 
-    def check(self, steps_done: int) -> Divergence | None:
-        """Compare everything between two steps. The script may still restore its training modes."""
-        if (divergence := self.obstacle()) is not None:
-            return divergence
+    def check_optimizer(self) -> Divergence | None:
+        """Compare the trained parameters, their hooks and the optimizer's settings."""
         if text := self._schedule.check(ignores_numbers=self._has_skipped):
             return Divergence(text)
-        if self._schedule.has_other_hooks():
-            return CHANGED_HOOKS
+        return CHANGED_HOOKS if self._schedule.has_other_hooks() else None
+
+    def check(self, steps_done: int) -> Divergence | None:
+        """Compare everything between two steps. The script may still restore its training modes."""
+        if divergence := self.obstacle() or self.check_optimizer():
+            return divergence
         self.inputs.accept_state(steps_done, ())
         text = self.inputs.check([one for one in self.inputs.changes() if one.key != "training"])
         return Divergence(text) if text else self.obstacle()

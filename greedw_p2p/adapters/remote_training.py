@@ -62,6 +62,7 @@ class RemoteTraining:
         """The number of optimizer steps that the script has taken."""
 
         self._has_exact_orders: Final = not self.step and not base_of(recipe.loader).num_workers
+        self._imposing: Final = recipe.orders
         self._job: ScriptJob | None = None
         self._follower: JobFollower | None = None
         self._own: Final = OwnLoop(recipe, run, changes, self._learned_rules)
@@ -120,17 +121,19 @@ class RemoteTraining:
 
         With ``is_exact``, it is known to have drawn each earlier epoch once.
         """
-        if self._follower is None and not self._own.may_have_job:
-            return
         orders = self._own.orders
+        if self._follower is None and not (self._own.may_have_job or self._imposing.is_imposed):
+            return
         if self.step != epoch * self._recipe.settings.steps_per_epoch:
             if self.step != self._first_step:
                 self.diverge("ended an epoch early")
+                self._imposing.impose(None)
         elif epoch > orders.first_epoch:
             current = orders.at_epoch(epoch)
             if not orders.agrees_with(current, is_exact=is_exact or self._has_exact_orders):
                 self._diverge(Divergence("changed the order of the samples"))
                 self._own.orders = current
+                self._imposing.impose(current)
 
     def begin_step(self) -> None:
         """Change between a job and the script's own steps. ``begin_batch`` includes this."""
@@ -216,6 +219,8 @@ class RemoteTraining:
 
     def save_restart(self, parts: Callable[[], Mapping[str, object]]) -> RestartCheckpoint | None:
         """Write a restart checkpoint of the current step, and make it the resume point."""
+        if self._follower is None and self.step == self._first_step and self._begun_step < 0:
+            return self._own.save_start(self.step, parts())
         if self._follower is None:
             return self._own.save(self.step, parts) if self.is_at_kept_step else None
         if (job := self._resumable_job()) is None or not (path := job.restart_path(self.step)):

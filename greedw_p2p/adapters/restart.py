@@ -11,14 +11,14 @@ from collections import defaultdict, deque
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
-from pathlib import Path, PosixPath, PurePath
+from pathlib import Path, PurePath
 from typing import Any, Final, Self
 
 import numpy as np
 
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.script_changes import group_names, regroup
-from greedw_p2p.adapters.start_state import optimizer_state_of, set_optimizer_state
+from greedw_p2p.adapters.start_state import load_plain, optimizer_state_of, set_optimizer_state
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, wait_for_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.program_errors import format_names
@@ -182,12 +182,7 @@ def _encode(value: object) -> bytes:
 
 
 def _decode(content: bytes) -> Any:  # noqa: ANN401
-    numpy_builders = (one.__reduce__()[0] for one in (np.zeros(1), np.float64()))
-    dtypes = (np.dtype(code).__class__ for code in "?bhilBHILefd")
-    needed = {bytes, PosixPath, np.ndarray, np.dtype, *numpy_builders, *dtypes}
-    # Leaving the context would also remove the classes that the script itself has allowed.
-    with torch.serialization.safe_globals([*needed - {*torch.serialization.get_safe_globals()}]):
-        return torch.load(io.BytesIO(content), weights_only=True)
+    return load_plain(io.BytesIO(content))
 
 
 def _plain(value: Any) -> object:  # noqa: ANN401

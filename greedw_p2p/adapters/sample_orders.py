@@ -44,7 +44,7 @@ class _SeededSampler:
 
     __slots__ = ("_draw", "original")
 
-    def __init__(self, original: Any, draw: Callable[[], list[NDArray[Any]]]) -> None:  # noqa: ANN401
+    def __init__(self, original: Any, draw: Callable[[], list[list[int]]]) -> None:  # noqa: ANN401
         self.original, self._draw = original, draw
 
     def __getattr__(self, name: str) -> object:
@@ -54,8 +54,7 @@ class _SeededSampler:
         return len(self.original)
 
     def __iter__(self) -> Iterator[list[int]]:
-        for batch in self._draw():
-            yield batch.tolist()
+        yield from self._draw()
 
 
 class SamplerOrders:
@@ -88,6 +87,7 @@ class SamplerOrders:
         self._state, self._next_epoch = self._copy(self._initial), 0
         self._orders: dict[int, NDArray[np.int64]] = {}
         self._sizes: list[int] = []
+        self._imposed: SamplerOrders | None = None
 
     @cached_property
     def batch_size(self) -> int:
@@ -120,22 +120,37 @@ class SamplerOrders:
             return [batch.tolist() for batch in self._draw(self._original(), epoch)]
 
     @contextmanager
-    def imposed(self, epoch: Callable[[], int]) -> Generator[bool]:
-        """Give a framework's loader the members' orders, and yield whether they have differed.
+    def imposed(self, epoch: Callable[[], int], first_step: int) -> Generator[bool]:
+        """Give a framework's loader the members' orders, and yield whether they could differ.
 
         A job that takes over within an epoch must continue the order of the script's own steps.
+        A restart does not restore a sampler's own generator, and prefetching advances it.
         """
         loader: Any = getattr(self._loader, "base_dataloader", self._loader)  # within Accelerate's
 
-        def draw() -> list[NDArray[Any]]:
-            with seeded(seed_of(self.seed, epoch())):
-                return self._draw(self._original(), epoch(), is_whole=True)
+        def draw() -> list[list[int]]:
+            with seeded(seed_of(self.seed, epoch())):  # the sampler may have a state
+                own = [one.tolist() for one in self._draw(self._original(), epoch(), is_whole=True)]
+            agreed = [] if self._imposed is None else self._imposed.batches(epoch())
+            return agreed + own[len(agreed) :]
 
-        if first_indices(loader, _COMPARED_BATCHES) == first_indices(loader, _COMPARED_BATCHES, 1):
+        is_exact = not (first_step or loader.num_workers)
+        firsts = (first_indices(loader, _COMPARED_BATCHES, seed) for seed in (0, 1))
+        if is_exact and next(firsts) == next(firsts):
             yield False
             return
+        self._imposed = self
         with assigned(loader, batch_sampler=_SeededSampler(loader.batch_sampler, draw)):
             yield True
+
+    @property
+    def is_imposed(self) -> bool:
+        """Whether the loader gets other orders than its sampler's, which must then be checked."""
+        return self._imposed is not None
+
+    def impose(self, orders: "SamplerOrders | None") -> None:
+        """Replace the imposed orders, if there are any. With None, the sampler's own ones count."""
+        self._imposed = self._imposed and orders
 
     def begin_copy(self) -> None:
         """Draw one batch from a copy of the sampler, if it has code of the script."""

@@ -5,8 +5,10 @@ trained before, or has computed its first steps itself.
 """
 
 from collections.abc import Container
-from pathlib import Path
-from typing import Any
+from pathlib import Path, PosixPath
+from typing import Any, BinaryIO
+
+import numpy as np
 
 from greedw_p2p.adapters.recipe import Optimizer, Recipe, named_tensors
 from greedw_p2p.adapters.script_changes import apply_changes
@@ -83,7 +85,17 @@ def check_readable(path: Path) -> None:
 
 
 def _read(path: Path) -> Any:  # noqa: ANN401
-    return torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+    return load_plain(path, map_location="cpu", mmap=True)
+
+
+def load_plain(source: Path | BinaryIO, **options: object) -> Any:  # noqa: ANN401
+    """Load PyTorch's and numpy's plain data, without executing code from the file."""
+    numpy_builders = (one.__reduce__()[0] for one in (np.zeros(1), np.float64()))
+    dtypes = (np.dtype(code).__class__ for code in "?bhilBHILefd")
+    needed = {bytes, PosixPath, np.ndarray, np.dtype, *numpy_builders, *dtypes}
+    # Leaving the context would also remove the classes that the script itself has allowed.
+    with torch.serialization.safe_globals([*needed - {*torch.serialization.get_safe_globals()}]):
+        return torch.load(source, weights_only=True, **options)
 
 
 def place_moments(optimizer: Optimizer) -> None:

@@ -17,6 +17,9 @@ MODELS_DIRECTORY: Final = "models"
 SCRIPT_FILE: Final = ".script"
 """Name of the main file of a job from ``greedw run``, which describes the script."""
 
+OWN_STATE: Final = "state"
+"""The part of a restart checkpoint with the weights and the optimizer state, if no job has them."""
+
 ZERO_LOSS: Final = 2.0**-100
 """The loss per sample that a script's job reports in place of 0. An exact 0 marks a step whose
 batches the script has all skipped."""

@@ -1,6 +1,7 @@
 """Chooses how a script restarts that has died while it computed its own steps."""
 
 import contextlib
+import os
 import time
 from typing import Final
 
@@ -8,6 +9,7 @@ from greedw_cli.console import print_stderr
 from greedw_daemon.control import job_calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
+from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
 
@@ -39,6 +41,24 @@ def choose_resume_point(directory: RunDirectory) -> None:
     fields = {"job": job, "own_job": None, "own_points": (), "own_steps": None}
     directory.update(resume_step=step if path else 0, resume_path=path, **fields)
     print_stderr(f"The members have continued the training after step {step:,}.")
+
+
+def restart_alone(directory: RunDirectory) -> bool:
+    """Let a script restart without the job that has lost its state, and return whether it can.
+
+    That job has taken over from the script, which still has its own state of that step.
+    """
+    record = directory.read()
+    has_state = os.path.exists(os.path.join(record.resume_path, os.fsencode(OWN_STATE)))
+    if record.request or (record.resume_step and not has_state):
+        return False
+    if (lock := directory.lock()) is None:
+        return False
+    try:
+        directory.update(own_job="", own_points=())
+    finally:
+        os.close(lock)
+    return True
 
 
 def _first_step_of(client: ControlClient, job: JobId) -> int | None:

@@ -24,7 +24,9 @@ from greedw_cli.jobs.jobs import (
     submit_and_follow,
 )
 from greedw_cli.scripts.attachment import Attachment
+from greedw_cli.scripts.own_restart import restart_alone
 from greedw_cli.status_details import NodeDetails
+from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import SubmitResume, SubmitTraining
@@ -126,7 +128,7 @@ def resume(
     )
     client = connect(context, state_dir, PREPARE_TIMEOUT_S)
     known = current_runs(client)
-    run = known.run_named(job) if job else _newest_run(known)
+    run = known.run_named(job) if job else _newest_run(known, chosen_state_dir(context, state_dir))
     if run is not None and run.ranks is not None:
         raise DaemonError(
             f"greedw has no checkpoint of {run.id}, because its ranks run the script's own loop",
@@ -164,10 +166,12 @@ def resume(
     raise typer.Exit(code)
 
 
-def _newest_run(known: NodeDetails) -> RunStatus | None:
-    """Return the newest run if it needs no job to continue, and otherwise the newest job's."""
+def _newest_run(known: NodeDetails, state_dir: Path) -> RunStatus | None:
+    """Return the newest run if it has trained last by itself, and otherwise the newest job's."""
     if known.runs and (run := known.runs[-1]).own_steps is not None and not run.is_closed:
-        return run
+        checkpoints = CheckpointStore(state_dir).list_checkpoints(on_damaged=lambda _, __: None)
+        if all(one.manifest.written_s < run.started for one in checkpoints):
+            return run
     return known.run_named(known.jobs[-1].id) if known.jobs else None
 
 
@@ -195,6 +199,8 @@ def _continue_training(
     try:
         return submit(client, SubmitResume(replace(request, run=run.id), may_queue))
     except DaemonError as error:
+        if NO_STATE_TEXT in str(error) and directory is not None and restart_alone(directory):
+            return SubmissionReply(run.job or run.id)
         submitted = b"" if directory is None else directory.read().request
         if NO_STATE_TEXT not in str(error) or not submitted:
             raise

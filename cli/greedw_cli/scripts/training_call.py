@@ -31,9 +31,10 @@ from greedw_daemon.jobs.pending.records import PendingUpdate
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory, RunRecord
-from greedw_p2p.adapters.own_states import OWN_STATE, expected_bytes
+from greedw_p2p.adapters.own_states import expected_bytes
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.recipe_summary import RecipeSummary, with_kept_steps
+from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.log.hand_over import LOADING_US
 from greedw_p2p.log.history import OwnSteps
@@ -217,7 +218,8 @@ class TrainingCall:
         if self._pending is not None:
             (pending, summary), before = self._pending, self._directory.read()
             points = before.own_points if before.own_job == pending.id else ()
-            points = (*points[-1:], (step, os.fsencode(path))) if is_published else points
+            if is_published:
+                points = (*points[-1:], (step, os.fsencode(path)))
             fields = {"own_job": pending.id, "own_points": points, "job": pending.id}
             fields |= {
                 "recipe_summary": pack(summary),
@@ -230,7 +232,7 @@ class TrainingCall:
         except OSError as error:
             raise StateDirError(f"{path} cannot be written: {error.strerror}") from error
         self._restart_fields = {}
-        if self._pending is not None:
+        if self._pending is not None and step > self._pending[1].settings.first_step:
             self._pending[0].note_state(
                 step, os.path.join(path, OWN_STATE), is_published=is_published
             )
@@ -306,7 +308,8 @@ class TrainingCall:
         if is_further or not 0 < before.resume_step == settings.steps:
             name, program = self._run.submission().submit(recipe, summary, changes)
         fields = {"recipe_summary": pack(summary), "program": program}
-        directory.update(job=name, own_steps=None, **fields)
+        own_job = before.own_job if self._is_restartable else None
+        directory.update(job=name, own_steps=None, own_job=own_job, **fields)
         is_preemptible = before.shared and self._is_restartable
         self.adopt(
             job := PreemptibleJob(directory, name, summary, recipe)
@@ -372,7 +375,9 @@ class TrainingCall:
             settings = msgspec.structs.replace(summary.settings, first_step=step)
             summary = msgspec.structs.replace(summary, settings=settings)
         fields = {"recipe_summary": pack(summary), "program": pending.program}
-        directory.update(job=pending.id, own_steps=None, own_job=None, own_points=(), **fields)
+        directory.update(
+            job=pending.id, own_steps=None, own_job=None, own_points=(), request=b"", **fields
+        )
         self._pending = None
         self.adopt(job := RemoteJob(directory, pending.id, summary))
         if not self._is_restartable:

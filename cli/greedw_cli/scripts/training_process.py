@@ -25,7 +25,6 @@ from greedw_daemon.control.job_calls import WithdrawPendingJob
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_daemon.runs.run_times import write_times
 from greedw_p2p.adapters.invocation import Invocation
-from greedw_p2p.adapters.own_states import OWN_STATE
 from greedw_p2p.adapters.recipe import Recipe
 from greedw_p2p.adapters.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.remote_training import RemoteTraining
@@ -33,6 +32,7 @@ from greedw_p2p.adapters.script_changes import ScriptChanges, apply_changes
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.start_state import load_start
 from greedw_p2p.adapters.write_checks import check_step_writes
+from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.errors import CheckpointError, DaemonError, GreedwError, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.hand_over import LOADING_US
