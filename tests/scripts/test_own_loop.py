@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from greedw_cli.scripts.training_call import WAITING_VARIABLE
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.runs.directory import RunDirectory
 from tests.scripts.compositions import seeds
@@ -21,6 +20,8 @@ from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+
+from greedw_cli.scripts.training_call import WAITING_VARIABLE  # noqa: E402
 
 pytestmark = pytest.mark.slow
 

@@ -26,7 +26,7 @@ def test_own_work_counts_on_both_sides_and_the_start_up_only_for_greedw(
     spent_s = [10]  # the script loads
     now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
     monkeypatch.setattr(script_clock, "time", now)
-    monkeypatch.setattr(script_clock.RunQueueWait, "total_ns", lambda _: 0)
+    monkeypatch.setattr(script_clock.ProgramRunQueueWait, "total_ns", lambda _: 0)
     clock = script_clock.ScriptClock()
     for waited_s in (30, 10, 50):  # the queue, the start-up and the steps
         clock.pause()
@@ -81,7 +81,7 @@ def test_budget_of_a_run_adds_up_to_its_time(
     spent_s = [1_000, 10]  # the command starts, and the script loads
     now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
     monkeypatch.setattr(script_clock, "time", now)
-    monkeypatch.setattr(script_clock.RunQueueWait, "total_ns", lambda _: 0)
+    monkeypatch.setattr(script_clock.ProgramRunQueueWait, "total_ns", lambda _: 0)
     clock = script_clock.ScriptClock()
     with clock.excluding():
         spent_s.append(15)
