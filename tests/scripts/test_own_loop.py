@@ -165,6 +165,7 @@ def test_failed_check_is_a_warning_with_its_remedy(home):
 
 
 def test_second_run_waits_in_the_queue_and_takes_its_steps_back_from_the_worker(home):
+    home.framework = "steady"
     home.set("second", "third", "slow")
     first = home.submit()
     home.wait_for_message("trains by itself")

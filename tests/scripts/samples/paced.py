@@ -2,7 +2,8 @@
 
 In the directory GATES, the file ``pace`` slows the script's own process down. A member's set-up
 waits while a file has the name of its state directory, and builds other weights for ``other``.
-With ``slow``, only the member ``desk`` computes at a useful speed.
+With ``slow``, only the member ``desk`` computes at a useful speed. The script changes a weight
+after step 3, except with the framework ``steady``, which is otherwise ``loop``.
 """
 
 import os
@@ -28,7 +29,8 @@ def is_set(name):
 def after_step(number):
     if is_set("pace"):
         time.sleep(0.5)
-    if number == 3:  # a job must not start from a state that lacks this, and keep the result
+    # A job must not start from a state that lacks this change, and keep the result.
+    if number == 3 and FRAMEWORK != "steady":
         with torch.no_grad():
             model[0].weight[0].zero_()
     if number % EPOCH_STEPS == 0:
@@ -105,7 +107,5 @@ loader = DataLoader(data, 8, shuffle=True, generator=torch.Generator().manual_se
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
 OUTPUT.mkdir(exist_ok=True)
-{"loop": train_in_loop, "trainer": train_with_trainer, "lightning": train_with_lightning}[
-    FRAMEWORK
-]()
+{"trainer": train_with_trainer, "lightning": train_with_lightning}.get(FRAMEWORK, train_in_loop)()
 torch.save(model.state_dict(), OUTPUT / "final.pt")
