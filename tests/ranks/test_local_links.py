@@ -27,7 +27,8 @@ def test_the_gpus_of_one_machine_sum_without_the_network(desk, tmp_path, monkeyp
         placement = "desk=1,desk:gpu1=2,desk:gpu2=1"
         output = greedw(desk, "run", "--ranks", placement, "plain_sums.py", "30")
 
-    assert "4 ranks on desk, desk:gpu1 (2) and desk:gpu2" in output
+    joined_in = "desk:gpu1 (2) and desk:gpu2", "desk:gpu2 and desk:gpu1 (2)"
+    assert any(f"4 ranks on desk, {order}." in output for order in joined_in), output
     assert "step 30 lost ()" in output
     # The traffic counts all connections that are not Unix sockets.
     loads = RunDirectory.all(desk)[0][1].rank_status.loads
