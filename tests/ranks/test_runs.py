@@ -243,6 +243,7 @@ def test_ranks_without_any_collective_are_an_error(run, trio):
     [
         (("--ranks", "0"), "must be all, or a number"),
         (("--ranks", "a=0"), "must be all, or a number"),
+        (("--ranks", "a:2"), "desk=2,laptop=1"),
         (("--ranks", "a=200,b=1"), "must be all, or a number"),
         (("--ranks", "a=2,b"), "'b' is not a name with a number"),
         (("--ranks", "a=2,a=1"), "names a twice"),

@@ -109,6 +109,9 @@ def _count(given: str) -> int:
     if given == _ALL:
         return 0
     if not given.isdecimal() or not 1 <= int(given) <= WORLD_SIZE_MAX:
-        rule = f"must be {_ALL}, or a number from 1 to {WORLD_SIZE_MAX} in total"
+        rule = (
+            f"must be {_ALL}, or a number, or counts by machine such as {_EXAMPLE}, "
+            f"with 1 to {WORLD_SIZE_MAX} ranks in total"
+        )
         raise typer.BadParameter(rule, param_hint="--ranks")
     return int(given)
