@@ -327,7 +327,7 @@ class OwnLoop:
             self._next_turn_s = time.monotonic() + _TURN_INTERVAL_S
 
     def _report_steps(self) -> float:
-        """Tell the run about the newest steps, and return their time; 0 if it is unknown."""
+        """Report the newest steps to the run, and return their time; 0 if it is unknown."""
         step_s = self._timer.step_s if self._timer.is_measured else 0.0
         self._run.note_own_steps(self._unreported, step_s)
         self._unreported = 0

@@ -138,7 +138,7 @@ class ScriptRun(Protocol):
         ...
 
     def record_own_state(self, step: int, path: str, *, is_published: bool) -> None:
-        """Make such a checkpoint the resume point, and tell the pending job; raises GreedwError."""
+        """Make that checkpoint the resume point and update the pending job; raises GreedwError."""
         ...
 
     def start_seconds(self) -> float:

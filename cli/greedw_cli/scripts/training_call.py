@@ -210,7 +210,7 @@ class TrainingCall:
         return self.prefers_own_steps and self._is_restartable
 
     def record_own_state(self, step: int, path: str, *, is_published: bool) -> None:
-        """Make a checkpoint the resume point, and tell the pending job; raises GreedwError."""
+        """Make a checkpoint the resume point, and update the pending job; raises GreedwError."""
         if not self._is_restartable:
             self._directory.remove_restart_files(keep=Path(path))
             return

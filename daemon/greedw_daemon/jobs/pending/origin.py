@@ -182,7 +182,7 @@ class PendingOrigin:
                 self._advance(job, now_us)
 
     async def close(self) -> None:
-        """Forget all jobs. Their scripts tell the next incarnation."""
+        """Forget all jobs. Their scripts offer them again to the next incarnation."""
         await self._tasks.close()
         for job in self._jobs.values():
             job.pins.close()

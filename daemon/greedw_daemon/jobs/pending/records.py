@@ -1,4 +1,4 @@
-"""What a script and its daemon tell each other about a pending job. Commands import this module."""
+"""The messages between a script and its daemon about a pending job. Commands import this module."""
 
 from typing import Annotated, Any
 
