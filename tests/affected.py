@@ -54,7 +54,7 @@ TESTS_OF = {
         "datasets programs store": [PROGRAMS, SCRIPTS, "shell/test_data_transfer.py"],
         "checkpoints cleaning history old_records.py": [RESULTS, "daemon shell/test_clean.py"],
         "runs": [SCRIPTS, RANKS],
-        "ranks": [RANKS],
+        "rank_process ranks": [RANKS],
         "events monitoring": [COMMANDS],
         "trial.py upgrading": [SETUP, "test_public_names.py"],
         "emulation": [LAB],

@@ -8,11 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from greedw_p2p.adapters.private_names import LIBRARIES, PRIVATE_NAMES, TESTED_RELEASES, RunKind
+from greedw_p2p.adapters.libraries.private_names import (
+    LIBRARIES,
+    PRIVATE_NAMES,
+    TESTED_RELEASES,
+    RunKind,
+)
 
 ROOT = Path(__file__).parents[1]
-RANKS = ROOT / "daemon/greedw_daemon/ranks"
-SKIPPED = (ROOT / "greedw_p2p/adapters/private_names.py", ROOT / "greedw_p2p/testing")
+RANKS = ROOT / "daemon/greedw_daemon/rank_process"
+SKIPPED = (ROOT / "greedw_p2p/adapters/libraries/private_names.py", ROOT / "greedw_p2p/testing")
 """The table itself, and the simulator, which patches greedw's own classes."""
 
 UNRELATED = {

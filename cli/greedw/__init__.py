@@ -74,9 +74,9 @@ def train(
         ValueError: an argument is out of range.
         greedw_p2p.GreedwError: the training is not supported, or its job has failed.
     """
-    from greedw_p2p.adapters.loaders import check_loader  # noqa: PLC0415
-    from greedw_p2p.adapters.plain_loop import step_losses  # noqa: PLC0415
-    from greedw_p2p.adapters.recipe import PeriodicScheduler  # noqa: PLC0415
+    from greedw_p2p.adapters.frameworks.plain_loop import step_losses  # noqa: PLC0415
+    from greedw_p2p.adapters.loaders.reading import check_loader  # noqa: PLC0415
+    from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler  # noqa: PLC0415
     from greedw_p2p.description.program_settings import ScriptSettings  # noqa: PLC0415
 
     if (epochs is None) == (steps is None):

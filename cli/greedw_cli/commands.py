@@ -39,7 +39,7 @@ _EXPERIMENTS: Final = "Experiments"
 # ``greedw --help`` lists the commands in this order.
 _COMMANDS: Final = {
     "up": LazyCommand("setup.up:up", _MAIN),
-    "run": LazyCommand("scripts.run:run", _MAIN),
+    "run": LazyCommand("scripts.command.run:run", _MAIN),
     "status": LazyCommand("observation.status:status", _MAIN),
     "stop": LazyCommand("jobs.stop:stop", _MAIN),
     "down": LazyCommand("setup.down:down", _MAIN),
@@ -56,7 +56,7 @@ _COMMANDS: Final = {
     "check": LazyCommand("files.check:check", _JOBS),
     "pagerank": LazyCommand("jobs.pagerank:pagerank", _JOBS),
     "jobs": LazyCommand("jobs.jobs:group", _JOBS),
-    "resume": LazyCommand("scripts.resume:resume", _JOBS),
+    "resume": LazyCommand("scripts.command.resume:resume", _JOBS),
     "export": LazyCommand("models.export:export", _JOBS),
     "predict": LazyCommand("models.predict:predict", _JOBS),
     "top": LazyCommand("observation.top:top", _DIAGNOSIS),

@@ -16,8 +16,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from greedw_p2p.adapters.device_use import claim_before_first_model
-from greedw_p2p.adapters.invocation import EntryPointKind, is_installed
+from greedw_p2p.adapters.context.device_use import claim_before_first_model
+from greedw_p2p.adapters.context.invocation import EntryPointKind, is_installed
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession
 from greedw_p2p.import_hooks import after_import, before_import
 from greedw_p2p.program_errors import ProgramError
@@ -28,16 +28,22 @@ from greedw_p2p.programs.seeding import (
 )
 
 if TYPE_CHECKING:
-    from greedw_p2p.adapters.recipe_summary import ScriptLaunch
+    from greedw_p2p.adapters.recipes.recipe_summary import ScriptLaunch
 
 _ADAPTERS: Final = {
-    "torch.optim.swa_utils": ("greedw_p2p.adapters.weight_averages", "track_averages"),
-    "huggingface_hub.hf_api": ("greedw_p2p.adapters.member_uploads", "install_hub"),
-    "transformers.utils.hub": ("greedw_p2p.adapters.member_uploads", "install_transformers"),
-    "transformers.training_args": ("greedw_p2p.adapters.member_outputs", "install_arguments"),
-    "transformers.trainer": ("greedw_p2p.adapters.hugging_face", "install"),
-    "lightning.pytorch": ("greedw_p2p.adapters.lightning_fit", "install"),
-    "pytorch_lightning": ("greedw_p2p.adapters.lightning_fit", "install"),
+    "torch.optim.swa_utils": ("greedw_p2p.adapters.recipes.weight_averages", "track_averages"),
+    "huggingface_hub.hf_api": ("greedw_p2p.adapters.frameworks.member_uploads", "install_hub"),
+    "transformers.utils.hub": (
+        "greedw_p2p.adapters.frameworks.member_uploads",
+        "install_transformers",
+    ),
+    "transformers.training_args": (
+        "greedw_p2p.adapters.frameworks.member_outputs",
+        "install_arguments",
+    ),
+    "transformers.trainer": ("greedw_p2p.adapters.frameworks.hugging_face", "install"),
+    "lightning.pytorch": ("greedw_p2p.adapters.frameworks.lightning_fit", "install"),
+    "pytorch_lightning": ("greedw_p2p.adapters.frameworks.lightning_fit", "install"),
 }
 
 TRAINING_CALLS: Final = {

@@ -8,11 +8,11 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:  # a launcher needs none of these, and most import PyTorch
-    from greedw_p2p.adapters.library_checks import LibraryCheck
-    from greedw_p2p.adapters.private_names import RunKind
-    from greedw_p2p.adapters.recipe import Optimizer, Recipe
-    from greedw_p2p.adapters.remote_training import RemoteTraining
-    from greedw_p2p.adapters.restart import RestartCheckpoint
+    from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
+    from greedw_p2p.adapters.libraries.private_names import RunKind
+    from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe
+    from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
+    from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
     from greedw_p2p.programs.program import Batch
 
 
@@ -75,13 +75,13 @@ class ScriptSession:
     @property
     def restart_checkpoint(self) -> RestartCheckpoint | None:
         """The checkpoint of the resume point, unless it is a full one."""
-        from greedw_p2p.adapters.restart import RestartCheckpoint  # noqa: PLC0415
+        from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint  # noqa: PLC0415
 
         return None if self.resume_point is None else RestartCheckpoint.at(self.resume_point.path)
 
     def follow(self, recipe: Recipe) -> RemoteTraining | None:
         """Call ``begin``, whose checks must not stop at the script's breakpoints."""
-        from greedw_p2p.adapters.debugging import without_breakpoints  # noqa: PLC0415
+        from greedw_p2p.adapters.context.debugging import without_breakpoints  # noqa: PLC0415
 
         self.libraries.check_objects(recipe.optimizer)
         with without_breakpoints():
@@ -89,8 +89,8 @@ class ScriptSession:
 
     def claim(self, call: str, kind: RunKind) -> TrainingRole:
         """Begin a training call of the script; raises ProgramError."""
-        from greedw_p2p.adapters import side_effects  # noqa: PLC0415
-        from greedw_p2p.adapters.library_checks import LibraryCheck  # noqa: PLC0415
+        from greedw_p2p.adapters.context import side_effects  # noqa: PLC0415
+        from greedw_p2p.adapters.libraries.library_checks import LibraryCheck  # noqa: PLC0415
 
         if self.is_training:  # a callback trains another model
             return TrainingRole.OWN
@@ -106,7 +106,7 @@ class ScriptSession:
 
     def release(self) -> None:
         """End a training call that had the role ``JOB``."""
-        from greedw_p2p.adapters import side_effects  # noqa: PLC0415
+        from greedw_p2p.adapters.context import side_effects  # noqa: PLC0415
 
         self.is_training, self.resume_point = False, None
         self.earlier_trainings.append(side_effects.generator_states())

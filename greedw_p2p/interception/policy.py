@@ -22,7 +22,7 @@ class PolicyStage(IntEnum):
     """Makes writes private: ``overlay_policy``."""
 
     MIRROR = auto()
-    """Shares files among ranks: ``greedw_daemon.ranks.files.mirror_policy``."""
+    """Shares files among ranks: ``greedw_daemon.rank_process.files.mirror_policy``."""
 
 
 class Use(IntEnum):

@@ -18,7 +18,7 @@ def open_program(path: Path, launch: LaunchSettings | None = None, seed: int = 0
 @cache
 def _open_script(path: Path) -> Program:
     """Run a script. A process can do so only once, because the script never ends."""
-    from greedw_p2p.adapters.member import ScriptProgram  # noqa: PLC0415 - imports PyTorch
+    from greedw_p2p.adapters.member.program import ScriptProgram  # noqa: PLC0415 - imports PyTorch
 
     return ScriptProgram(path)
 

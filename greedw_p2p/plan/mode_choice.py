@@ -19,9 +19,9 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.active_set import ActiveSet
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.fold import next_view
+from greedw_p2p.plan.matrix_rank import permitted_ranks, with_compression
 from greedw_p2p.plan.mode import MARGIN_PERCENT, RemainingWork, estimate_modes, is_faster
 from greedw_p2p.plan.mode_records import ChosenMode, ModeCandidate, ModeName, ModeOptions, StepTime
-from greedw_p2p.plan.rank_choice import permitted_ranks, with_compression
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
 from greedw_p2p.plan.split_steps import best_split_steps
 from greedw_p2p.view import RoundReport, View, ViewDelta, Workload

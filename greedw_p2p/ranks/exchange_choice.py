@@ -8,8 +8,8 @@ the choice is repeated whenever they have doubled.
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
+from greedw_p2p.plan.matrix_rank import COMPRESSION_MAX, STEPS_PER_COMPRESSION, with_compression
 from greedw_p2p.plan.mode_records import StepTime
-from greedw_p2p.plan.rank_choice import COMPRESSION_MAX, STEPS_PER_COMPRESSION, with_compression
 
 REVIEW_PASSES: Final = (3, 12, *(STEPS_PER_COMPRESSION << n for n in range(16)))
 """The backward passes after which the choice is made. The first ones are exact, and are timed."""

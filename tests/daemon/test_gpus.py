@@ -11,7 +11,7 @@ import sys
 import psutil
 import pytest
 
-from greedw_cli.scripts.script_process import with_one_gpu
+from greedw_cli.scripts.command.background import with_one_gpu
 from greedw_daemon.cluster.state_dir import secondary_directory
 from greedw_daemon.configuration.secondary_role import SINGLE_NODE
 from greedw_daemon.configuration.sources import ROLE_VARIABLE

@@ -7,7 +7,7 @@ import signal
 import numpy as np
 import pytest
 
-from greedw_daemon.worker.fault import FAULT_VARIABLE
+from greedw_daemon.worker.process.fault import FAULT_VARIABLE
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId, StateDigest
 from greedw_p2p.kernels.arrays import aligned_floats

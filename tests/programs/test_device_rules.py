@@ -12,7 +12,7 @@ from tests.support.device_runs import run_on_device
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.loss_scale import LossScale  # noqa: E402
+from greedw_p2p.adapters.recipes.loss_scale import LossScale  # noqa: E402
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws  # noqa: E402
 from greedw_p2p.pytorch.state.gradient_sums import GradientSums  # noqa: E402
 from greedw_p2p.pytorch.state.paged_state import (  # noqa: E402
@@ -98,7 +98,7 @@ def test_paged_optimizers_reuse_their_buffers_for_new_and_loaded_states(monkeypa
 def test_script_cannot_move_a_worker_to_another_gpu():
     run_python("""
 import os
-from greedw_daemon.worker.script_isolation import keep_own_gpu
+from greedw_daemon.worker.process.script_isolation import keep_own_gpu
 os.environ["CUDA_VISIBLE_DEVICES"] = "1"
 keep_own_gpu()
 for chosen, expected in ("0,2", "1"), ("", ""):
@@ -133,7 +133,7 @@ assert (type(model.bias), storages[1].nbytes(), guard.written()) == (torch.nn.Pa
 
 
 def load_with_device_map(directory):
-    from greedw_p2p.adapters.device_use import claim_before_first_model  # noqa: PLC0415
+    from greedw_p2p.adapters.context.device_use import claim_before_first_model  # noqa: PLC0415
 
     transformers = importlib.import_module("transformers")
     config = transformers.GPT2Config(vocab_size=4, n_embd=4, n_layer=1, n_head=1)

@@ -11,7 +11,10 @@ import pytest
 import uvloop
 
 from greedw_daemon.worker.footprint import footprint_bytes
-from greedw_daemon.worker.micro_batches.program_memory import check_micro_batch, check_vectors
+from greedw_daemon.worker.process.micro_batches.program_memory import (
+    check_micro_batch,
+    check_vectors,
+)
 from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.ranks.files.access import Access
+from greedw_daemon.rank_process.files.access import Access
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.shipping.file_layout import FileLayout
 from tests.ranks.test_files import packed, run, user, write  # noqa: F401

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from greedw_daemon.rank_process.files.open_files import update_in_place
 from greedw_daemon.ranks import protocol
-from greedw_daemon.ranks.files.open_files import update_in_place
 from tests.ranks.test_files import run, user, write  # noqa: F401
 
 # ruff: noqa: F811

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.ranks.files.origin_locks import OriginLocks
+from greedw_daemon.rank_process.files.origin_locks import OriginLocks
 from greedw_daemon.system.file_locks import FileLock, LockMode, held_mode, set_lock
 from tests.ranks.test_files import HIDING, run, user, write  # noqa: F401
 

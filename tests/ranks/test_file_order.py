@@ -6,10 +6,10 @@ import zlib
 
 import pytest
 
-from greedw_daemon.ranks.files import records
-from greedw_daemon.ranks.files.paths import is_marked
-from greedw_daemon.ranks.files.server import OriginServer
-from greedw_daemon.ranks.files.transfers import Origin
+from greedw_daemon.rank_process.files import records
+from greedw_daemon.rank_process.files.paths import is_marked
+from greedw_daemon.rank_process.files.server import OriginServer
+from greedw_daemon.rank_process.files.transfers import Origin
 from greedw_p2p.shipping.file_layout import FileLayout
 from tests.ranks.test_files import run, user, write  # noqa: F401
 

@@ -22,12 +22,16 @@ import msgspec
 import psutil
 import pytest
 
-from greedw_cli.scripts.rank_program import credentials_note, pack_command, rank_0_environment
+from greedw_cli.scripts.supervisor.rank_program import (
+    credentials_note,
+    pack_command,
+    rank_0_environment,
+)
 from greedw_cli.scripts.user_command import UserCommand
+from greedw_daemon.rank_process.files import records
+from greedw_daemon.rank_process.files.server import OriginServer, _outputs_of
+from greedw_daemon.rank_process.files.transfers import Content, Origin
 from greedw_daemon.ranks import protocol
-from greedw_daemon.ranks.files import records
-from greedw_daemon.ranks.files.server import OriginServer, _outputs_of
-from greedw_daemon.ranks.files.transfers import Content, Origin
 from greedw_daemon.runs.directory import RunRecord
 from greedw_p2p.disk_limit import publish_limit
 from greedw_p2p.record import unpack
@@ -154,7 +158,7 @@ def run(user, tmp_path_factory):
         for rank in range(ranks):
             settings = protocol.RankSettings(bytes(state), "run", rank, tuple("abc"[:ranks]))
             if rank:
-                member = [sys.executable, "-P", "-m", "greedw_daemon.ranks.files.member"]
+                member = [sys.executable, "-P", "-m", "greedw_daemon.rank_process.files.member"]
                 command = [*prefix, *member, directory, state / str(rank)]
                 options = {"cwd": state, "env": daemon_variables | member_variables}
             else:

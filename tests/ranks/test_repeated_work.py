@@ -4,7 +4,10 @@ import random
 
 import pytest
 
-from greedw_daemon.ranks.files.repeated_work import find_misplaced_copies, find_mixed_directory
+from greedw_daemon.rank_process.files.repeated_work import (
+    find_misplaced_copies,
+    find_mixed_directory,
+)
 from greedw_daemon.system import gpus
 from tests.ranks.test_files import run, user, write  # noqa: F401
 

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from greedw_cli.scripts.output_recorder import OutputRecorder
+from greedw_cli.scripts.supervisor.output_recorder import OutputRecorder
 from greedw_daemon.checkpoints import files
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.runs import checkpoint_space
@@ -41,7 +41,7 @@ def test_snapshot_on_disk_becomes_a_checkpoint_without_further_space(tmp_path, m
 
 def test_restart_files_wait_visibly_until_the_limit_is_lowered(tmp_path):
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-    from greedw_p2p.adapters.restart import RestartCheckpoint  # noqa: PLC0415
+    from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint  # noqa: PLC0415
 
     machine = Machine(run := tmp_path / "lab")
     free, machine.limits = machine.limits, FULL

@@ -24,19 +24,20 @@ from pathlib import Path
 import msgspec
 import torch
 
-from greedw_p2p.adapters import job_follower, own_loop, running
-from greedw_p2p.adapters.member_guard import MemberGuard
-from greedw_p2p.adapters.outcome_check import compute_outcome, is_checked
-from greedw_p2p.adapters.own_steps import StepBatches, compute_gradient
-from greedw_p2p.adapters.recipe import named_tensors, step_schedulers
-from greedw_p2p.adapters.recipe_summary import RecipeSummary
-from greedw_p2p.adapters.remote_training import RemoteTraining
-from greedw_p2p.adapters.script_changes import ScriptChanges
+from greedw_p2p.adapters import running
+from greedw_p2p.adapters.guards.outcome_check import compute_outcome, is_checked
+from greedw_p2p.adapters.guards.write_checks import check_step_writes
+from greedw_p2p.adapters.member.member_guard import MemberGuard
+from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
+from greedw_p2p.adapters.recipes.recipe import named_tensors, step_schedulers
+from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
+from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS
+from greedw_p2p.adapters.recipes.weight_averages import AverageUpdates
+from greedw_p2p.adapters.restart.script_changes import ScriptChanges
+from greedw_p2p.adapters.restart.start_state import load_optimizer_state, load_tensors
 from greedw_p2p.adapters.session import ScriptSession
-from greedw_p2p.adapters.start_state import load_optimizer_state, load_tensors
-from greedw_p2p.adapters.step_values import OUTCOME_FIELDS
-from greedw_p2p.adapters.weight_averages import AverageUpdates
-from greedw_p2p.adapters.write_checks import check_step_writes
+from greedw_p2p.adapters.user_process import job_follower, own_loop
+from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import ProgramError
 

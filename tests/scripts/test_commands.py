@@ -11,10 +11,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from greedw_cli.scripts.script_process import start_script
+from greedw_cli.scripts.command.background import start_script
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
-from greedw_p2p.adapters.invocation import EntryPointKind, Invocation
+from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation
 from greedw_p2p.shipping.launch import portable_variables
 from tests.scripts.conftest import WAIT_S
 

@@ -7,9 +7,9 @@ import pytest
 
 pytest.importorskip("torch")
 
-from greedw_p2p.adapters.contents import parts_of
-from greedw_p2p.adapters.input_records import Input
-from greedw_p2p.adapters.input_tables import InputTables
+from greedw_p2p.adapters.context.contents import parts_of
+from greedw_p2p.adapters.inputs.input_records import Input
+from greedw_p2p.adapters.inputs.input_tables import InputTables
 
 
 class Plain:

@@ -14,7 +14,7 @@ from greedw_p2p.shipping.bundle import Bundle, pack, write
 
 MEMBER = """
 from pathlib import Path
-from greedw_daemon.worker.script_isolation import isolate_script
+from greedw_daemon.worker.process.script_isolation import isolate_script
 isolate_script(Path.cwd())
 """
 RESTART = """
@@ -255,7 +255,8 @@ def test_pools_end_share_the_view_and_leave_no_process(run, out):
         import multiprocessing, os, signal, sys, time
         from concurrent.futures import ProcessPoolExecutor
         from pathlib import Path
-        from greedw_daemon.worker import child_processes, script_isolation
+        from greedw_daemon.worker.process import child_processes
+        from greedw_daemon.worker.process import script_isolation
 
         def extend(path):
             path.write_text(path.read_text() + "+")
@@ -331,7 +332,7 @@ def test_restart_keeps_earlier_files_while_it_reads_a_submitted_one(run, out):
 @pytest.mark.filterwarnings("ignore:The `srun` command is available")
 def test_members_trainer_keeps_its_paths_and_reaches_no_service(tmp_path):
     lightning = pytest.importorskip("lightning.pytorch", reason="pip install lightning")
-    from greedw_p2p.adapters.member_outputs import silence_lightning  # noqa: PLC0415
+    from greedw_p2p.adapters.frameworks.member_outputs import silence_lightning  # noqa: PLC0415
 
     class Service(lightning.loggers.Logger):
         name = version = "run"

@@ -9,9 +9,9 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from greedw_p2p.adapters import library_checks
-from greedw_p2p.adapters.library_checks import LibraryCheck
-from greedw_p2p.adapters.private_names import (
+from greedw_p2p.adapters.libraries import library_checks
+from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
+from greedw_p2p.adapters.libraries.private_names import (
     LIBRARIES,
     PRIVATE_NAMES,
     TESTED_RELEASES,

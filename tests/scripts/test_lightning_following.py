@@ -16,8 +16,9 @@ def lightning():
 @pytest.fixture
 def fit(lightning, monkeypatch):
     """Return a function that follows 3 epochs of 4 steps, with the given hooks of the module."""
-    from greedw_p2p.adapters import job_follower, lightning_fit  # noqa: PLC0415
+    from greedw_p2p.adapters.frameworks import lightning_fit  # noqa: PLC0415
     from greedw_p2p.adapters.session import ScriptSession  # noqa: PLC0415
+    from greedw_p2p.adapters.user_process import job_follower  # noqa: PLC0415
     from tests.scripts.forked_jobs import ForkedRun, ForkedState  # noqa: PLC0415
 
     class Regression(lightning.LightningModule):

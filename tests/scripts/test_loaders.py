@@ -11,8 +11,8 @@ from tests.scripts.test_reopening import in_new_process
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters import loaders
-from greedw_p2p.adapters.side_effects import seeded
+from greedw_p2p.adapters.context.side_effects import seeded
+from greedw_p2p.adapters.loaders import reading as loaders
 from greedw_p2p.pytorch.tensors import torch
 
 data = torch.utils.data

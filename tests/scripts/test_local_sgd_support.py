@@ -18,8 +18,8 @@ from tests.support.specs import changed_spec
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.recipe import Recipe  # noqa: E402
-from greedw_p2p.adapters.sample_orders import SamplerOrders  # noqa: E402
+from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders  # noqa: E402
+from greedw_p2p.adapters.recipes.recipe import Recipe  # noqa: E402
 
 
 class Lookahead(torch.optim.SGD):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from greedw_p2p.adapters.local_training import LocalTrainingDetector
+from greedw_p2p.adapters.user_process.local_training import LocalTrainingDetector
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 

@@ -34,7 +34,7 @@ def step(loss):
     ],
 )
 def test_step_may_skip_only_if_a_path_returns_none(tmp_path, body, may_skip):
-    from greedw_p2p.adapters.none_returns import may_return_none  # noqa: PLC0415
+    from greedw_p2p.adapters.values.none_returns import may_return_none  # noqa: PLC0415
 
     (path := tmp_path / "step.py").write_text(HELPERS + body.replace("\n", "\n    "))
     step = runpy.run_path(str(path))["step"]
@@ -51,7 +51,7 @@ def test_step_may_skip_only_if_a_path_returns_none(tmp_path, body, may_skip):
     ],
 )
 def test_batches_stay_whole_if_their_damaged_samples_are_dropped(collate, obstacle):
-    from greedw_p2p.adapters.recipe import Recipe  # noqa: PLC0415
+    from greedw_p2p.adapters.recipes.recipe import Recipe  # noqa: PLC0415
 
     model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader([1.0], collate_fn=collate)
     optimizer = torch.optim.SGD(model.parameters())

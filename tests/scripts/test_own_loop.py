@@ -21,7 +21,7 @@ from tests.support.forked_process import ForkedPopen
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_cli.scripts.training_call import WAITING_VARIABLE  # noqa: E402
+from greedw_cli.scripts.script_process.training_call import WAITING_VARIABLE  # noqa: E402
 
 pytestmark = pytest.mark.slow
 

@@ -20,8 +20,8 @@ from tests.scripts.conftest import WAIT_S
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.recipe_summary import RecipeSummary, ScriptLaunch
-from greedw_p2p.adapters.script_thread import ScriptThread
+from greedw_p2p.adapters.member.script_thread import ScriptThread
+from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, ScriptLaunch
 
 pytestmark = pytest.mark.slow
 

@@ -34,7 +34,7 @@ def planned_optimizer(recipe, step):
     """Return the state that members have, whose schedulers have already taken this step."""
     optimizer, schedulers = copy.deepcopy((recipe.optimizer, recipe.schedulers))
     vars(optimizer).pop("step", None)
-    scripts("recipe").step_schedulers(schedulers, step)
+    scripts("recipes.recipe").step_schedulers(schedulers, step)
     return optimizer.state_dict() | {"state": {}}
 
 
@@ -78,11 +78,11 @@ class Job:
             raise Killed
 
     def begin(self, recipe):
-        self.settings = self.settings or scripts("recipe_summary").with_kept_steps(
+        self.settings = self.settings or scripts("recipes.recipe_summary").with_kept_steps(
             recipe.settings, 5
         )
-        changes = scripts("script_changes").ScriptChanges(recipe)
-        training = scripts("remote_training").RemoteTraining(recipe, self, changes)
+        changes = scripts("restart.script_changes").ScriptChanges(recipe)
+        training = scripts("user_process.remote_training").RemoteTraining(recipe, self, changes)
         training.follow(self)
         return training
 
@@ -105,7 +105,7 @@ class Job:
             point = self.points[-1] if self.points else None
             session = scripts("session").ScriptSession(False, self.begin, resume_point=point)
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(scripts("job_follower"), "KeptState", load)
+                patch.setattr(scripts("user_process.job_follower"), "KeptState", load)
                 try:
                     result = script(session, patch, out)
                     self.reach("end")
@@ -157,7 +157,7 @@ def lightning_script(patience=9, **options):
         patch.setattr(lightning.Trainer, "fit", lightning.Trainer.fit)
         for kind in (lightning.loggers.CSVLogger, lightning.loggers.TensorBoardLogger):
             patch.setattr(kind, "_get_next_version", kind._get_next_version)
-        scripts("lightning_fit").install(session, lightning)
+        scripts("frameworks.lightning_fit").install(session, lightning)
         best = lightning.callbacks.ModelCheckpoint(monitor="score", save_last=True)
         trainer = lightning.Trainer(
             callbacks=[best, lightning.callbacks.EarlyStopping("score", patience=patience)],
@@ -194,7 +194,7 @@ def trainer_script(patience=9, **options):
     def script(session, patch, out):
         patch.setattr("gc.collect", lambda: 0)  # it would take most of the test's time
         patch.setattr(transformers.Trainer, "train", transformers.Trainer.train)
-        scripts("hugging_face").install(session, import_module("transformers.trainer"))
+        scripts("frameworks.hugging_face").install(session, import_module("transformers.trainer"))
         arguments = transformers.TrainingArguments(
             str(out),
             per_device_train_batch_size=2,
@@ -266,7 +266,7 @@ def test_restarted_loop_stays_ended_after_a_break_but_not_after_an_exception(tmp
     reach = job.reach  # a restart would restore the job, if it were a variable of the script
 
     def script(session, patch, _out):
-        patch.setattr(scripts("plain_loop"), "SESSIONS", [session])
+        patch.setattr(scripts("frameworks.plain_loop"), "SESSIONS", [session])
         model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), epochs=9):
@@ -287,7 +287,7 @@ class Patience:
 @pytest.mark.parametrize("patience", [2, 9])
 def test_restarted_loop_keeps_its_variables_and_its_best_weights(tmp_path, capsys, patience):
     def script(session, patch, _out):
-        patch.setattr(scripts("plain_loop"), "SESSIONS", [session])
+        patch.setattr(scripts("frameworks.plain_loop"), "SESSIONS", [session])
         model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         best, losses, stopper, live = 99.0, [], Patience(), model.state_dict()
@@ -308,7 +308,7 @@ def test_restarted_loop_keeps_its_variables_and_its_best_weights(tmp_path, capsy
 
 def test_restarted_loop_keeps_the_state_of_a_scheduler_that_it_steps_itself(tmp_path, capsys):
     def script(session, patch, _out):
-        patch.setattr(scripts("plain_loop"), "SESSIONS", [session])
+        patch.setattr(scripts("frameworks.plain_loop"), "SESSIONS", [session])
         model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=99)

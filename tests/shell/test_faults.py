@@ -17,7 +17,7 @@ from greedw_daemon.harness.cluster import LocalCluster, alive_members
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_daemon.system.failures import SUBJECT
-from greedw_daemon.worker.fault import FAULT_VARIABLE
+from greedw_daemon.worker.process.fault import FAULT_VARIABLE
 from tests.support.forked_process import ForkedPopen
 from tests.support.training import Training
 

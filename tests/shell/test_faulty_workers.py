@@ -9,7 +9,7 @@ from typing import Any, Final
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.worker.fault import FAULT_VARIABLE
+from greedw_daemon.worker.process.fault import FAULT_VARIABLE
 from greedw_p2p.errors import DaemonError
 from tests.support.forked_process import ForkedPopen
 from tests.support.training import Training

@@ -154,5 +154,5 @@ def test_insecure_daemon_is_refused_because_tasks_run_programs(monkeypatch):
 
 @pytest.mark.slow
 def test_command_does_not_import_pytorch():
-    code = "import sys, greedw_cli.scripts.run; sys.exit('torch' in sys.modules)"
+    code = "import sys, greedw_cli.scripts.command.run; sys.exit('torch' in sys.modules)"
     assert subprocess.call([sys.executable, "-c", code], timeout=WAIT_S) == 0

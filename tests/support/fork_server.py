@@ -41,7 +41,7 @@ from tests.support.forked_process import (
 )
 from tests.support.forked_script import repeat_start_up, run_script
 
-_SUPERVISOR: Final = "greedw_cli.scripts.supervisor"
+_SUPERVISOR: Final = "greedw_cli.scripts.supervisor.main"
 
 _CLONE: Final = {"x86_64": 56, "aarch64": 220}
 _CLONE_PARENT: Final = 0x8000

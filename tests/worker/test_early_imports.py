@@ -7,7 +7,7 @@ import pytest
 
 WORKER = """
 import os, sys
-from greedw_daemon.worker.early_imports import EarlyImports
+from greedw_daemon.worker.process.early_imports import EarlyImports
 sys.path.insert(0, "installed")
 imports = EarlyImports()
 imports.add(["datasets", "datasets.missing", "unlisted"], {{"GIVEN": b"1"}})

@@ -11,8 +11,8 @@ import numpy as np
 import psutil
 import pytest
 
-from greedw_daemon.worker.micro_batches import batch_memory, loader_pool
-from greedw_daemon.worker.micro_batches.loader_pool import LoaderPool
+from greedw_daemon.worker.process.micro_batches import batch_memory, loader_pool
+from greedw_daemon.worker.process.micro_batches.loader_pool import LoaderPool
 from greedw_p2p.programs.reading import MicroBatch, Read
 
 SLOW_S = 0.002

@@ -16,7 +16,7 @@ from greedw_daemon.jobs.stealable_share import SharedMemoryShare
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import Compute, OpenJob, ShareBlocks
-from greedw_daemon.worker.pieces import Piece, WorkerShare, whole_pieces
+from greedw_daemon.worker.process.pieces import Piece, WorkerShare, whole_pieces
 from greedw_daemon.worker.shared_memory import SharedMemory
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec

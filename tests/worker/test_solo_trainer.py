@@ -23,7 +23,7 @@ from greedw_daemon.worker.messages import (
     StageReached,
     TrainSegment,
 )
-from greedw_daemon.worker.solo_trainer import job_ends_soon, segment_duration_us
+from greedw_daemon.worker.process.solo_trainer import job_ends_soon, segment_duration_us
 from greedw_p2p.description.kinds import TEXT_CNN
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec

@@ -16,7 +16,6 @@ import uvloop
 import xxhash
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.worker.live_state import LiveState
 from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import (
     Adopt,
@@ -26,6 +25,7 @@ from greedw_daemon.worker.messages import (
     Evaluate,
     SaveSnapshot,
 )
+from greedw_daemon.worker.process.live_state import LiveState
 from greedw_p2p.description.mode import LocalSgd, Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError

@@ -15,7 +15,7 @@ import pytest
 import uvloop
 
 from greedw_daemon.system.system_calls import pidfd_open
-from greedw_daemon.worker.fault import FAULT_VARIABLE
+from greedw_daemon.worker.process.fault import FAULT_VARIABLE
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.loading.registry import open_data

@@ -21,7 +21,6 @@ import psutil
 import pytest
 import uvloop
 
-from greedw_daemon.worker.fault import FAULT_EXIT_CODE, FAULT_VARIABLE
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.messages import (
@@ -30,6 +29,7 @@ from greedw_daemon.worker.messages import (
     Apply,
     BucketReady,
 )
+from greedw_daemon.worker.process.fault import FAULT_EXIT_CODE, FAULT_VARIABLE
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import WorkerError
 from greedw_p2p.ids import EntryId, JobId
@@ -142,7 +142,7 @@ def test_exception_in_job_is_reported_with_type_message_and_location(
         (reason,) = recorder.failures
         assert reason.startswith("worker of job job-1 failed: RuntimeError: ")
         assert "asked for an exception in round 1" in reason
-        assert "greedw_daemon/worker/share_computer.py" in reason
+        assert "greedw_daemon/worker/process/share_computer.py" in reason
         assert [computed.index for computed in recorder.computed] == [0]
         assert (recorder.all(BucketReady)[-1].index, buckets_of(recorder.reports)[-1]) == (1, 0)
 

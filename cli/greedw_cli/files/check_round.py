@@ -15,7 +15,10 @@ import msgspec
 from greedw_cli.files.check_program import DryRunRequest, DryRunResult
 from greedw_cli.isolation import configured_device, serve
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.worker.micro_batches.program_memory import check_micro_batch, memory_headroom
+from greedw_daemon.worker.process.micro_batches.program_memory import (
+    check_micro_batch,
+    memory_headroom,
+)
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import ConfigError, DaemonError, GreedwError
 from greedw_p2p.ids import JobId

@@ -28,9 +28,9 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.script_files import ScriptFiles, open_state
 from greedw_daemon.runs.status import RunStatus
-from greedw_p2p.adapters.member import gradient_norm_in
-from greedw_p2p.adapters.recipe_summary import RecipeSummary, with_kept_steps
-from greedw_p2p.adapters.step_values import RowLayout
+from greedw_p2p.adapters.member.program import gradient_norm_in
+from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
+from greedw_p2p.adapters.recipes.step_values import RowLayout
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
@@ -77,7 +77,7 @@ class _Wait(NamedTuple):
 
 
 class RemoteJob:
-    """Implements :class:`greedw_p2p.adapters.remote_training.ScriptJob`."""
+    """Implements :class:`greedw_p2p.adapters.user_process.remote_training.ScriptJob`."""
 
     def __init__(self, directory: RunDirectory, job: str, recipe_summary: RecipeSummary) -> None:
         record = directory.read()

@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
+from greedw_cli.scripts.command.background import POLL_S, ScriptOutput, start_script
 from greedw_cli.setup.local_daemon import create_token, found_or_join
 from greedw_cli.slurm.allocation import Task
 from greedw_cli.slurm.shared_directory import SharedDirectory

@@ -21,7 +21,7 @@ EXECUTION_VARIABLE: Final = "_GREEDW_EXECUTION"
 _HOOK: Final = "_GREEDW_HOOK"
 """Names the module whose ``install`` function ``sitecustomize`` calls."""
 
-_SCRIPT_HOOK: Final = "greedw_cli.scripts.process_hook"
+_SCRIPT_HOOK: Final = "greedw_cli.scripts.script_process.process_hook"
 _SEARCH_PATH: Final = "PYTHONPATH"
 _SPAWN_EVENTS: Final = frozenset({"os.exec", "os.posix_spawn", "os.system", "subprocess.Popen"})
 

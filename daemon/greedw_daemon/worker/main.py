@@ -31,9 +31,6 @@ import msgspec
 
 from greedw_daemon.system import proc_files, system_calls
 from greedw_daemon.system.parent_death import die_with_parent
-from greedw_daemon.worker.child_processes import ignore_stop_signals
-from greedw_daemon.worker.job_loading import JobLoader
-from greedw_daemon.worker.live_state import LiveState
 from greedw_daemon.worker.messages import (
     Adopt,
     Applied,
@@ -67,9 +64,12 @@ from greedw_daemon.worker.messages import (
     send_message,
     truncate_text,
 )
+from greedw_daemon.worker.process.child_processes import ignore_stop_signals
+from greedw_daemon.worker.process.job_loading import JobLoader
+from greedw_daemon.worker.process.live_state import LiveState
+from greedw_daemon.worker.process.share_computer import ShareComputer, share_report
+from greedw_daemon.worker.process.solo_trainer import SoloTrainer
 from greedw_daemon.worker.resources import WorkerResources
-from greedw_daemon.worker.share_computer import ShareComputer, share_report
-from greedw_daemon.worker.solo_trainer import SoloTrainer
 from greedw_p2p.errors import CheckpointError, DataSetError, GreedwError
 from greedw_p2p.ids import NO_STATE
 from greedw_p2p.programs.device_turn import DEVICE_TURN, POLL_S

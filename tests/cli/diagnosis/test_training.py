@@ -23,7 +23,10 @@ from tests.support.forked_process import ForkedPopen
 pytestmark = pytest.mark.usefixtures("fork_pytorch")
 needs_torch = pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs PyTorch")
 
-UNDER_GREEDW = "'greedw_cli.scripts.process_hook' in sys.modules or 'GREEDW_MEMBER' in os.environ"
+UNDER_GREEDW = (
+    "'greedw_cli.scripts.script_process.process_hook' in sys.modules"
+    " or 'GREEDW_MEMBER' in os.environ"
+)
 
 
 @pytest.fixture(scope="module")

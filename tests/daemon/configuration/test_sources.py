@@ -18,7 +18,7 @@ from greedw_daemon.configuration.settings import (
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE
 from greedw_daemon.emulation.conditions import VARIABLE as LAB_VARIABLE
 from greedw_daemon.harness.process import TAG_VARIABLE
-from greedw_daemon.worker.fault import FAULT_VARIABLE
+from greedw_daemon.worker.process.fault import FAULT_VARIABLE
 from greedw_p2p.errors import ConfigError
 
 

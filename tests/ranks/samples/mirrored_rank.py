@@ -20,7 +20,7 @@ from rank_cases import network, numbers
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
-from greedw_daemon.ranks.distributed import channel, hooks, usage
+from greedw_daemon.rank_process.distributed import channel, hooks, usage
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_p2p.ranks.sums import SUM_BYTES_MAX, SumKind
 

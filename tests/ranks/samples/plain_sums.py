@@ -13,8 +13,8 @@ from pathlib import Path
 
 import numpy as np
 
+from greedw_daemon.rank_process.files.records import HookSettings
 from greedw_daemon.ranks.connection import SumConnection
-from greedw_daemon.ranks.files.records import HookSettings
 from greedw_p2p.ranks.sums import RankUsage, SumKind
 from greedw_p2p.record import unpack
 

@@ -24,8 +24,8 @@ from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.history import DeviceLoad
 
-_MODULE: Final = "greedw_daemon.ranks.files.member"
-_BENCHMARK_MODULE: Final = "greedw_daemon.ranks.benchmark"
+_MODULE: Final = "greedw_daemon.rank_process.files.member"
+_BENCHMARK_MODULE: Final = "greedw_daemon.rank_process.benchmark"
 _BENCHMARK_TIMEOUT_S: Final = 120.0
 """The first import of PyTorch in a new environment can take a minute."""
 

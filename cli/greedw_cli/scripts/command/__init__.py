@@ -1,0 +1,1 @@
+"""The commands ``greedw run`` and ``greedw resume``, in the user's terminal."""

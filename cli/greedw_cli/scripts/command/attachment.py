@@ -1,0 +1,123 @@
+"""Connects a command's terminal to a script that runs in the background."""
+
+import contextlib
+import subprocess
+import sys
+import time
+from typing import Final, Self
+
+from greedw_cli.console import print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S
+from greedw_cli.jobs.credentials import require_credentials
+from greedw_cli.scripts.command.background import POLL_S, ScriptOutput, start_script
+from greedw_cli.scripts.script_input import forward_input
+from greedw_daemon.control import calls
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_p2p.errors import DaemonError, Exit
+
+_EARLIER_BYTES: Final = 4096
+"""Size of the earlier output that ``--attach`` shows."""
+
+
+class Attachment:
+    """Shows a script's output from the given offsets on, and passes input to the script."""
+
+    def __init__(
+        self,
+        directory: RunDirectory,
+        process: subprocess.Popen[bytes] | None,
+        offsets: tuple[int, int],
+    ) -> None:
+        """``process`` is the script's process if this command has started it."""
+        self._directory, self._process, self._offsets = directory, process, offsets
+
+    @classmethod
+    def to_earlier(cls, directory: RunDirectory) -> Self:
+        """Attach to a script that is running or has ended."""
+        return cls(directory, None, _offsets(directory, _EARLIER_BYTES))
+
+    @classmethod
+    def restart(cls, directory: RunDirectory, job: str | None) -> Self:
+        """Start a run's script again, unless it is running. ``job`` is the run's newest job."""
+        offsets, record = _offsets(directory, 0), directory.read()
+        if not directory.is_running():
+            require_credentials(record)
+        if (process := start_script(directory, job or record.job or record.id)) is not None:
+            print_stderr(
+                f"Restarting {record.command_line}, which continues after step "
+                f"{record.resume_step:,}."
+            )
+        return cls(directory, process, offsets)
+
+    @property
+    def skips_output(self) -> bool:
+        """Whether the start of the script's output is not shown."""
+        return any(self._offsets)
+
+    def follow(self, *, uses_stdout: bool = True) -> int:
+        """Copy the script's output until it ends, and return its exit code.
+
+        Raises:
+            DaemonError: the run was stopped or interrupted.
+        """
+        directory, process = self._directory, self._process
+        targets = (sys.stdout if uses_stdout else sys.stderr).buffer, sys.stderr.buffer
+        try:
+            with ScriptOutput(directory, self._offsets) as output:
+                is_alive = True
+                while is_alive:
+                    is_alive = directory.is_running() if process is None else process.poll() is None
+                    output.copy_to(targets)
+                    if is_alive:
+                        forward_input(directory.path)
+                        time.sleep(POLL_S)
+        except KeyboardInterrupt:
+            return self._detach()
+        with contextlib.suppress(DaemonError):  # the next command then sees the run's end
+            client = ControlClient(directory.state_dir, CALL_TIMEOUT_S, starting_s=0)
+            client.send(calls.RefreshRuns())
+        return self._exit_code()
+
+    def _exit_code(self) -> int:
+        record = self._directory.read()
+        can_continue = not self._directory.is_closed()
+        if record.exit_code is not None:
+            if can_continue:
+                print_stderr(
+                    f"To retry the submitted script after step {record.resume_step:,}: "
+                    f"greedw resume {record.id}"
+                )
+            return record.exit_code
+        if self._directory.is_stopped:
+            hint = f"to continue it: greedw resume {record.id}" if can_continue else ""
+            raise DaemonError(f"the run {record.id} is stopped", hint=hint)
+        status = self._process and self._process.returncode  # a launcher may have ignored it
+        cause = f" with status {status}" if status else ""
+        raise DaemonError(
+            f"the script's process has ended{cause} before the script was complete",
+            hint=f"its job and its results are unaffected. greedw run --attach {record.id} "
+            f"restarts the script, and greedw stop {record.id} ends the run"
+            if can_continue
+            else "the run has no stored results: start it again with greedw run",
+        )
+
+    def _detach(self) -> int:
+        """Leave the script running if it has a job, and otherwise end it."""
+        record = self._directory.read()
+        if record.job or record.rank_status or self._process is None:
+            print_stderr(
+                "\nThe script and its job continue. To see its output: greedw run --attach "
+                f"{record.id}. To end both: greedw stop {record.id}"
+            )
+        else:
+            self._directory.stop()
+            print_stderr(
+                "\nThe script is canceled. If its job had just started, greedw jobs shows it."
+            )
+        return Exit.INTERRUPTED
+
+
+def _offsets(directory: RunDirectory, shown: int) -> tuple[int, int]:
+    out, err = (path.stat().st_size if path.exists() else 0 for path in directory.outputs)
+    return max(out - shown, 0), max(err - shown, 0)

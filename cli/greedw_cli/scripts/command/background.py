@@ -1,0 +1,153 @@
+"""Starts the process of a script, and reads its output."""
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO, Final, Self
+
+from greedw_cli.console import print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S
+from greedw_cli.jobs.program_environment import interpreter_for
+from greedw_cli.scripts.user_command import UserCommand, start_error
+from greedw_cli.setup.user_session import outliving_logout
+from greedw_daemon.control import calls
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.runs.directory import RunDirectory, RunRecord
+from greedw_daemon.system.gpus import GPUS_VARIABLE, installed_gpus, isolate_gpu, visible_gpus
+from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
+from greedw_p2p.errors import DaemonError
+
+POLL_S: Final = 0.05
+"""Interval at which a script's output is copied."""
+
+_MODULE: Final = "greedw_cli.scripts.supervisor.main"
+_READ_BYTES: Final = 2**20
+
+
+def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[bytes] | None:
+    """Start the script in its own session. Return None if it is running already.
+
+    ``job`` is the job that a restarted script follows.
+    """
+    if (lock := directory.lock()) is None:
+        return None
+    try:
+        directory.record_process(os.getpid())  # installing the packages may take minutes
+        record = directory.read()
+        interpreter = _interpreter(directory, record)
+        command = [interpreter, "-P", "-m", _MODULE, str(directory.path)]
+        directory.update(
+            name=record.id,
+            job=job,
+            interpreter=os.fsencode(interpreter),
+            exit_code=None,
+            has_failed=False,
+            waits_for="",
+            lost_after=record.lost_after if job == record.job else None,
+        )
+        directory.set_stopped(is_stopped=False)
+        with directory.outputs[0].open("ab") as stdout, directory.outputs[1].open("ab") as stderr:
+            process = subprocess.Popen(  # noqa: S603 - interpreter from the local settings
+                outliving_logout(command),
+                cwd=record.directory,
+                env=with_one_gpu(
+                    _environment(record), directory.state_dir, is_rank=record.ranks is not None
+                ),
+                stdout=stdout,
+                stderr=stdout if os.path.sameopenfile(1, 2) else stderr,
+                pass_fds=(lock,),
+                start_new_session=True,
+            )
+        directory.record_process(process.pid)
+    except OSError as error:
+        raise start_error("script", error) from error
+    finally:
+        os.close(lock)
+    return process
+
+
+def _interpreter(directory: RunDirectory, record: RunRecord) -> str:
+    """Return the script's interpreter. A restart ignores later edits of its declared packages."""
+    is_own = directory.state_dir.stat().st_uid == os.geteuid()
+    if record.job and is_own and os.path.exists(record.interpreter):
+        return os.fsdecode(record.interpreter)
+    script = Path(os.fsdecode(record.directory), UserCommand.of(record).file or "__main__.py")
+    return interpreter_for(script, directory.state_dir)
+
+
+def _environment(record: RunRecord) -> dict[str, str]:
+    given = dict(one.split(b"=", 1) for one in record.variables if b"=" in one) | record.environment
+    given |= record.search_paths
+    decoded = {os.fsdecode(name): os.fsdecode(value) for name, value in given.items()}
+    environment = os.environ | decoded | PYTHON_VARIABLES
+    if sys.stderr.isatty():  # for progress bars, which write to a file
+        columns = str(shutil.get_terminal_size().columns)
+        environment = {
+            "TTY_COMPATIBLE": "1",
+            "COLUMNS": columns,
+            "TQDM_NCOLS": columns,
+        } | environment
+    return environment
+
+
+def with_one_gpu(
+    environment: Mapping[str, str], state_dir: Path, *, is_rank: bool = False
+) -> dict[str, str]:
+    """Limit an environment to the first GPU that it lists, or else to the daemon's; with a note.
+
+    Rank 0 always gets the daemon's GPU, because the other GPUs have their own ranks.
+    """
+    gpus = visible_gpus(environment)
+    if is_rank and installed_gpus():
+        own = _daemon_gpu(state_dir)
+        if environment.get(GPUS_VARIABLE, own) != own:
+            print_stderr(
+                f"note: ranks use the GPUs of the daemons, whatever {GPUS_VARIABLE} is here. To "
+                "leave one out: --without NAME"
+            )
+        return {**environment, GPUS_VARIABLE: own}
+    if len(gpus) <= 1:
+        return dict(environment)
+    gpu = gpus[0]
+    if GPUS_VARIABLE not in environment:
+        with suppress(DaemonError):  # the script reports that when it submits its job
+            gpu = _daemon_gpu(state_dir) or gpu
+    print_stderr(
+        f"note: the script sees one of {len(gpus)} GPUs ({GPUS_VARIABLE}={gpu}), and the cluster "
+        f"shares each of its batches. Under python, a batch size per device would count "
+        f"{len(gpus)} times."
+    )
+    return {**environment, GPUS_VARIABLE: gpu}
+
+
+def _daemon_gpu(state_dir: Path) -> str:
+    client = ControlClient(state_dir, CALL_TIMEOUT_S, starting_s=0)
+    variables = client.send(calls.GetEnvironment()).variables
+    device = client.send(calls.GetSettings()).settings["device"]["value"]
+    return next(iter(visible_gpus(variables | isolate_gpu(str(device), variables)[1])), "")
+
+
+class ScriptOutput:
+    """The open files of a script's standard output and standard error."""
+
+    def __init__(self, directory: RunDirectory, offsets: tuple[int, int]) -> None:
+        self._sources = [path.open("rb") for path in directory.outputs]
+        for source, offset in zip(self._sources, offsets, strict=True):
+            source.seek(offset)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for source in self._sources:
+            source.close()
+
+    def copy_to(self, targets: Sequence[BinaryIO]) -> None:
+        """Copy the new output of the two streams."""
+        for source, target in zip(self._sources, targets, strict=True):
+            shutil.copyfileobj(source, target, _READ_BYTES)
+            target.flush()

@@ -1,0 +1,211 @@
+"""``greedw resume``: continue a job from a checkpoint, or a run with its script."""
+
+import json
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from msgspec.structs import replace
+
+from greedw_cli.console import print_json, print_stderr
+from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
+from greedw_cli.jobs.credentials import require_credentials
+from greedw_cli.jobs.job_choice import choose_job, current_runs
+from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
+from greedw_cli.jobs.jobs import (
+    PREPARE_TIMEOUT_S,
+    SCHEMA,
+    Detach,
+    NoQueue,
+    Without,
+    print_detached,
+    reattach,
+    submit,
+    submit_and_follow,
+)
+from greedw_cli.scripts.command.attachment import Attachment
+from greedw_cli.scripts.own_restart import restart_alone
+from greedw_cli.status_details import NodeDetails
+from greedw_daemon.checkpoints.store import CheckpointStore
+from greedw_daemon.control import calls
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.job_calls import SubmitResume, SubmitTraining
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.replies import SubmissionReply
+from greedw_daemon.jobs.resumption import ResumeRequest
+from greedw_daemon.runs.continuation import NO_STATE_TEXT
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.description.spec import STEPS_MAX
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.log.history import RunState
+
+
+def resume(
+    context: typer.Context,
+    job: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="JOB",
+            show_default=False,
+            help="The job's id, or a prefix of it. Default: the job of the newest checkpoint.",
+        ),
+    ] = None,
+    *,
+    checkpoint: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            show_default=False,
+            help="Checkpoint directory. Default: the newest valid checkpoint on this machine.",
+        ),
+    ] = None,
+    epochs: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=1_000_000,
+            show_default=False,
+            help="Total passes over the data, including those already done. Default: as before.",
+        ),
+    ] = None,
+    steps: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=STEPS_MAX,
+            show_default=False,
+            help=(
+                "Total optimizer steps, including those already done, instead of --epochs. With "
+                "local SGD, the steps of all nodes together, rounded up to whole rounds."
+            ),
+        ),
+    ] = None,
+    lr: Annotated[
+        float | None,
+        typer.Option(
+            "--lr",
+            callback=checked_learning_rate,
+            show_default=False,
+            help="Learning rate from now on. Default: as before.",
+        ),
+    ] = None,
+    local_steps: Annotated[
+        int | None,
+        typer.Option(
+            parser=parse_resumed_steps,
+            metavar="N",
+            show_default=False,
+            help="Local SGD steps per node and round from now on. Default: as before.",
+        ),
+    ] = None,
+    without: Without = None,
+    all_members: Annotated[
+        bool,
+        typer.Option(
+            "--all-members",
+            help="Include the members that the job excluded, except those given by --without.",
+        ),
+    ] = False,
+    no_queue: NoQueue = False,
+    detach: Detach = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Resume an unfinished job from its newest checkpoint on this machine.
+
+    A run of greedw run continues with its script, unless an option changes the training.
+    """
+    request = ResumeRequest(
+        job=job or "",
+        checkpoint="" if checkpoint is None else str(checkpoint.absolute()),
+        epochs=epochs,
+        steps=steps,
+        learning_rate=lr,
+        local_steps=local_steps,
+        without=tuple(without or ()),
+        all_members=all_members,
+    )
+    client = connect(context, state_dir, PREPARE_TIMEOUT_S)
+    known = current_runs(client)
+    run = known.run_named(job) if job else _newest_run(known, chosen_state_dir(context, state_dir))
+    if run is not None and run.ranks is not None:
+        raise DaemonError(
+            f"greedw has no checkpoint of {run.id}, because its ranks run the script's own loop",
+            hint="start it again with greedw run --ranks, and the script's own option to resume",
+            exit_code=Exit.WRONG_USAGE,
+        )
+    if run is None or run.is_closed or any((checkpoint, epochs, steps, lr, local_steps)):
+        if run is not None and not run.is_closed:
+            print_stderr("note: the script does not follow this job; greedw export has its weights")
+        if run is not None and job and run.id.startswith(job) and checkpoint is None:
+            request = replace(request, job=run.job or job)
+        call = SubmitResume(request, may_queue=not no_queue)
+        submit_and_follow(client, call, detach=detach, as_json=as_json)
+        return
+    directory = (
+        RunDirectory.named(chosen_state_dir(context, state_dir), run.id) if run.is_local else None
+    )
+    if directory is not None and not directory.is_running():
+        require_credentials(directory.read())
+    response = _continue_training(client, known, run, directory, request, may_queue=not no_queue)
+    attachment = None if directory is None else Attachment.restart(directory, response.job)
+    if attachment is None:
+        print_stderr(f"To complete the script, run on {run.machine}: greedw run --attach {run.id}")
+    if detach:
+        print_detached(response, as_json=as_json)
+        return
+    code = 0 if attachment is None else attachment.follow(uses_stdout=not as_json)
+    if attachment is None or (as_json and code != Exit.INTERRUPTED):
+        known = current_runs(client)
+        if (after := known.run_named(run.id)) is None or after.own_steps is None:
+            name = response.job if after is None else after.job or response.job
+            reattach(client, choose_job(known.jobs, name), as_json=as_json)
+        elif as_json:
+            print_json({"schema": SCHEMA, "job": known.job_of(after), "run": after})
+    raise typer.Exit(code)
+
+
+def _newest_run(known: NodeDetails, state_dir: Path) -> RunStatus | None:
+    """Return the newest run if it has trained last by itself, and otherwise the newest job's."""
+    if known.runs and (run := known.runs[-1]).own_steps is not None and not run.is_closed:
+        checkpoints = CheckpointStore(state_dir).list_checkpoints(on_damaged=lambda _, __: None)
+        if all(one.manifest.written_s < run.started for one in checkpoints):
+            return run
+    return known.run_named(known.jobs[-1].id) if known.jobs else None
+
+
+def _continue_training(
+    client: ControlClient,
+    known: NodeDetails,
+    run: RunStatus,
+    directory: RunDirectory | None,
+    request: ResumeRequest,
+    *,
+    may_queue: bool,
+) -> SubmissionReply:
+    """Start a job for the steps that a run lacks, if any. Return the response that names it."""
+    job = known.job_of(run)
+    if not run.needs_job or run.state is RunState.STARTING:
+        if run.has_ended or run.state is RunState.INTERRUPTED:
+            return SubmissionReply(run.job or run.id)
+        raise DaemonError(
+            f"the run {run.id} is {run.state} already",
+            hint=f"to see its output on {run.machine}: greedw run --attach {run.id}",
+            exit_code=Exit.REFUSED,
+        )
+    if job is not None and not job.state.has_ended:  # it has passed results that are lost
+        client.send(calls.Stop(job.id))
+    try:
+        return submit(client, SubmitResume(replace(request, run=run.id), may_queue))
+    except DaemonError as error:
+        if NO_STATE_TEXT in str(error) and directory is not None and restart_alone(directory):
+            return SubmissionReply(run.job or run.id)
+        submitted = b"" if directory is None else directory.read().request
+        if NO_STATE_TEXT not in str(error) or not submitted:
+            raise
+    print_stderr(f"The run {run.id} has no stored state, so its job starts from the beginning.")
+    again = JobRequest.parse(json.loads(submitted))
+    without = *(() if request.all_members else again.without), *request.without
+    call = SubmitTraining(replace(again, without=without, is_repeated=True), may_queue)
+    return submit(client, call, can_use_fastest=lambda: False)

@@ -1,0 +1,210 @@
+"""``greedw run``: start a script in the background, and show its output."""
+
+import contextlib
+import json
+import os
+import secrets
+import time
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from greedw_cli import formatting
+from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
+from greedw_cli.jobs.job_choice import current_runs
+from greedw_cli.jobs.member_notices import MemberNotices
+from greedw_cli.jobs.option_flags import FLAGS, Value, with_job_options
+from greedw_cli.jobs.program_start import Extra, Variables
+from greedw_cli.observation.status import health_of
+from greedw_cli.scripts.command.attachment import Attachment
+from greedw_cli.scripts.command.background import POLL_S, start_script
+from greedw_cli.scripts.command.rank_options import MaxRestarts, MinRanks, Ranks, rank_launch
+from greedw_cli.scripts.user_command import UserCommand
+from greedw_cli.setup.local_daemon import is_running
+from greedw_cli.slurm.allocation import JOB_VARIABLE, Task, run_with_srun
+from greedw_cli.slurm.tasks import run_task
+from greedw_cli.status_details import unavailable_members
+from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.jobs.resumption import new_job_id
+from greedw_daemon.runs.directory import RunDirectory, RunRecord
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.log.history import RunState
+
+_QUORUM_WAIT_S: Final = 5.0
+"""Time that a machine gets to reach the other members after it has started or woken up."""
+
+
+@with_job_options(after="keep_every", for_script=True)
+def run(
+    context: typer.Context,
+    command: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="COMMAND [ARGUMENTS]...",
+            show_default=False,
+            help=(
+                "A Python file, -m MODULE, or a command that starts Python, with its own "
+                "arguments. greedw's options come first."
+            ),
+        ),
+    ] = None,
+    *,
+    is_module: Annotated[
+        bool, typer.Option("-m", help="The command names a module, as with python -m.")
+    ] = False,
+    ranks: Ranks = None,
+    min_ranks: MinRanks = 0,
+    max_restarts: MaxRestarts = 0,
+    attach: Annotated[
+        str | None,
+        typer.Option(
+            metavar="RUN",
+            show_default=False,
+            help=(
+                "Show the output of an earlier run, given its id or a prefix. If its script has "
+                "died, restart the script as it was submitted."
+            ),
+        ),
+    ] = None,
+    resume: Annotated[
+        bool,
+        typer.Option(
+            "--resume",
+            help="In a Slurm job: continue the run that an ended job has saved, if there is one.",
+        ),
+    ] = False,
+    keep_every: Annotated[
+        int,
+        typer.Option(
+            metavar="STEPS",
+            min=0,
+            show_default=False,
+            help="Also load the weights at this interval, for a callback that uses them.",
+        ),
+    ] = 0,
+    ignore_checks: Annotated[
+        bool,
+        typer.Option(
+            "--ignore-checks",
+            help=(
+                "Train with a warning if a member's first weights, loss or gradient differ from "
+                "the script's own."
+            ),
+        ),
+    ] = False,
+    local_steps: Annotated[
+        int | None,
+        typer.Option(min=1, hidden=True, help="For tests: --fastest with this many local steps."),
+    ] = None,
+    extra: Extra = None,
+    variables: Variables = None,
+    state_dir: StateDir = None,
+    **options: Value | None,
+) -> None:
+    """Run a training script as python would, with the cluster computing its steps.
+
+    The script may use transformers.Trainer, Lightning's Trainer.fit, or greedw.train. With --ranks,
+    it may be a data-parallel script for torchrun. It keeps running after Ctrl-C or a closed
+    terminal; greedw stop ends it. In a Slurm job, the job's tasks form a temporary cluster.
+    """
+    directory = chosen_state_dir(context, state_dir)
+    given = ((FLAGS[name.replace("_", "-")], value) for name, value in options.items())
+    checked = {f.field: f.checked(v, f"--{f.name}") for f, v in given if v is not None and v != []}
+    if local_steps is not None:
+        checked |= {"fastest": True, "local_steps": local_steps}
+    own = {"resume": resume, "keep_every": keep_every, "ignore_checks": ignore_checks}
+    rank_flags = ranks, min_ranks, max_restarts
+    if attach is not None:
+        if any((command, is_module, extra, variables, checked, *own.values(), *rank_flags)):
+            raise typer.BadParameter("takes no script and no other option", param_hint="--attach")
+        raise typer.Exit(_attach(connect(context, state_dir), directory, attach))
+    launch = rank_launch(["-m"] * is_module + (command or []), *rank_flags, checked | own)
+    resolved = _resolve(launch.words, directory)
+    record = RunRecord(
+        os.getcwdb(),
+        tuple(map(os.fsencode, resolved.words)),
+        secrets.randbits(31),
+        tuple(os.fsencode(path.absolute()) for path in extra or ()),
+        tuple(map(os.fsencode, (*launch.variables, *(variables or ())))),
+        keep_every,
+        options=json.dumps(checked).encode(),
+        name=new_job_id(resolved.name.removesuffix(".py")),
+        ignores_checks=ignore_checks,
+        started_s=int(time.time()),
+        python_arguments=tuple(map(os.fsencode, resolved.python_arguments)),
+        search_paths={n: os.environb[n] for n in (b"PATH", b"PYTHONPATH") if n in os.environb},
+        ranks=launch.options,
+    )
+    if JOB_VARIABLE in os.environ and state_dir is None and not isinstance(context.obj, Path):
+        task = Task.from_environment()
+        if (task is not None and task.tasks > 1) or not is_running(directory):
+            raise typer.Exit(run_task(task or run_with_srun(), record, resume=resume))
+    if resume:
+        raise typer.BadParameter("applies only to Slurm jobs; see --attach", param_hint="--resume")
+    _require_quorum(connect(context, state_dir), record)
+    created = RunDirectory.create(directory, record)
+    raise typer.Exit(Attachment(created, start_script(created), (0, 0)).follow())
+
+
+run.context_settings = {"allow_interspersed_args": False}  # type: ignore[attr-defined]
+
+
+def _resolve(words: list[str], state_dir: Path) -> UserCommand:
+    settings = read_settings(collect_raw_settings({"state-dir": str(state_dir)}))
+    try:
+        return UserCommand.resolve(words, settings.worker_resources.interpreter)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="COMMAND") from error
+
+
+def _local_command(record: RunRecord) -> str:
+    prefix = "python " if record.python_arguments == record.command else ""
+    return prefix + record.command_line
+
+
+def _require_quorum(client: ControlClient, record: RunRecord) -> None:
+    """Raise DaemonError if the cluster cannot start a job, before the script spends time."""
+    deadline_s = time.monotonic() + _QUORUM_WAIT_S
+    while health_of(node := member_status(client)) == "frozen":
+        if time.monotonic() > deadline_s:
+            absent = [m.name for m in unavailable_members(node.members) if m.name != node.name]
+            names = formatting.listing(absent or ["its other members"])
+            raise DaemonError(
+                f"the cluster has no quorum without {names}, so it cannot start a job",
+                hint="Start or reconnect the other machines; greedw status has the details.\n"
+                f"To train on this machine alone: {_local_command(record)}",
+            )
+        time.sleep(POLL_S)
+
+
+def _attach(client: ControlClient, state_dir: Path, given: str) -> int:
+    run = job = None
+    with contextlib.suppress(DaemonError):  # a restarted script waits for the daemon
+        run = (known := current_runs(client)).run_named(given)
+        job = None if run is None else known.job_of(run)
+    if run is not None and not run.is_local:
+        raise DaemonError(
+            f"the script of {run.id} is on {run.machine}",
+            hint=f"run there: greedw run --attach {run.id}",
+            exit_code=Exit.WRONG_USAGE,
+        )
+    directory = RunDirectory.named(state_dir, given if run is None else run.id)
+    if (
+        run is not None
+        and run.state is RunState.INTERRUPTED
+        and not (run.job or directory.read().job)
+    ):
+        raise DaemonError(
+            f"the run {run.id} was interrupted before its job had started",
+            hint=f"to start it: greedw resume {run.id}",
+        )
+    state = directory.state() if run is None else run.state
+    has_steps = state is RunState.STOPPED and run is not None and not run.needs_job
+    if (state is RunState.INTERRUPTED or has_steps) and not directory.is_closed():
+        return Attachment.restart(directory, None if run is None else run.job).follow()
+    attachment = Attachment.to_earlier(directory)
+    if job is not None and attachment.skips_output:
+        MemberNotices().print_mode(job)
+    return attachment.follow()

@@ -1,0 +1,340 @@
+"""The part of ``greedw run`` inside each Python process of the command.
+
+Any process may turn out to be the one that trains. Each therefore records its invocation and the
+files that it uses, and has a known seed. Until its training call, it imports only the standard
+library.
+"""
+
+import contextlib
+import os
+import sys
+import warnings
+from collections.abc import Callable, Generator
+from functools import partial, reduce, wraps
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType, TracebackType
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from greedw_cli.scripts.execution import CommandExecution, stdin_identity
+from greedw_cli.scripts.script_input import use_attached_input
+from greedw_cli.scripts.script_process.device_sharing import DeviceSharing
+from greedw_daemon.runs.hook_variables import pass_to_children, take_execution
+from greedw_p2p.adapters import running
+from greedw_p2p.adapters.context.device_use import claim_before_first_model
+from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation, is_installed
+from greedw_p2p.adapters.libraries.library_imports import ImportWatcher
+from greedw_p2p.adapters.session import ResumePoint, ScriptSession
+from greedw_p2p.adapters.user_process.local_training import LocalTrainingDetector
+from greedw_p2p.errors import Exit, GreedwError
+from greedw_p2p.import_hooks import after_import
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.shipping.file_access import FileRecorder, start_recording
+
+if TYPE_CHECKING:
+    from greedw_cli.scripts.script_process.training_process import TrainingProcess
+    from greedw_cli.scripts.submitted_files import SubmittedFiles
+    from greedw_p2p.adapters.recipes.recipe import Recipe
+    from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+
+_START_EVENTS: Final = {
+    "cpython.run_file": EntryPointKind.FILE,
+    "cpython.run_module": EntryPointKind.MODULE,
+    "cpython.run_command": EntryPointKind.CODE,
+    "cpython.run_stdin": EntryPointKind.CODE,
+}
+"""The audit events that precede the main module, when ``sys.path`` and ``sys.argv`` are final."""
+
+_OWN_COMMANDS: Final = frozenset({"greedw", "greedwd", "greedw_cli", "greedw_daemon"})
+_RANK_LAUNCHERS: Final = frozenset(
+    {"torchrun", "torch.distributed.run", "torch.distributed.launch", "deepspeed"}
+)
+_SIZE_VARIABLES: Final = ("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE")
+_SET_UP_REMEDIES: Final = ("--programs", "--packages", "greedw clean", "--with ")
+"""Parts of the errors that ranks would have too."""
+
+
+def install() -> None:
+    """Prepare this process when its main module is about to run."""
+    pending = [take_execution()]
+
+    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+        if pending and event in _START_EVENTS and (path := pending.pop()):
+            try:
+                execution = CommandExecution(path)
+                invocation = _invocation(execution, _START_EVENTS[event], *arguments)
+            except OSError:  # the run or the working directory has been deleted
+                return
+            if invocation.name not in _OWN_COMMANDS:
+                _CommandProcess(execution, invocation).start()
+
+    sys.addaudithook(on_event)
+
+
+def _invocation(execution: CommandExecution, kind: EntryPointKind, target: str = "") -> Invocation:
+    python_path = os.environ.get("PYTHONPATH", "")
+    entries = [] if sys.flags.safe_path else sys.path[:1]
+    entries += python_path.split(os.pathsep) if python_path else []
+    paths = (Path(os.path.abspath(entry)) for entry in entries)
+    return Invocation(
+        kind,
+        os.path.abspath(target) if kind is EntryPointKind.FILE else target,
+        tuple(sys.argv[1:]),
+        Path.cwd(),
+        tuple(path for path in paths if not is_installed(path)),
+        python_path,
+        {n: value for n, value in os.environ.items() if not execution.settings.is_inherited(n)},
+    )
+
+
+class _CommandProcess:
+    """A launcher, an unrelated program, or the training process."""
+
+    def __init__(self, execution: CommandExecution, invocation: Invocation) -> None:
+        self._execution, self._invocation, self._id = execution, invocation, os.getpid()
+        settings = self._settings = execution.settings
+        self._is_first = os.getppid() == settings.supervisor
+        self._is_expected = not execution.is_claimed() and (
+            invocation.name == settings.entry if settings.entry else self._is_first
+        )
+        """Whether this process probably trains. Others must not repeat its random numbers."""
+
+        self._seed = settings.seed if self._is_expected else int.from_bytes(os.urandom(4)) >> 1
+        self._is_spawned = invocation.target.startswith("from multiprocessing.")
+        self._session = ScriptSession(
+            False, self._begin, on_claim=self._claim, on_release=self._release
+        )
+        self._recorder: FileRecorder | None = None
+        self._submitted: SubmittedFiles | None = None
+        self._training: TrainingProcess | None = None
+        self._device = DeviceSharing(execution)
+        self._imports = ImportWatcher(execution.record_imports)
+        name = "a process of multiprocessing" if self._is_spawned else invocation.name
+        self._detector = LocalTrainingDetector(name, execution.is_claimed, self._warn, self._refuse)
+
+    def start(self) -> None:
+        """Install all hooks."""
+        settings, invocation = self._settings, self._invocation
+        pass_to_children(self._execution.path)
+        if self._is_first:
+            self._attach_input()
+        warnings.filterwarnings("ignore", "The `srun` command is available")  # from Lightning
+        point = ResumePoint(settings.resume_step, settings.resume_path)
+        session = self._session
+        running.install_adapters(session)
+        self._report_errors()
+        if settings.resume_step:
+            _submitted_files().keep_earlier_files(self._execution.path)
+        source = self._use_submitted_files() if settings.submitted else None
+        if not self._is_spawned and not self._execution.is_claimed():
+            self._check_single_process()
+            session.resume_point = point if any(point) else None
+            if not self._is_first:
+                after_import("numpy.random", _keep_forks_random)
+            claim_before_first_model(self._device.begin_set_up)
+            running.seed_script(self._seed)
+            if not settings.is_restart:
+                self._imports.start()
+            self._recorder = start_recording()
+        if source is not None:  # the interpreter would read the edited file
+            sys.call_tracing(running.run_source, (source, invocation.target))
+            raise SystemExit
+
+    def _attach_input(self) -> None:
+        if self._settings.stdin == stdin_identity() and sys.stdin is sys.__stdin__:
+            use_attached_input(self._execution.path.parent)
+
+    def _use_submitted_files(self) -> bytes | None:
+        """Redirect the changed files. Return the main file's source if it is one of them."""
+        from greedw_cli.scripts.submitted_files import SubmittedFiles  # noqa: PLC0415
+
+        submitted = self._submitted = SubmittedFiles(self._execution.submitted_files())
+        submitted.install()
+        is_file = self._invocation.kind is EntryPointKind.FILE
+        source = submitted.content_of(self._invocation.target) if is_file else None
+        if not self._is_expected:  # it may read files that the training process has written
+            submitted.end_setup()
+        return source
+
+    def _check_single_process(self) -> None:
+        name, variables = self._invocation.name, self._invocation.variables
+        has_ranks = any(variables.get(size, "1") != "1" for size in _SIZE_VARIABLES)
+        if name in _RANK_LAUNCHERS or has_ranks:
+            subject = f"the launcher of {name}" if has_ranks else name
+            self._refuse(
+                ProgramError(
+                    f"{subject} starts a process for each device, which needs --ranks",
+                    hint="to distribute the training of one process instead: greedw run SCRIPT",
+                )
+            )
+
+    def _claim(self, call: str) -> bool:
+        """Become the training process, unless another one has; raises ProgramError."""
+        from greedw_cli.scripts.script_process.training_process import TrainingProcess  # noqa: PLC0415
+
+        if self._training is not None and os.getpid() == self._id:
+            return True
+        if self._execution.is_claimed():
+            self._warn_of_second_process(call)
+            return False
+        if self._is_spawned or os.getpid() != self._id:
+            raise ProgramError(
+                f"{call} is called in a process of multiprocessing or os.fork, which the members "
+                "cannot repeat",
+                hint="train in the main process, or start a Python file with subprocess",
+            )
+        if self._invocation.target in {"", "__main__"}:
+            raise ProgramError(
+                "the members cannot run a script from standard input, a directory or an archive",
+                hint="run a Python file, or a module with -m",
+            )
+        if self._execution.has_ended():
+            raise ProgramError(
+                f"the command has ended before {self._invocation.name} called {call}",
+                hint="let it wait for the training. greedw run continues in the background anyway",
+            )
+        if self._recorder is None or not self._device.claim_training():
+            self._warn_of_second_process(call)
+            return False
+        self._detector.stop()
+        self._attach_input()
+        if self._settings.resume_step and self._session.restart_checkpoint is None:
+            _submitted_files().release_earlier_files()  # the framework loads one of them
+        self._training = TrainingProcess(
+            self._execution, self._invocation, self._seed, self._recorder, self._session
+        )
+        return True
+
+    def _warn_of_second_process(self, call: str) -> None:
+        from greedw_cli.console import print_stderr  # noqa: PLC0415
+
+        with self._run_stderr():
+            print_stderr(
+                f"warning: {call} in {self._invocation.name} runs on this machine only, because "
+                "another process of the command has trained. Give each process its own greedw run"
+            )
+
+    def _release(self) -> None:
+        if self._training is not None:
+            self._training.note_end()
+
+    def _begin(self, recipe: "Recipe") -> "RemoteTraining":
+        assert self._training is not None, "an adapter claims the session first"
+        self._imports.stop()
+        if self._settings.resume_step and not self._training.has_begun:
+            _submitted_files().release_earlier_files()
+        remote_training = self._training.begin(recipe)
+        if self._submitted is not None:
+            self._submitted.end_setup()
+        return remote_training
+
+    def _report_errors(self) -> None:
+        """Show greedw's errors with their hints and without tracebacks, also under a framework."""
+        sys.excepthook = partial(self._on_uncaught, sys.excepthook)
+        for module, name in running.TRAINING_CALLS.items():
+            after_import(module, partial(self._wrap_training_call, name))
+        after_import("hydra.core.utils", self._wrap_hydra)
+
+    def _wrap_training_call(self, name: str, module: object) -> None:
+        *owners, attribute = name.split(".")
+        owner = reduce(getattr, owners, module)
+        train = getattr(owner, attribute)
+
+        @wraps(train)
+        def train_or_exit(*args: object, **kwargs: object) -> object:
+            had_begun = self._has_begun()
+            try:
+                return train(*args, **kwargs)
+            except GreedwError as error:
+                if self._has_begun() and not had_begun:  # a script may handle its job's failure
+                    raise
+                self._refuse(error)
+
+        setattr(owner, attribute, train_or_exit)
+
+    def _has_begun(self) -> bool:
+        return self._training is not None and self._training.has_begun
+
+    def _wrap_hydra(self, module: Any) -> None:  # noqa: ANN401
+        """Intercept the exception of a Hydra task, which Hydra would print itself."""
+        result: Any = getattr(getattr(module, "JobReturn", None), "return_value", None)
+
+        def value_or_exit(job: object) -> object:
+            try:
+                return result.fget(job)
+            except GreedwError as error:
+                self._refuse(error)
+
+        if hasattr(result, "getter"):
+            module.JobReturn.return_value = result.getter(value_or_exit)
+
+    def _on_uncaught(
+        self,
+        show: Callable[..., object],
+        kind: type[BaseException],
+        error: BaseException,
+        frames: TracebackType | None,
+    ) -> None:
+        if isinstance(error, GreedwError):
+            self._report(error)
+            return
+        while frames and frames.tb_frame.f_code.co_filename in {__file__, running.__file__}:
+            frames = frames.tb_next
+        show(kind, error.with_traceback(frames), frames)
+
+    def _refuse(self, error: GreedwError) -> NoReturn:
+        """End the process in a way that ``except Exception`` does not catch."""
+        self._report(error)
+        raise SystemExit(1) from None
+
+    def _report(self, error: GreedwError) -> None:
+        from greedw_cli.console import report_error  # noqa: PLC0415
+
+        if self._execution.mark("failed") or self._training is not None:  # once for all ranks
+            with self._run_stderr():
+                report_error(str(error), self._hint_for(error))
+
+    def _hint_for(self, error: GreedwError) -> str:
+        """Return an error's hint. For a refusal, add the command that runs the script as ranks."""
+        from greedw_daemon.runs.directory import RunDirectory  # noqa: PLC0415
+
+        hint: str = getattr(error, "hint", "")
+        code = (
+            Exit.INCOMPATIBLE if isinstance(error, ProgramError) else getattr(error, "exit_code", 0)
+        )
+        needs_set_up = any(remedy in f"{error}{hint}" for remedy in _SET_UP_REMEDIES)
+        if code != Exit.INCOMPATIBLE or needs_set_up or "greedw" in sys.modules:
+            return hint
+        record = RunDirectory(self._execution.path.parent).read()
+        has_options = record.variables or record.extra or record.job_options.get("without")
+        options = ", with the same --env, --with and --without" if has_options else ""
+        command = f"greedw run --ranks all {record.command_line}"
+        return f"{hint}\nIf it runs under torchrun{options}: {command}".lstrip()
+
+    def _warn(self, text: str) -> None:
+        from greedw_cli.console import print_stderr  # noqa: PLC0415
+
+        if self._execution.mark("warned"):
+            with self._run_stderr():
+                print_stderr(f"warning: {text}")
+
+    @contextlib.contextmanager
+    def _run_stderr(self) -> Generator[None]:
+        """Write to the run's output, because a launcher may discard that of its subprocess."""
+        with (
+            contextlib.suppress(OSError),
+            open(self._settings.stderr, "a", errors="backslashreplace") as file,
+            contextlib.redirect_stderr(file),
+        ):
+            yield
+
+
+def _submitted_files() -> ModuleType:
+    """Import a module that only restarts need."""
+    return import_module("greedw_cli.scripts.submitted_files")
+
+
+def _keep_forks_random(module: Any) -> None:  # noqa: ANN401
+    """Give forked processes numpy's own entropy, or all would create the same generators."""
+    source = module.bit_generator
+    os.register_at_fork(after_in_child=partial(setattr, source, "randbits", source.randbits))

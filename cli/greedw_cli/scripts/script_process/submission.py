@@ -1,0 +1,255 @@
+"""Submits a script's job from the user's process, at the script's first training step."""
+
+import json
+import os
+import secrets
+import sys
+import time
+from collections.abc import Callable, Container, Generator, Iterable, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from greedw_cli.console import print_stderr
+from greedw_cli.isolation import daemon_environment
+from greedw_cli.jobs.jobs import submit
+from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files, upload_program
+from greedw_cli.scripts.script_clock import ScriptClock
+from greedw_cli.scripts.submitted_files import START_PREFIX
+from greedw_cli.waiting import WaitingClient
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.job_calls import SubmitTraining
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.replies import SubmissionReply
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_p2p.adapters.context.invocation import Invocation
+from greedw_p2p.adapters.context.side_effects import seeded
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, ScriptLaunch
+from greedw_p2p.adapters.restart.start_state import save_start
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
+from greedw_p2p.plan.mode_records import ModeName
+from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.record import pack
+from greedw_p2p.shipping.declared_requirements import read_declaration
+from greedw_p2p.shipping.file_access import FileRecorder
+from greedw_p2p.shipping.launch import LaunchSettings, is_secret_variable
+from greedw_p2p.shipping.package_listing import list_packages
+from greedw_p2p.shipping.script_files import ScriptUse, select_script_files
+from greedw_p2p.shipping.script_imports import script_imports
+
+_SAMPLES_READ: Final = 16
+"""Number of evenly spaced samples that are read to find the files of a data set."""
+
+SUBMIT_TIMEOUT_S: Final = 3600.0
+"""The local worker repeats the set-up and computes several steps, possibly on a laptop's CPU."""
+
+_QUEUE_WAIT: Final = "a place in the queue, which is full"
+_QUEUE_POLL_S: Final = 2.0
+
+
+class EarlierTrainings(NamedTuple):
+    """``ScriptSession.earlier_trainings``, and the ids of the parameters that they have trained."""
+
+    generator_states: Sequence[bytes]
+    parameters: Container[int]
+
+
+@dataclass(frozen=True, slots=True)
+class PackedJob:
+    """A job that needs none of the script's objects any more. ``files`` removes its start file."""
+
+    program: PackedProgram
+    options: dict[str, Any]
+    training: dict[str, Any]
+    files: ExitStack
+
+    def upload(self, client: ControlClient) -> JobRequest:
+        """Send the files to the daemon, and return the submission; raises GreedwError."""
+        uploaded = upload_program(client, self.program)
+        return JobRequest.parse({**self.options, **uploaded, **self.training})
+
+    def close(self) -> None:
+        """Remove the temporary files."""
+        self.files.close()
+
+
+def batch_of(recipe: Recipe) -> int:
+    """Return the number of samples per step."""
+    return min(recipe.orders.batch_size * recipe.settings.accumulate, recipe.orders.samples)
+
+
+def print_choice_note(reply: SubmissionReply) -> None:
+    """Say what the chosen mode means for the script, if anything."""
+    if reply.mode_choice and reply.mode_choice.best is ModeName.LOCAL_SGD:
+        print_stderr(
+            "The script gets each round's mean loss, and its checkpoints have no optimizer state."
+        )
+
+
+class ScriptSubmission:
+    """Sends a script's job, with the files that ``recorder`` has seen it use."""
+
+    def __init__(
+        self,
+        directory: RunDirectory,
+        invocation: Invocation,
+        recorder: FileRecorder,
+        clock: ScriptClock,
+        earlier: EarlierTrainings,
+        is_inherited: Callable[[str], bool],
+    ) -> None:
+        self._earlier, self._is_inherited = earlier, is_inherited
+        self._directory, self._record = directory, directory.read()
+        self._invocation, self._recorder, self._clock = invocation, recorder, clock
+
+    def submit(
+        self, recipe: Recipe, recipe_summary: RecipeSummary, changes: bytes
+    ) -> tuple[str, str]:
+        """Send the files, start the job, and return its id and the digest of its program.
+
+        Raises:
+            GreedwError: the job has been refused.
+        """
+        client = WaitingClient(self._directory.state_dir, SUBMIT_TIMEOUT_S)
+        with closing(self.pack(recipe, recipe_summary, changes)) as packed:
+            request = packed.upload(client)
+        call = SubmitTraining(request)
+        # The record names the submission first, in case this process dies before the response.
+        self._directory.update(request=json.dumps(call.arguments()).encode())
+        if not request.is_repeated:
+            self._directory.update(recipe_summary=pack(recipe_summary), program=request.program)
+        with DEVICE_TURN.released():
+            response = self._send(client, call)
+        self._directory.update(job=response.job, waits_for="")
+        print_choice_note(response)
+        steps = recipe_summary.settings.steps
+        print_stderr(f"Job {response.job}: {steps:,} steps of {request.batch:,} samples.")
+        return response.job, request.program
+
+    def pack(self, recipe: Recipe, recipe_summary: RecipeSummary, changes: bytes) -> PackedJob:
+        """Select the job's files and options; raises GreedwError."""
+        is_further = bool(recipe_summary.settings.result_offset)
+        self._recorder.start()
+        self._read_samples(recipe)
+        self._recorder.stop()
+        with ExitStack() as files:
+            start = files.enter_context(self._start_file(recipe, changes))
+            program = self._pack(recipe_summary, start)
+            # A restart repeats the command's own assignments.
+            names = *program.launch.inherited_variables(os.environ), *program.launch.variables
+            self._record_variables(filter(self._is_inherited, names))
+            if not is_further and (
+                note := program.shell_note(daemon_environment(self._directory.state_dir))
+            ):
+                print_stderr(f"note: {note}")
+            settings, options = recipe_summary.settings, self._record.job_options
+            if options.get("local_steps") and (obstacle := recipe.local_sgd_obstacle()):
+                print_stderr(f"--local-steps is not used, and the training is exact: {obstacle}.")
+                options = {n: options[n] for n in options.keys() - {"fastest", "local_steps"}}
+            training = {
+                "program_name": self._invocation.name,
+                "run": self._record.id,
+                "steps": settings.steps,
+                "batch": batch_of(recipe),
+                "precision": settings.precision,
+                "seed": recipe_summary.seed,
+                "is_repeated": is_further,
+            }
+            return PackedJob(program, options, training, files.pop_all())
+
+    def _record_variables(self, names: Iterable[str]) -> None:
+        """Store variables for a restart, but only the names of credentials."""
+        values = {name: os.environ[name] for name in names}
+        secret = tuple(name for name, value in values.items() if is_secret_variable(name, value))
+        public = {os.fsencode(n): os.fsencode(v) for n, v in values.items() if n not in secret}
+        self._directory.update(environment=public, credentials=secret)
+
+    def _send(self, client: WaitingClient, call: SubmitTraining) -> SubmissionReply:
+        """Submit the job, as soon as the queue has a free place."""
+        while True:
+            try:
+                return submit(client, call)
+            except DaemonError as error:
+                if QUEUE_FULL not in str(error):
+                    if error.exit_code not in {Exit.NOT_RUNNING, Exit.UNREACHABLE}:
+                        self._directory.update(request=self._record.request)  # no job has started
+                    raise
+            if not self._directory.read().waits_for:
+                print_stderr(f"Waiting for {_QUEUE_WAIT} ...")
+                self._directory.report_wait(_QUEUE_WAIT)
+            time.sleep(_QUEUE_POLL_S)
+            self._clock.queued_s += _QUEUE_POLL_S
+
+    def _read_samples(self, recipe: Recipe) -> None:
+        data = recipe.dataset
+        with self._recorder.reading_samples(), seeded(0):
+            numbers = {(len(data) - 1) * n // (_SAMPLES_READ - 1) for n in range(_SAMPLES_READ)}
+            for number in sorted(numbers):
+                # Arbitrary samples may not fit into one batch. The training reports real errors.
+                with suppress(Exception):
+                    recipe.collate([data[number]])
+
+    @contextmanager
+    def _start_file(self, recipe: Recipe, changes: bytes) -> Generator[Path | None]:
+        """Write a trained script's state to a temporary file among the job's files."""
+        if not changes:
+            yield None
+            return
+        path = self._invocation.working_directory / f"{START_PREFIX}{secrets.token_hex(4)}.pt"
+        try:
+            save_start(recipe, path, changes, self._earlier.parameters)
+            yield path
+        finally:
+            path.unlink(missing_ok=True)
+
+    def _pack(self, recipe_summary: RecipeSummary, start: Path | None) -> PackedProgram:
+        record, invocation = self._record, self._invocation
+        variables = [*map(os.fsdecode, record.variables)]
+        variables += (f"{name}={value}" for name, value in invocation.variables.items())
+        files = select_script_files(self._use(start))
+        root = Path(files.layout.path_of(os.curdir))
+        try:
+            settings = LaunchSettings.create(files.imported, root, invocation.arguments, variables)
+        except ValueError as error:
+            raise DaemonError(f"--env: {error}") from error
+        declaration = read_declaration(
+            invocation.file or invocation.working_directory / "__main__.py"
+        )
+        loaded = sys.modules.keys() - files.modules
+        needed = script_imports(files, invocation.packages)
+        packages = list_packages(
+            files.imported, declaration.requirements, loaded, needed, files.distributions
+        )
+        bundle, data = bundle_small_files(files.bundle, files.data, files.layout)
+        start_file = b"" if start is None else os.fsencode(start.relative_to(root))
+        launch = ScriptLaunch.of(
+            invocation,
+            root,
+            bundle.main,
+            record.seed,
+            recipe_summary,
+            start_file,
+            self._earlier.generator_states,
+        )
+        return PackedProgram(bundle, settings, data, packages, files.layout, script=pack(launch))
+
+    def _use(self, start: Path | None) -> ScriptUse:
+        record, invocation = self._record, self._invocation
+        variables = map(os.fsdecode, record.variables)
+        values = (one.partition("=")[2] or os.environ.get(one, "") for one in variables)
+        extra = [Path(os.fsdecode(record.directory), os.fsdecode(path)) for path in record.extra]
+        resumed = invocation.working_directory / os.fsdecode(record.resume_path)
+        return ScriptUse(
+            invocation.file,
+            invocation.working_directory,
+            invocation.search_path,
+            (*invocation.arguments, *values),
+            self._recorder.accesses,
+            self._recorder.modules,
+            extra if start is None else [*extra, start],
+            resumed if record.resume_path else None,  # its state is in the start file
+            tuple(invocation.variables.values()),
+        )

@@ -1,0 +1,300 @@
+"""The process of a command that makes the training call: it submits the job and follows it."""
+
+import atexit
+import contextlib
+import os
+import signal
+import sys
+import threading
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+from greedw_cli.console import print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S, read_status
+from greedw_cli.scripts.execution import CommandExecution, TrainingOutcome, stdin_identity
+from greedw_cli.scripts.remote_job import RemoteJob
+from greedw_cli.scripts.script_clock import ScriptClock
+from greedw_cli.scripts.script_process.pending_job import RemotePendingJob
+from greedw_cli.scripts.script_process.preemption import PLAIN_SUFFIX
+from greedw_cli.scripts.script_process.submission import EarlierTrainings, ScriptSubmission
+from greedw_cli.scripts.script_process.training_call import RunJobs, TrainingCall, changes_path
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.job_calls import WithdrawPendingJob
+from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
+from greedw_daemon.runs.run_times import write_times
+from greedw_p2p.adapters.context.invocation import Invocation
+from greedw_p2p.adapters.guards.write_checks import check_step_writes
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
+from greedw_p2p.adapters.restart.script_changes import ScriptChanges, apply_changes
+from greedw_p2p.adapters.restart.start_state import load_start
+from greedw_p2p.adapters.session import ScriptSession
+from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+from greedw_p2p.description.program_settings import OWN_STATE
+from greedw_p2p.errors import CheckpointError, DaemonError, GreedwError, StateDirError
+from greedw_p2p.ids import JobId
+from greedw_p2p.log.hand_over import LOADING_US
+from greedw_p2p.node.status import JobStatus
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.pytorch.tensors import Tensor
+from greedw_p2p.record import unpack
+from greedw_p2p.shipping.file_access import FileRecorder
+from greedw_p2p.shipping.launch import portable_variables
+
+
+class TrainingProcess:
+    """This process from its first training call on, in the first execution or in a restart."""
+
+    def __init__(
+        self,
+        execution: CommandExecution,
+        invocation: Invocation,
+        seed: int,
+        recorder: FileRecorder,
+        session: ScriptSession,
+    ) -> None:
+        """Tie this process to its run."""
+        self._execution, self._directory = execution, RunDirectory(execution.path.parent)
+        self._invocation, self._seed, self._recorder = invocation, seed, recorder
+        self._session, self._record, self._id = session, self._directory.read(), os.getpid()
+        submission = None if execution.settings.submitted else self._submission
+        self._trained: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+        self._run = RunJobs(self._directory, ScriptClock(), submission, self._trained)
+        self._is_restart = execution.settings.is_restart and not self._record.has_trained_again
+        self._notes: set[str] = set()
+        self.has_begun = self._has_exited = False
+        atexit.register(self._exit)
+        sys.addaudithook(lambda event, _: self._exit() if event == "os.exec" else None)
+        threading.Thread(target=self._die_with_supervisor, name="greedw", daemon=True).start()
+        if not self._record.shared and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            with contextlib.suppress(ValueError):  # the script trains in another thread
+                signal.signal(signal.SIGTERM, self._terminate)
+            os.register_at_fork(
+                after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
+            )
+
+    def begin(self, recipe: Recipe) -> RemoteTraining:
+        """Submit a training call's job, or find it again; raises GreedwError."""
+        self._print_library_notes()
+        is_first = not (self.has_begun or self._record.has_trained_again)
+        call = TrainingCall(self._run, is_restartable=is_first)
+        with self._run.clock.excluding():
+            if is_first and self._record.resume_step and not self._is_restart:
+                self._load_checkpoint(recipe)  # a new job continues a run of an earlier Slurm job
+            changes = ScriptChanges(recipe)
+            recipe.average_rules[:] = recipe.expected_average_rules()
+            job: RemoteJob | RemotePendingJob | None = None
+            if not is_first:
+                job = self._start_later_training(call, recipe, changes)
+            elif not self._is_restart:
+                job = self._start_job(call, recipe, changes)
+            elif self._record.own_job is None:
+                call.adopt(job := self._find_job(recipe))
+            else:
+                self._restart_alone(recipe)
+            training = RemoteTraining(recipe, call, changes)
+            if isinstance(job, RemotePendingJob):
+                training.begin_alone(job)
+            elif job is not None:
+                training.follow(job)
+            elif is_first:
+                training.watch_own_steps()
+        # The script may now outlive the command, so only ``sys.stdin`` may read the terminal.
+        if self._execution.settings.stdin == stdin_identity():
+            os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        self.has_begun = True
+        self._trained.update({id(parameter): parameter for parameter in recipe.optimized})
+        return training
+
+    def note_end(self) -> None:
+        """Note the end of a training call. A further one needs the files that are read from now."""
+        self._recorder.start()
+
+    def _print_library_notes(self) -> None:
+        if self._execution.settings.is_restart:  # the run's first execution has printed them
+            return
+        for note in self._session.libraries.notes():
+            if note not in self._notes:
+                self._notes.add(note)
+                print_stderr(f"note: {note}")
+
+    def _start_job(
+        self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges
+    ) -> RemoteJob | RemotePendingJob:
+        recipe.check_batched_reading()
+        check_step_writes(recipe)
+        self._directory.update(seed=self._seed, entry=os.fsencode(self._invocation.name))
+        if not self.has_begun and (variables := portable_variables(self._invocation.variables)):
+            names = ", ".join(sorted(variables))
+            print_stderr(f"note: the members also get variables that the command has set: {names}")
+        has_trained = recipe.settings.first_step or self.has_begun
+        # A member may have drawn other random numbers before its lazy modules draw theirs.
+        needs_state = has_trained or recipe.first_call.has_lazy_parameters
+        return call.begin(recipe, changes.encode(recipe) if needs_state else b"")
+
+    def _start_later_training(
+        self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges
+    ) -> RemoteJob | RemotePendingJob | None:
+        """Submit a job for a training that has no resume points; None if it is refused."""
+        self._directory.update(
+            has_trained_again=True, resume_step=0, resume_path=b"", own_points=()
+        )
+        self._directory.remove_restart_files()
+        if self._record.shared:
+            with contextlib.suppress(StateDirError):
+                RunDirectory(Path(os.fsdecode(self._record.shared))).update(
+                    resume_step=0, resume_path=b""
+                )
+        earlier = self._run.jobs[-1:] or (
+            [RemoteJob.of_restart(self._directory)]
+            if self._record.job and self._record.own_job is None
+            else []
+        )
+        for job in earlier:
+            job.keeps_job = False
+            job.end()
+        try:
+            if self._run.submission is None:
+                raise ProgramError("the script's files have changed since its start")
+            return self._start_job(call, recipe, changes)
+        except GreedwError as error:
+            print_stderr(f"warning: this training runs on this machine only: {error}")
+            return None
+
+    def _find_job(self, recipe: Recipe) -> RemoteJob:
+        job = RemoteJob.of_restart(self._directory)
+        if self._load_own_state(recipe):
+            job.start_after(recipe.settings.first_step)
+        elif offset := job.settings.result_offset:
+            apply_changes(recipe, changes_path(self._directory, offset).read_bytes())
+        recipe.average_rules[:] = job.recipe_summary.average_rules
+        self._check_restart(job.recipe_summary, recipe)
+        self._recorder.stop()
+        if not self._record.results_end:  # version 0.3
+            self._directory.update(results_end=job.settings.steps + 1)
+        return job
+
+    def _restart_alone(self, recipe: Recipe) -> None:
+        """Continue from the script's own newest state, or from the start if it has saved none."""
+        self._load_own_state(recipe)
+        self._check_restart(
+            unpack(self._record.recipe_summary, RecipeSummary), recipe, is_alone=True
+        )
+        self._run.has_had_job, self._run.is_trained_alone = True, False
+        self._run.start_s = LOADING_US / 1e6
+        client = ControlClient(self._directory.state_dir, CALL_TIMEOUT_S, starting_s=0)
+        with contextlib.suppress(DaemonError):  # a member may have started it after all
+            client.send(WithdrawPendingJob(JobId(self._record.job)))
+
+    def _load_own_state(self, recipe: Recipe) -> bool:
+        """Load the state of the resume point, unless a job has it; raises GreedwError."""
+        checkpoint = self._session.restart_checkpoint
+        if checkpoint is None or not checkpoint.has(OWN_STATE):
+            return False
+        try:
+            load_start(recipe, checkpoint.path / OWN_STATE)
+        except GreedwError:
+            raise
+        except Exception as error:  # PyTorch decides what is raised
+            raise CheckpointError(
+                f"the script cannot be restarted from {checkpoint.path / OWN_STATE}: {error}"
+            ) from error
+        return True
+
+    def _submission(self) -> ScriptSubmission:
+        variables = portable_variables(self._invocation.variables)
+        return ScriptSubmission(
+            self._directory,
+            replace(self._invocation, variables=variables),
+            self._recorder,
+            self._run.clock,
+            EarlierTrainings(self._session.earlier_trainings, self._trained),
+            self._execution.settings.is_inherited,
+        )
+
+    def _check_restart(
+        self, recipe_summary: RecipeSummary, recipe: Recipe, *, is_alone: bool = False
+    ) -> None:
+        try:
+            if not is_alone:  # the script may have changed its training since that summary
+                recipe_summary.check_structure(recipe)
+            recipe_summary.check_samples(recipe)
+        except ProgramError as error:
+            raise ProgramError(
+                str(error), hint="restore the data and the packages that it was submitted with"
+            ) from error
+
+    def _load_checkpoint(self, recipe: Recipe) -> None:
+        """Check that the run is unchanged. Load a plain loop's state; a framework loads its own."""
+        earlier = unpack(self._record.recipe_summary, RecipeSummary)
+        path = Path(os.fsdecode(self._record.resume_path))
+        try:
+            earlier.check_structure(recipe)
+            earlier.check_samples(recipe)
+        except ProgramError as error:
+            raise ProgramError(
+                f"the saved run cannot be continued, because {error}",
+                hint=f"undo the change, or delete {os.fsdecode(self._record.shared)}",
+            ) from error
+        if path.name.startswith(CHECKPOINT_PREFIX) and path.suffix == PLAIN_SUFFIX:
+            load_start(recipe, path)
+
+    def _terminate(self, number: int, _frame: object) -> None:
+        """Exit without ending the job: the machine may be shutting down."""
+        if self._run.is_terminated:  # a launcher has forwarded the signal too
+            return
+        self._run.is_terminated = True
+        for job in self._run.jobs[-1:]:
+            job.keeps_job = True
+        raise SystemExit(128 + number)
+
+    def _die_with_supervisor(self) -> None:
+        """Keep this process from running beside a restart of the script."""
+        self._execution.wait_for_end()
+        os.kill(self._id, signal.SIGKILL)
+
+    def _end_training(self, job: RemoteJob | None) -> TrainingOutcome:
+        outcome, is_trained_alone = TrainingOutcome.HAS_JOB, self._run.is_trained_alone
+        if is_trained_alone is not None:
+            outcome |= TrainingOutcome.ALONE
+        if is_trained_alone or (is_trained_alone is None and job is not None and job.is_trained):
+            outcome |= TrainingOutcome.TRAINED
+        if job is not None and (job.is_trained or job.has_failed or not job.keeps_job):
+            job.close()
+        if job is not None and job.has_failed:
+            return outcome | TrainingOutcome.JOB_FAILED
+        with contextlib.suppress(DaemonError):
+            self._write_times()
+        return outcome
+
+    def _write_times(self) -> None:
+        steps, jobs = [job.followed_steps for job in self._run.jobs], list[JobStatus]()
+        if steps:
+            node = read_status(
+                ControlClient(self._directory.state_dir, CALL_TIMEOUT_S, starting_s=0)
+            )
+            jobs += (job for job in node.jobs if job.run == self._record.id)
+            self._run.clock.machine = node.name
+        if times := self._run.clock.times(jobs, steps, is_restart=self._is_restart):
+            write_times(self._execution.path, times)
+
+    def _exit(self) -> None:
+        """Record the outcome for the supervisor, and end the job unless a restart may need it."""
+        if os.getpid() != self._id or self._has_exited:
+            return
+        self._has_exited, job, outcome = (
+            True,
+            next(reversed(self._run.jobs), None),
+            TrainingOutcome.EXITED,
+        )
+        is_ended = self._run.is_terminated or self._execution.is_marked("terminated")
+        if is_ended or self._directory.is_stopped or (job is not None and job.is_abandoned):
+            outcome |= TrainingOutcome.INTERRUPTED
+        elif job is not None or self._run.is_trained_alone is not None:
+            outcome |= self._end_training(job)
+        # Python stores an uncaught exception here. A launcher may ignore the exit code.
+        if hasattr(sys, "last_value") and os.getppid() != self._execution.settings.supervisor:
+            self._execution.mark("failed")
+        self._execution.record_outcome(outcome)

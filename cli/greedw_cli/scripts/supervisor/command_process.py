@@ -1,0 +1,75 @@
+"""The user's command as the child process of its run's supervisor, with or without ranks."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+from greedw_cli.scripts.supervisor.output_recorder import OutputRecorder
+from greedw_cli.scripts.user_command import UserCommand
+from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory, RunRecord
+from greedw_daemon.runs.disk_waits import clear_waits
+from greedw_daemon.system.parent_death import die_with_parent
+from greedw_p2p.disk_limit import SUBJECTS, release_spares, set_aside
+
+
+class CommandProcess:
+    """One start of a run's command, whose output is recorded in the run's directory."""
+
+    def __init__(self, directory: RunDirectory, environment: Mapping[str, str]) -> None:
+        """Start the command; raises OSError."""
+        self._run, self.is_terminated = directory.path, False
+        clear_waits(self._run)
+        for subject in SUBJECTS:
+            set_aside(self._run, subject)
+        self._recorders = [
+            OutputRecorder(self._run, target, lambda: self.is_terminated)
+            for target in ((1,) if os.path.sameopenfile(1, 2) else (1, 2))
+        ]
+        try:
+            self.process: Final = subprocess.Popen(  # noqa: S603 - the user's own command
+                UserCommand.of(directory.read()).argv(sys.executable),
+                env=environment,
+                stdout=self._recorders[0].pipe,
+                stderr=self._recorders[-1].pipe,
+                preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
+            )
+        except OSError:
+            release_spares(self._run)
+            raise
+        for recorder in self._recorders:
+            recorder.start()
+
+    def terminate(self, processes: set[int]) -> None:
+        """Send SIGTERM to the command's processes, because a shell would not pass it on."""
+        self.is_terminated = True
+        # The shell comes first, or it would start its next command.
+        for process in sorted(processes, key=lambda one: one != self.process.pid):
+            with contextlib.suppress(OSError):
+                os.kill(process, signal.SIGTERM)
+
+    def finish_output(self) -> None:
+        """Record the ended command's last output, and leave readers for background processes."""
+        for recorder in self._recorders:
+            recorder.finish()
+        release_spares(self._run)
+        for recorder in self._recorders:
+            recorder.detach()
+
+
+def handle_sigterm(record: RunRecord, handler: Callable[[], object]) -> None:
+    """Set the supervisor's handler. Under Slurm it has none: the script handles the preemption."""
+    if record.shared:
+        for number in PREEMPTION_SIGNALS:
+            signal.signal(number, lambda _number, _frame: None)  # a child would inherit SIG_IGN
+    else:
+        signal.signal(signal.SIGTERM, lambda _number, _frame: handler())
+
+
+def exit_code_of(status: int) -> int:
+    """Return the exit code that a shell reports for a ``Popen.returncode``."""
+    return 128 - status if status < 0 else status

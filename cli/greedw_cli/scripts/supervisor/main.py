@@ -1,0 +1,214 @@
+"""The process that holds a run's lock, starts its command, and records how the command has ended.
+
+The command's own processes cannot do that, because any of them may exit early or replace itself.
+"""
+
+import contextlib
+import os
+import shlex
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from greedw_cli.console import print_stderr, report_error
+from greedw_cli.scripts.execution import (
+    CommandExecution,
+    ExecutionSettings,
+    TrainingOutcome,
+    checksum_of,
+    stdin_identity,
+)
+from greedw_cli.scripts.own_restart import choose_resume_point
+from greedw_cli.scripts.script_clock import finish_times
+from greedw_cli.scripts.submitted_files import changed_files
+from greedw_cli.scripts.supervisor.command_process import (
+    CommandProcess,
+    exit_code_of,
+    handle_sigterm,
+)
+from greedw_cli.scripts.user_command import UserCommand, start_error
+from greedw_daemon.control import calls
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
+from greedw_daemon.store.entries import PACKED
+from greedw_daemon.system.clock import process_age_s
+from greedw_daemon.system.parent_death import die_with_parent
+from greedw_p2p.adapters.libraries.library_imports import MODULES_MAX
+from greedw_p2p.errors import Exit, GreedwError, MalformedMessageError
+from greedw_p2p.program_errors import format_names
+from greedw_p2p.shipping.bundle import unpack as unpack_bundle
+
+_POLL_S: Final = 0.05
+_SCAN_INTERVAL_S: Final = 1.0
+_EXPECT_TIMEOUT_S: Final = 2.0
+_LAUNCH_S_MAX: Final = 60.0
+
+
+class _Supervisor:
+    """One execution of a run's command: the first, or a restart for a job that exists."""
+
+    def __init__(self, directory: RunDirectory) -> None:
+        """Start the command; raises OSError."""
+        self._directory = directory
+        choose_resume_point(directory)
+        record = self._record = directory.read()
+        self._command, self._imports = UserCommand.of(record), tuple[str, ...]()
+        changed = self._changed_files() if record.job else {}
+        settings = ExecutionSettings(
+            supervisor=os.getpid(),
+            seed=record.seed,
+            entry=os.fsdecode(record.entry),
+            resume_step=record.resume_step,
+            resume_path=os.fsdecode(record.resume_path),
+            is_restart=bool(record.job),
+            stdin="" if record.shared else stdin_identity(),
+            stderr=str(directory.outputs[0 if os.path.sameopenfile(1, 2) else 1]),
+            variables={name: checksum_of(value) for name, value in os.environ.items()},
+            submitted=list(changed),
+        )
+        self._execution = CommandExecution.create(directory.path, settings, list(changed.values()))
+        hooked = self._execution.path
+        environment = with_hook(os.environ | {"PATH": path_with_wrappers(hooked)}, hooked)
+        self._child = CommandProcess(directory, environment)
+        # The parent is the user's ``greedw`` command, unless that has ended already.
+        launch_s = min(process_age_s(os.getppid()), time.time() - record.started_s + _LAUNCH_S_MAX)
+        self._start = max(launch_s, 0.0), time.monotonic()
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+
+    def run(self) -> int:
+        """Wait for the command, and return its exit code. If that ends the run, record it."""
+        handle_sigterm(self._record, self._terminate)
+        self._watch_setup()
+        status = self._child.process.wait()
+        while self._execution.training_process() is not None:
+            time.sleep(_POLL_S)
+        self._child.finish_output()
+        code = exit_code_of(status)
+        if code == 0 and self._execution.is_marked("failed"):
+            code = int(Exit.FAILED)
+        outcome = self._execution.outcome()
+        is_killed = outcome == 0 or (status < 0 and outcome is None) or status == -signal.SIGKILL
+        if not (is_killed or self._child.is_terminated or self._directory.is_stopped):
+            self._end_run(code, outcome or TrainingOutcome(0))
+        return code
+
+    def _end_run(self, code: int, outcome: TrainingOutcome) -> None:
+        """Record the run's end, unless the run and its job are to stay as they are."""
+        if TrainingOutcome.INTERRUPTED in outcome:
+            return
+        is_trained, has_job = TrainingOutcome.TRAINED in outcome, TrainingOutcome.HAS_JOB in outcome
+        # Many scripts turn an exception into code 1. Another code after the training is a result.
+        has_raised = code in {Exit.FAILED, Exit.INTERRUPTED} or self._execution.is_marked("failed")
+        has_failed = has_raised or (code != 0 and not is_trained)
+        if self._record.job and not outcome & (TrainingOutcome.JOB_FAILED | TrainingOutcome.ALONE):
+            if has_failed or not has_job:
+                return
+            if not is_trained:
+                self._stop_job()
+        elif code == 0 and not has_job and not self._record.resume_step:
+            print_stderr(f"warning: {self._command.name} has ended without starting a job")
+        self._directory.update(exit_code=code, has_failed=has_failed)
+        if not has_failed:
+            self._directory.remove_restart_files()
+            finish_times(self._directory.path, self._execution.path, *self._start)
+
+    def _stop_job(self) -> None:
+        """End the job of a restarted script that has left its training early on purpose."""
+        from greedw_cli.scripts.remote_job import RemoteJob  # noqa: PLC0415 - imports PyTorch
+
+        RemoteJob.of_restart(self._directory).close()
+
+    def _terminate(self) -> None:
+        """End the command without ending the job: the machine may be shutting down."""
+        self._execution.mark("terminated")
+        training = self._execution.training_process()
+        # The training process ends its own children. A loader reports a killed worker as an error.
+        processes = {one.pid for one in _descendants(os.getpid())}
+        if training is not None:
+            processes = (processes | {training}) - {one.pid for one in _descendants(training)}
+        self._child.terminate(processes)
+
+    def _watch_setup(self) -> None:
+        """Pass imports to the workers and look for unhooked processes, until the training call."""
+        next_scan_s = time.monotonic() + _SCAN_INTERVAL_S
+        while self._child.process.poll() is None and not self._execution.is_claimed():
+            if (imports := self._execution.imports()[:MODULES_MAX]) != self._imports:
+                self._imports = imports
+                self._expect_job()
+            if time.monotonic() > next_scan_s:
+                self._report_unhooked()
+                next_scan_s = time.monotonic() + _SCAN_INTERVAL_S
+            time.sleep(_POLL_S)
+
+    def _expect_job(self) -> None:
+        record = self._record
+        names = (variable.partition(b"=")[0] for variable in record.variables)
+        variables = {os.fsdecode(n): os.environb[n] for n in names if n in os.environb}
+        without = tuple(record.job_options.get("without", ()))
+        client = ControlClient(self._directory.state_dir, _EXPECT_TIMEOUT_S, starting_s=0)
+        with contextlib.suppress(GreedwError, OSError, UnicodeError):  # the job only starts later
+            client.send(calls.ExpectJob(record.id, self._imports, variables, without))
+
+    def _report_unhooked(self) -> None:
+        """Warn of a process that has loaded PyTorch without the hook, and could train unnoticed."""
+        settings = str(self._execution.settings_path)
+        for process in _descendants(os.getpid()):
+            with contextlib.suppress(psutil.Error, OSError):
+                if (
+                    not any(file.path == settings for file in process.open_files())
+                    and any("libtorch_python" in one.path for one in process.memory_maps())
+                    and (words := process.cmdline()) != psutil.Process(process.ppid()).cmdline()
+                    and self._execution.mark("unhooked")
+                ):
+                    print_stderr(
+                        f"warning: `{shlex.join(words[:3])}` uses PyTorch without greedw, so it "
+                        f"would train on this machine only. To use the cluster, start it with "
+                        f"{sys.executable}, without -E, -I and -S, and keep the entries of "
+                        "PYTHONPATH: PYTHONPATH=$PYTHONPATH:DIRECTORY"
+                    )
+
+    def _changed_files(self) -> dict[str, bytes]:
+        program = self._directory.program_directory()
+        try:
+            bundle = unpack_bundle(b"" if program is None else (program / PACKED).read_bytes())
+        except (OSError, MalformedMessageError):
+            print_stderr("warning: the submitted source is not stored, so the current files run")
+            return {}
+        if changed := changed_files(bundle, Path(os.path.abspath(self._command.file))):
+            names = format_names(sorted(map(os.path.relpath, changed)))
+            print_stderr(f"note: the script uses the submitted version of {names}")
+        return changed
+
+
+def _descendants(process: int) -> list[psutil.Process]:
+    try:
+        return psutil.Process(process).children(recursive=True)
+    except psutil.Error:
+        return []
+
+
+def _supervise(directory: RunDirectory) -> int:
+    record = directory.read()
+    if record.shared:
+        die_with_parent(os.getppid())
+    if record.ranks is not None:
+        from greedw_cli.scripts.supervisor.rank_supervisor import supervise_ranks  # noqa: PLC0415 - slow
+
+        return supervise_ranks(directory)
+    try:
+        supervisor = _Supervisor(directory)
+    except OSError as error:
+        report_error(str(start_error("command", error)))
+        if not record.job:
+            directory.update(exit_code=int(Exit.FAILED), has_failed=True)
+        return Exit.FAILED
+    return supervisor.run()
+
+
+if __name__ == "__main__":
+    sys.exit(_supervise(RunDirectory(Path(sys.argv[1]))))

@@ -1,0 +1,232 @@
+"""The supervisor of a run with ranks: it submits the run, starts rank 0, and serves the files."""
+
+import contextlib
+import os
+import select
+import shutil
+import signal
+import sys
+import time
+from typing import Final
+
+from greedw_cli import formatting
+from greedw_cli.console import print_stderr, report_error
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S
+from greedw_cli.jobs.program_start import PackedProgram, upload_program
+from greedw_cli.jobs.rank_text import placement_text, rank_lines, recommendation
+from greedw_cli.scripts.supervisor.command_process import (
+    CommandProcess,
+    exit_code_of,
+    handle_sigterm,
+)
+from greedw_cli.scripts.supervisor.rank_program import (
+    credentials_note,
+    pack_command,
+    rank_0_environment,
+)
+from greedw_cli.scripts.user_command import start_error
+from greedw_cli.waiting import WaitingClient
+from greedw_daemon.control import calls
+from greedw_daemon.rank_process.files.environment import command_processes, kill_command
+from greedw_daemon.rank_process.files.server import OriginServer
+from greedw_daemon.ranks import protocol
+from greedw_daemon.ranks.connection import Connection
+from greedw_daemon.runs.directory import PREEMPTED_EXIT, RANK_EXIT_S, RunDirectory, RunRecord
+from greedw_daemon.runs.status import RankDetails
+from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
+from greedw_p2p.log.history import RankStatus
+from greedw_p2p.record import pack, unpack
+
+_POLL_S: Final = 0.05
+_EXIT_NOTE_S: Final = 3.0
+_WAIT_NOTE_S: Final = 10.0
+_TAIL_BYTES: Final = 3000
+
+
+class _RankZero(CommandProcess):
+    """One start of the user's command, in the user's directory."""
+
+    def __init__(
+        self, directory: RunDirectory, settings: protocol.RankSettings, program: PackedProgram
+    ) -> None:
+        self.restarts: Final = settings.restarts
+        self._scratch = directory.path / f"rank-0-{settings.restarts}"
+        self._scratch.mkdir()
+        self._errors = directory.outputs[1]
+        self._errors_start = self._errors.stat().st_size
+        self.files: Final = OriginServer(program.layout, self._scratch)
+        variables = {"OMP_NUM_THREADS": str(settings.threads), **os.environ}
+        super().__init__(directory, rank_0_environment(program, settings, variables, self._scratch))
+
+    def last_errors(self) -> str:
+        """Return the end of the failed command's standard error."""
+        self._recorders[-1].finish()
+        with self._errors.open("rb") as file:
+            file.seek(max(self._errors_start, self._errors.stat().st_size - _TAIL_BYTES))
+            return file.read(_TAIL_BYTES).decode(errors="replace")
+
+    def end(self) -> None:
+        """End all processes of a command that has not succeeded, and complete its output."""
+        self.files.stop()
+        if self.process.poll() != 0:
+            self.terminate(self._processes())
+            if not self._exits_within(_EXIT_NOTE_S):
+                print_stderr(f"Waiting up to {RANK_EXIT_S:.0f} s for rank 0 to exit ...")
+                self._exits_within(RANK_EXIT_S - _EXIT_NOTE_S)
+            self.process.kill()
+            kill_command(self._scratch)
+        self.finish_output()
+        for note in self.files.finish():
+            print_stderr(f"note: {note}")
+        shutil.rmtree(self._scratch, ignore_errors=True)
+
+    def _processes(self) -> set[int]:
+        own = [self.process.pid] if self.process.poll() is None else []
+        return command_processes(self._scratch).union(own)
+
+    def _exits_within(self, seconds: float) -> bool:
+        deadline_s = time.monotonic() + seconds
+        while (left := self._processes()) and time.monotonic() < deadline_s:
+            time.sleep(_POLL_S)
+        return not left
+
+
+class _RankSupervisor:
+    def __init__(self, directory: RunDirectory) -> None:
+        self._directory, self._record = directory, directory.read()
+        self._rank: _RankZero | None = None
+        self._status = RankStatus()
+        self._notices: set[str] = set()
+        self._next_wait_note_s = 0.0
+        self._has_recommended = False
+        self.rank_status = 0
+        """The exit status of rank 0, unless this process has ended it."""
+
+    def run(self) -> None:
+        """Follow the run to its end; raises GreedwError and OSError."""
+        daemon, program = self._submit()
+        try:
+            while not isinstance(message := self._receive(daemon), protocol.Finished):
+                self._handle(message, daemon, program)
+        finally:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            self._end_rank()
+            daemon.close()
+        seconds = formatting.duration(time.time() - self._record.started_s)
+        placement, *pace = rank_lines(RankDetails.of(self._status))
+        print_stderr(f"Finished in {seconds} with {placement}.")
+        for line in pace:
+            print_stderr(f"{line[0].upper()}{line[1:]}.")
+
+    def _submit(self) -> tuple[Connection, PackedProgram]:
+        record, state_dir = self._record, self._directory.state_dir
+        assert record.ranks is not None, "the run has ranks"
+        client = WaitingClient(state_dir, PREPARE_TIMEOUT_S)
+        client.send(calls.OpenRankSocket())
+        program = pack_command(record)
+        digest = bytes.fromhex(upload_program(client, program)["program"])
+        if note := credentials_note(program):
+            print_stderr(f"note: {note}")
+        options, without = record.ranks, tuple(record.job_options.get("without", ()))
+        counts = options.ranks, options.ranks_min, options.restarts_max
+        daemon = Connection(os.fsencode(state_dir))
+        placement = without, options.counts, _earlier_runs(self._directory, record)
+        daemon.send(protocol.Submit(record.id, digest, *counts, options.is_fastest, *placement))
+        return daemon, program
+
+    def _receive(self, daemon: Connection) -> protocol.LocalMessage:
+        """Wait for the daemon's next message, and meanwhile report the exit of rank 0."""
+        while True:
+            rank = self._rank
+            if (
+                rank
+                and not rank.files.has_rank_0_exited
+                and (status := rank.process.poll()) is not None
+            ):
+                rank.files.has_rank_0_exited, self.rank_status = True, status
+                daemon.send(
+                    protocol.Exited(rank.restarts, status, rank.last_errors() if status else "")
+                )
+            if select.select([daemon.socket], [], [], _POLL_S)[0]:
+                return daemon.receive()
+
+    def _handle(
+        self, message: protocol.LocalMessage, daemon: Connection, program: PackedProgram
+    ) -> None:
+        match message:
+            case protocol.RankSettings():
+                print_stderr(_start_text(message))
+                try:
+                    self._rank, self.rank_status = _RankZero(self._directory, message, program), 0
+                except OSError as error:
+                    raise start_error("command", error) from error
+            case protocol.StopRank():
+                self._end_rank()
+            case protocol.FileCall(number, rank, payload) if self._rank is not None:
+                daemon.send(protocol.FileCall(number, rank, self._rank.files.handle(rank, payload)))
+            case protocol.Notice(text) if text not in self._notices:
+                self._notices.add(text)
+                print_stderr(text)
+            case protocol.Status(packed):
+                self._record_status(unpack(packed, RankStatus))
+            case protocol.LocalFailure(text, hint):
+                raise DaemonError(text, hint=hint)
+            case _:
+                pass
+
+    def _record_status(self, status: RankStatus) -> None:
+        before, self._status = self._status, status
+        if self._rank is not None and status.restarts == self._rank.restarts:
+            for rank in status.lost:
+                self._rank.files.on_rank_lost(rank)
+        with contextlib.suppress(StateDirError):  # only the status is then outdated
+            self._directory.update(rank_status=status)
+        # The advice of the last status is in the summary.
+        is_training = self._rank is not None and not self._rank.files.has_rank_0_exited
+        advice = recommendation(RankDetails.of(status))
+        if advice and is_training and not self._has_recommended:
+            self._has_recommended = True
+            print_stderr(f"note: {advice}")
+        is_new = status.waits_for and status.waits_for != before.waits_for
+        if is_new and time.monotonic() > self._next_wait_note_s:
+            self._next_wait_note_s = time.monotonic() + _WAIT_NOTE_S
+            print_stderr(f"Waiting for {status.waits_for} ...")
+
+    def _end_rank(self) -> None:
+        rank, self._rank = self._rank, None
+        if rank is not None:
+            rank.end()
+
+
+def _earlier_runs(directory: RunDirectory, record: RunRecord) -> tuple[bytes, ...]:
+    """Return the measured runs of the same command in the same directory, newest first."""
+    records = sorted(
+        (one for _, one in RunDirectory.all(directory.state_dir)), key=lambda one: -one.started_s
+    )
+    return tuple(
+        pack(one.rank_status)
+        for one in records
+        if one.rank_status and one.rank_status.loads
+        if (one.directory, one.command) == (record.directory, record.command)
+    )
+
+
+def _start_text(settings: protocol.RankSettings) -> str:
+    text = f"Run {settings.run}: {placement_text(settings.machines)}."
+    if (size := settings.world_size) == 1:
+        return text
+    text += f" The global batch is {size} times the batch of one rank"
+    return f"{text}." if settings.is_cpu_only else f"{text}, and LOCAL_RANK is 0."
+
+
+def supervise_ranks(directory: RunDirectory) -> int:
+    """Run a command as ranks, record its end, and return its exit code."""
+    handle_sigterm(directory.read(), lambda: sys.exit(PREEMPTED_EXIT))
+    supervisor, code = _RankSupervisor(directory), 0
+    try:
+        supervisor.run()
+    except (GreedwError, OSError) as error:
+        report_error(str(error), getattr(error, "hint", ""))
+        code = exit_code_of(supervisor.rank_status) or int(Exit.FAILED)
+    directory.update(exit_code=code, has_failed=code != 0)
+    return code

@@ -1,0 +1,54 @@
+"""The environment in which a rank's command starts."""
+
+import os
+import signal
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from greedw_daemon.rank_process.distributed.variables import rank_variables
+from greedw_daemon.rank_process.files.records import HookSettings
+from greedw_daemon.ranks.protocol import RankSettings
+from greedw_daemon.runs.hook_variables import EXECUTION_VARIABLE, path_with_wrappers, with_hook
+from greedw_daemon.system.proc_files import environment_of, process_ids
+from greedw_daemon.worker.process.script_isolation import gpu_variables
+from greedw_p2p.record import pack
+
+HOOK_MODULE: Final = "greedw_daemon.rank_process.files.process_hook"
+SETTINGS_FILE: Final = "settings"
+
+
+def rank_environment(
+    settings: RankSettings,
+    environment: Mapping[str, str],
+    scratch: Path,
+    hook: HookSettings | None = None,
+    console_scripts: Iterable[str] = (),
+) -> dict[str, str]:
+    """Add torchrun's variables and greedw's hook. ``scratch`` is the rank's private directory."""
+    scratch, variables = scratch.absolute(), {**environment, **rank_variables(settings)}
+    hook = hook or HookSettings(settings, (os.getcwdb(),))
+    hook = replace(hook, gpu_variables=gpu_variables(variables))
+    (scratch / SETTINGS_FILE).write_bytes(pack(hook))
+    variables["PATH"] = path_with_wrappers(scratch, environment, console_scripts)
+    return with_hook(variables, scratch, HOOK_MODULE)
+
+
+def command_processes(scratch: Path) -> set[int]:
+    """Return a rank's processes, including those in sessions of their own."""
+    found = set[int]()
+    for process in process_ids():
+        with suppress(OSError):
+            if environment_of(process, "surrogateescape").get(EXECUTION_VARIABLE) == str(scratch):
+                found.add(process)
+    return found
+
+
+def kill_command(scratch: Path) -> None:
+    """Kill a rank's remaining processes."""
+    for process in command_processes(scratch):
+        with suppress(OSError):
+            os.kill(process, signal.SIGKILL)

@@ -1,0 +1,44 @@
+"""The part of ``greedw run --ranks`` inside each Python process of a rank's command."""
+
+import os
+import sys
+import traceback
+from pathlib import Path
+
+from greedw_daemon.rank_process.distributed import hooks
+from greedw_daemon.rank_process.files.disk_client import DiskClient
+from greedw_daemon.rank_process.files.environment import HOOK_MODULE, SETTINGS_FILE
+from greedw_daemon.rank_process.files.lock_functions import LockFunctions
+from greedw_daemon.rank_process.files.mirror_policy import MirrorPolicy
+from greedw_daemon.rank_process.files.records import HookSettings
+from greedw_daemon.runs.hook_variables import pass_to_children, take_execution
+from greedw_daemon.worker.process.script_isolation import keep_own_gpu
+from greedw_p2p.interception import interceptor
+from greedw_p2p.record import unpack
+
+
+def install() -> None:
+    """Prepare this process. Python would only print an exception, and run without the hooks."""
+    if (scratch := take_execution()) is None or not (scratch / SETTINGS_FILE).exists():
+        return
+    try:
+        _start(scratch)
+    except Exception:  # noqa: BLE001
+        traceback.print_exc()
+        os._exit(1)
+
+
+def _start(scratch: Path) -> None:
+    settings = unpack((scratch / SETTINGS_FILE).read_bytes(), HookSettings)
+    disk, rank = DiskClient(scratch, settings), settings.rank.rank
+    pass_to_children(scratch, HOOK_MODULE)
+    keep_own_gpu(settings.gpu_variables)
+    defaults = os.fsdecode(settings.accelerate_defaults)
+    hooks.install(settings.rank, disk.before_collective, disk.after_collective, defaults)
+    if settings.rank.world_size == 1:
+        return
+    interceptor.add(MirrorPolicy(disk, settings.modules if rank else {}))
+    LockFunctions(disk, rank).install()
+    sys.addaudithook(disk.on_event)
+    if rank:
+        sys.path.extend(map(os.fsdecode, settings.import_path))

@@ -1,0 +1,1 @@
+"""The code in a job's worker process. It never runs in ``greedwd``."""

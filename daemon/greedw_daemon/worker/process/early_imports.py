@@ -1,0 +1,134 @@
+"""Imports a script's libraries before the worker has the script.
+
+That must not change what the script computes. The worker therefore exits, and its daemon starts
+one without early imports, in these cases:
+
+- An import fails, or draws random numbers, which the script would have drawn after its seed.
+- The script changes an environment variable that an import has read by name.
+- With the job's files and the script's ``sys.path``, an imported name refers to another module.
+"""
+
+import importlib
+import inspect
+import os
+import random
+import sys
+import traceback
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import contextmanager
+from functools import partial
+from itertools import islice
+from typing import Any, NoReturn
+
+import numpy as np
+
+from greedw_p2p.adapters.context.debugging import MEMBER_VARIABLES
+from greedw_p2p.adapters.libraries.library_imports import is_library_module
+from greedw_p2p.adapters.running import seed_script
+from greedw_p2p.shipping.relocation import has_packages
+
+
+class EarlyImports:
+    """The libraries that this process has imported early, and what their imports depended on."""
+
+    def __init__(self) -> None:
+        self._packages: set[str] = set()
+        self._variables: set[str] = set()
+        self._checking_pid = 0
+        """The process that is loading the script. Its forked children must not exit."""
+
+    def add(self, modules: Iterable[str], variables: Mapping[str, bytes]) -> None:
+        """Import the modules that are installed, with the job's environment variables."""
+        os.environ.update({name: os.fsdecode(value) for name, value in variables.items()})
+        os.environ.update(MEMBER_VARIABLES)
+        self._variables |= variables.keys()
+        seed_script(0)
+        before = set(sys.modules)
+        try:
+            # On a member, a script starts with PyTorch imported, so its variables do not count.
+            torch = importlib.import_module("torch")
+            generators = _generator_states(torch)
+            with self._recording_variables():
+                for name in filter(is_library_module, modules):
+                    _import_if_installed(name)
+        except Exception as error:  # noqa: BLE001 - the script's own import reports it
+            _give_up(f"an import has raised {type(error).__name__}")
+        if _generator_states(torch) != generators:
+            _give_up("an import has drawn random numbers")
+        self._packages |= {name for name in sys.modules.keys() - before if "." not in name}
+
+    @contextmanager
+    def checking(self) -> Generator[None]:
+        """Exit the process if the script that loads in this block would import differently."""
+        origins = {name: _origin_of(name) for name in self._packages}
+        self._checking_pid = os.getpid()
+        # greedw sets these. The origins show the effect of PYTHONPATH.
+        self._variables -= {"PYTHONPATH", "TMPDIR", "TORCHINDUCTOR_CACHE_DIR"}
+        if values := {name: os.environ.get(name) for name in self._variables}:
+            sys.addaudithook(partial(self._check_variable, values))
+        try:
+            yield
+        finally:
+            self._checking_pid = 0
+            for name, value in values.items():
+                if os.environ.get(name) != value:
+                    _give_up(f"the script deletes the variable {name}")
+            if has_packages():
+                _give_up("the job has packages of its own")
+            for name, origin in origins.items():
+                if _origin_of(name) != origin:
+                    _give_up(f"the script has another module {name}")
+
+    @contextmanager
+    def _recording_variables(self) -> Generator[None]:
+        environ: Any = os.environ
+        encode = environ.encodekey  # every access by name calls it
+
+        def record(name: str) -> object:
+            # A scan of all variables would include those that many scripts set, such as
+            # PYTHONHASHSEED.
+            callers = islice(traceback.walk_stack(inspect.currentframe()), 3)
+            if not any(frame.f_code.co_name in {"__iter__", "copy"} for frame, _ in callers):
+                self._variables.add(name)
+            return encode(name)
+
+        environ.encodekey = record
+        try:
+            yield
+        finally:
+            environ.encodekey = encode
+
+    def _check_variable(
+        self, values: Mapping[str, str | None], event: str, arguments: tuple[Any, ...]
+    ) -> None:
+        """Check an assignment at once. Libraries delete all variables and then restore them."""
+        if event == "os.putenv" and self._checking_pid == os.getpid():
+            name, value = map(os.fsdecode, arguments)
+            if values.get(name, value) != value:
+                _give_up(f"the script changes the variable {name}")
+
+
+def _import_if_installed(name: str) -> None:
+    try:
+        importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if not f"{name}.".startswith(f"{error.name}."):
+            raise
+
+
+def _origin_of(package: str) -> str | None:
+    """Return the file from which a package would be imported now."""
+    specs = (
+        finder.find_spec(package, None) for finder in sys.meta_path if hasattr(finder, "find_spec")
+    )
+    return next((spec.origin for spec in specs if spec is not None), None)
+
+
+def _generator_states(torch: Any) -> tuple[object, ...]:  # noqa: ANN401
+    numpy_state = repr(np.random.get_state())  # noqa: NPY002 - scripts use the global generator
+    return random.getstate(), numpy_state, torch.get_rng_state().tolist()
+
+
+def _give_up(reason: str) -> NoReturn:
+    os.write(2, f"greedw imports the libraries again, because {reason}\n".encode(errors="replace"))
+    os._exit(0)  # the script could catch an exception

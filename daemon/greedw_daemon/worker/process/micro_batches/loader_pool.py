@@ -1,0 +1,146 @@
+"""Prefetching of a program's samples in loader processes while the worker computes.
+
+Rules:
+
+1. Correctness does not depend on loaders. The worker itself reads any micro-batch that no loader
+   has read successfully. An error is thus the program's own and is raised in the worker, and a
+   loader that dies or hangs costs only time. Such a loader is not replaced.
+2. Loaders are started one at a time, as long as the computation waits for samples. A program whose
+   samples load quickly has none.
+3. Each loader has at most ``_DEPTH`` pending micro-batches, read or not, which bounds memory.
+4. A loader gets no new request while it is reading micro-batches that the worker will not use.
+"""
+
+import sys
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+from greedw_daemon.worker.process.micro_batches.loader import Loader, LoaderError
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.reading import MicroBatch, Read
+
+_DEPTH: Final = 2
+"""Pending micro-batches per loader: one being read, and one ready for the worker."""
+
+_TIMEOUT_S_MIN: Final = 10.0
+_TIMEOUT_FACTOR: Final = 5
+"""A loader counts as hung if a micro-batch takes longer than ``_TIMEOUT_S_MIN``, and longer than
+this multiple of the worker's own slowest read."""
+
+_CHECK_INTERVAL: Final = 4
+"""Number of micro-batches between two checks of whether another loader is worthwhile. Each running
+loader lengthens the interval by two, because all loaders may finish simultaneously."""
+
+_WAIT_FRACTION_MIN: Final = 0.05
+_WAIT_NS_MIN: Final = 1_000_000
+"""Another loader is worthwhile if the wait for samples exceeds ``_WAIT_FRACTION_MIN`` of the time,
+and its mean exceeds ``_WAIT_NS_MIN``, the time to transfer a micro-batch. The longest wait is
+excluded as a possible outlier."""
+
+
+class LoaderPool:
+    """Implements :class:`greedw_p2p.programs.reading.Reader`."""
+
+    def __init__(self, read: Read, max_loaders: int) -> None:
+        """Initialize a pool of up to ``max_loaders`` loaders. ``read`` must work in any process."""
+        self._read = read
+        self._max_loaders = max_loaders
+        self._loaders: list[Loader] = []
+        self._slowest_read_s = 0.0
+        self._waits_ns: list[int] = []
+        self._worked_ns = 0
+
+    def batches(
+        self, requested: Sequence[MicroBatch], upcoming: Iterable[MicroBatch]
+    ) -> Iterator[Batch]:
+        """Yield the requested micro-batches in order, while loaders prefetch the following ones."""
+        read_order = [*requested, *islice(upcoming, _DEPTH * self._max_loaders)]
+        for position, micro_batch in enumerate(requested):
+            started_ns = time.perf_counter_ns()
+            self._prefetch(read_order[position : position + 1 + _DEPTH * len(self._loaders)])
+            batch = self._batch(micro_batch)
+            ready_ns = time.perf_counter_ns()
+            yield batch
+            del batch  # free its memory before the next one arrives
+            self._record_timing(ready_ns - started_ns, time.perf_counter_ns() - ready_ns)
+
+    def close(self) -> None:
+        """Kill all loaders, and start no more."""
+        self._max_loaders = 0
+        for loader in self._loaders:
+            loader.kill()
+        self._loaders.clear()
+
+    def _batch(self, micro_batch: MicroBatch) -> Batch:
+        holder = next((loader for loader in self._loaders if micro_batch in loader.pending), None)
+        if holder is None:
+            return self._read_locally(micro_batch)
+        try:
+            return holder.take(micro_batch, self._timeout_s)
+        except LoaderError as error:
+            batch = self._read_locally(
+                micro_batch
+            )  # if this raises too, the loader is not at fault
+            self._remove(holder, str(error))
+            return batch
+
+    @property
+    def _timeout_s(self) -> float:
+        return max(_TIMEOUT_S_MIN, _TIMEOUT_FACTOR * self._slowest_read_s)
+
+    def _read_locally(self, micro_batch: MicroBatch) -> Batch:
+        started_s = time.perf_counter()
+        batch = self._read(micro_batch)
+        self._slowest_read_s = max(self._slowest_read_s, time.perf_counter() - started_s)
+        return batch
+
+    def _prefetch(self, upcoming: Sequence[MicroBatch]) -> None:
+        """Request all but the first of the micro-batches from loaders with spare capacity."""
+        available_loaders: list[Loader] = []
+        for loader in tuple(self._loaders):
+            try:
+                if loader.discard_unwanted(upcoming, self._timeout_s):
+                    available_loaders.append(loader)
+            except LoaderError as error:
+                self._remove(loader, str(error))
+        for micro_batch in upcoming[1:]:
+            if any(micro_batch in loader.pending for loader in self._loaders):
+                continue
+            least_busy = min(
+                available_loaders, key=lambda loader: len(loader.pending), default=None
+            )
+            if least_busy is None or len(least_busy.pending) >= _DEPTH:
+                return
+            least_busy.request(micro_batch)
+
+    def _record_timing(self, wait_ns: int, worked_ns: int) -> None:
+        """Record a micro-batch's timing, and start another loader if that is worthwhile."""
+        self._waits_ns.append(wait_ns)
+        self._worked_ns += worked_ns
+        count = len(self._waits_ns)
+        if count < _CHECK_INTERVAL + 2 * len(self._loaders):
+            return
+        wait_ns, worked_ns = sum(self._waits_ns) - max(self._waits_ns), self._worked_ns
+        self._waits_ns, self._worked_ns = [], 0
+        if wait_ns < _WAIT_FRACTION_MIN * (wait_ns + worked_ns) or wait_ns < _WAIT_NS_MIN * count:
+            return
+        if len(self._loaders) < self._max_loaders:
+            try:
+                self._loaders.append(Loader(self._read))
+            except OSError as error:
+                self._max_loaders = len(self._loaders)
+                _print(f"cannot start a loader: {error.strerror}")
+
+    def _remove(self, loader: Loader, reason: str) -> None:
+        loader.kill()
+        self._loaders.remove(loader)
+        self._max_loaders -= 1
+        _print(f"stopped a loader, and the worker reads its samples instead: {reason}")
+
+
+def _print(message: str) -> None:
+    """Print a message to the program's output."""
+    sys.stderr.write(f"{message}\n")
+    sys.stderr.flush()

@@ -1,0 +1,154 @@
+"""Keeps a script in a worker from changing the user's files, and from seeing earlier workers'.
+
+An overlay lets the script's writes succeed. Landlock denies those that bypass the overlay, as
+native code and subprocesses can.
+"""
+
+import fcntl
+import getpass
+import os
+import shutil
+import site
+import sys
+import tempfile
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES, limit_writes
+from greedw_daemon.worker.process.child_processes import clean_up_at_exit
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.interception import overlay_policy
+from greedw_p2p.interception.overlay import Overlay
+from greedw_p2p.shipping.bundle import unpack
+from greedw_p2p.shipping.file_layout import is_within
+from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest
+
+_BUNDLE: Final = "packed"
+_OVERLAYS: Final = "overlays"
+"""Siblings of the working directory. The second has one directory for each worker."""
+
+_NATIVE_CACHES: Final = {"CUDA_CACHE_PATH": "nv", "TRITON_CACHE_DIR": "triton"}
+"""Variables for the caches of GPU code, with their hidden default directories in the home."""
+
+_GPU_VARIABLES: Final = {"CUDA_VISIBLE_DEVICES": "0", "CUDA_DEVICE_ORDER": "FASTEST_FIRST"}
+"""The variables that select a worker's GPU, with the values that equal their absence."""
+
+_cleaners: Final[list[object]] = []
+
+
+def isolate_script(directory: Path) -> None:
+    """Prepare this process, for the rest of its life, for the script in a program's directory.
+
+    Raises:
+        DataSetError: the state directory or the temporary directory cannot be written.
+    """
+    launch, overlays = LaunchSettings.read(directory), directory.with_name(_OVERLAYS)
+    keep_own_gpu()
+    os.environ.update({name: os.fsdecode(value) for name, value in launch.variables.items()})
+    try:
+        _discard_earlier_outputs(directory, overlays)
+        private = tempfile.mkdtemp(dir=overlays)
+        # Not in the state directory, because the path of a Unix socket has at most 107 bytes.
+        temporary = tempfile.mkdtemp(prefix="greedw-")
+        _cleaners.append(clean_up_at_exit(private, temporary))
+        state_dir = str(directory.parents[2])
+        writable = [state_dir, temporary, *SYSTEM_DIRECTORIES, *_caches(os.fsdecode(launch.origin))]
+        overlay = Overlay(private, writable)
+    except OSError as error:
+        raise DataSetError(
+            f"the directories for the script's outputs cannot be prepared: {error}",
+            hint="free up space, or set TMPDIR where greedwd is started",
+        ) from error
+    os.environ["TMPDIR"] = tempfile.tempdir = temporary
+    if launch.credential_names and "HF_TOKEN" in os.environ:
+        # huggingface_hub.login() would save the token in the cache, over that of the owner.
+        os.environ["HF_TOKEN_PATH"] = os.path.join(temporary, "token")
+    limit_writes(writable)
+    overlay_policy.activate(overlay)
+
+
+def gpu_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that select a GPU."""
+    return {name: environment[name] for name in _GPU_VARIABLES if name in environment}
+
+
+def keep_own_gpu(given: Mapping[str, str] = os.environ) -> None:
+    """Ignore a script's choice among the GPUs of another machine, unless it hides them all.
+
+    ``given`` has the variables with which the daemon has started the script's command.
+    """
+    own: Any = type(os.environ)
+    kept = _GPU_VARIABLES | gpu_variables(given)
+
+    def set_variable(variables: object, name: str, value: str) -> None:
+        own.__setitem__(variables, name, value if value in {"", "-1"} else kept.get(name, value))
+
+    os.environ.__class__ = type(own.__name__, (own,), {"__setitem__": set_variable})
+    os.environ.update(gpu_variables(given) | gpu_variables(os.environ))  # a shell's choice
+
+
+def _caches(origin: str) -> list[str]:
+    """Return the caches and the installed packages, which need bytecode files."""
+    with suppress(KeyError, OSError):  # the user has no name
+        kernels = os.path.join(tempfile.gettempdir(), f"torchinductor_{getpass.getuser()}")
+        os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", kernels)  # its default follows TMPDIR
+    # Landlock can only allow a directory that exists.
+    for variable, name in _NATIVE_CACHES.items():
+        if not os.path.isdir(os.path.expanduser(f"~/.{name}")):
+            os.environ.setdefault(variable, os.path.expanduser(f"~/.cache/{name}"))
+    for path in overlay_policy.cache_directories():
+        with suppress(OSError):
+            os.makedirs(path, exist_ok=True)
+    caches = filter(os.path.isdir, overlay_policy.cache_directories())
+    packages = *site.getsitepackages(), site.getusersitepackages(), os.path.dirname(os.__file__)
+    installed = (one for one in sys.path if os.path.basename(one) == "site-packages")
+    paths = map(os.path.realpath, (*caches, *packages, *installed))
+    return [path for path in paths if not is_within(os.path.realpath(origin), path)]
+
+
+def _discard_earlier_outputs(directory: Path, overlays: Path) -> None:
+    """Delete the files that earlier workers have added, unless one of them is still running.
+
+    The daemon has restored the files that they have changed.
+    """
+    is_first = not overlays.exists()
+    overlays.mkdir(exist_ok=True)
+    lock = os.open(overlays / "lock", os.O_RDWR | os.O_CREAT, 0o600)  # open until the process ends
+    try:
+        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        is_first = True
+    if not is_first:
+        for path in overlays.glob("*/"):
+            shutil.rmtree(path, ignore_errors=True)
+        _delete_others(directory, "", _sent_names(directory))
+    with suppress(OSError):
+        fcntl.lockf(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+
+def _sent_names(directory: Path) -> set[str]:
+    """Return the names of a program's files and directories."""
+    files = unpack(directory.with_name(_BUNDLE).read_bytes()).files
+    names = set(files)
+    if packed := files.get(MANIFEST_FILE):
+        manifest = DataManifest.decode(packed)
+        names.update(map(os.fsdecode, (*manifest.directories, *(f.path for f in manifest.files))))
+    parents = names
+    while parents := {os.path.dirname(name) for name in parents} - names:
+        names |= parents
+    return names
+
+
+def _delete_others(directory: Path, prefix: str, names: set[str]) -> None:
+    for entry in list(os.scandir(directory / prefix)):
+        name = prefix + entry.name
+        if not entry.is_dir(follow_symlinks=False):
+            if name not in names:
+                os.unlink(entry)
+        elif name in names:
+            _delete_others(directory, name + os.sep, names)
+        else:
+            shutil.rmtree(entry)

@@ -1,0 +1,122 @@
+"""The script's own code, as opposed to installed libraries, and the names that it reads."""
+
+import dis
+import os
+import sys
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from itertools import pairwise
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import Any, Final
+
+from greedw_p2p.adapters.context.invocation import is_installed
+from greedw_p2p.shipping.file_access import GREEDW_MODULES
+
+_IMPLICIT_CALLS: Final = ("__call__", "__getattr__", "__getitem__", "forward", "backward")
+"""Methods that run although the calling code does not name them."""
+
+_STANDARD_LIBRARY: Final = os.path.join(os.path.dirname(os.__file__), "")
+_SITES: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
+_ADDITIONS: Final = ("append", "extend")
+_ATTRIBUTE_READS: Final = frozenset({"LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM"})
+
+
+def is_own_module(name: object) -> bool:
+    """Return whether a module is the script or one of its project's files."""
+    if not isinstance(name, str) or name.partition(".")[0] in GREEDW_MODULES:
+        return False
+    file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
+    return name == "__main__" or (isinstance(file, str) and _is_own_file(file))
+
+
+def module_of(function: object) -> str:
+    """Return the name of the module that defines a function, a partial one or a callable."""
+    return str(getattr(getattr(function, "func", function), "__module__", ""))
+
+
+@cache
+def _is_own_file(file: str) -> bool:
+    # Resolving the paths of thousands of library modules would take seconds.
+    is_library = file.startswith(_STANDARD_LIBRARY) or any(one in file for one in _SITES)
+    return not (is_library or is_installed(Path(file)))
+
+
+class ReadNames:
+    """The names that some functions of the script can read, on any of their branches."""
+
+    def __init__(self) -> None:
+        self.attributes: Final = set[str]()
+        self.methods: Final = set[str](_IMPLICIT_CALLS)
+        """The attributes that are called."""
+
+        self.constants: Final = set[str]()
+        self.globals: Final[dict[str, set[str]]] = {}
+        self.functions: Final = set[CodeType]()
+        self.layers: Final = set[int]()
+        """The ids of the called modules of PyTorch itself, which read all their attributes."""
+
+    def add(self, code: CodeType, module: str) -> None:
+        """Add a function of a module, with its nested functions."""
+        if code in self.functions:
+            return
+        self.functions.add(code)
+        for instruction, following in pairwise(dis.get_instructions(code)):
+            if instruction.opname == "LOAD_METHOD" or "NULL|self" in instruction.argrepr:
+                self.methods.add(instruction.argval)
+            elif instruction.opname in _ATTRIBUTE_READS:
+                if following.argval not in _ADDITIONS:  # a step may share code with validation
+                    self.attributes.add(instruction.argval)
+            elif instruction.opname in {"LOAD_GLOBAL", "LOAD_NAME"}:
+                self.globals.setdefault(module, set()).add(instruction.argval)
+        texts = {constant for constant in code.co_consts if isinstance(constant, str)}
+        self.constants.update(texts)
+        self.attributes.update(texts if {"getattr", "hasattr"} & {*code.co_names} else ())
+        for constant in code.co_consts:
+            if isinstance(constant, CodeType):
+                self.add(constant, module)
+
+    def reads(self, name: object, value: object) -> bool:
+        """Return whether an attribute is read, directly or through the property of that name."""
+        if not isinstance(name, str):
+            return False
+        names, is_callable = (
+            (name, name.lstrip("_")),
+            callable(value) or hasattr(type(value), "__get__"),
+        )
+        return any(one in self.attributes or (is_callable and one in self.methods) for one in names)
+
+    @contextmanager
+    def tracing(self) -> Generator[None]:
+        """Add the script's functions that this thread calls, also from within a library."""
+        called: dict[CodeType, Any] = {}
+
+        def record(frame: FrameType, event: str, _argument: object) -> None:
+            if event == "call":
+                called[frame.f_code] = frame.f_globals.get("__name__")
+
+        profiler = sys.getprofile()
+        if profiler is None or callable(profiler):  # cProfile's object could not be set again
+            sys.setprofile(record)
+        try:
+            yield
+        finally:
+            if sys.getprofile() is record:
+                sys.setprofile(profiler)
+            for code, module in called.items():
+                if is_own_module(module) and code.co_name not in {"<module>", "__init__"}:
+                    self.add(code, module)
+
+
+def own_code() -> Iterator[CodeType]:
+    """Yield the code of the script's loaded modules, and of all their functions."""
+    pending: list[CodeType] = []
+    for name, module in list(sys.modules.items()):
+        if is_own_module(name):
+            with suppress(OSError, SyntaxError, ValueError, KeyError, TypeError):
+                file = vars(module)["__file__"]
+                pending.append(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True))
+    while pending:
+        yield (code := pending.pop())
+        pending += (constant for constant in code.co_consts if isinstance(constant, CodeType))

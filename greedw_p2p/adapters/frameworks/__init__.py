@@ -1,0 +1,1 @@
+"""The adapters of the training frameworks. Used in both kinds of process."""

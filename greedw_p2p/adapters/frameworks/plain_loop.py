@@ -1,0 +1,235 @@
+"""The training loop of ``greedw.train``, alone and under ``greedw run``."""
+
+import dis
+import inspect
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import FrameType
+from typing import Any, Final
+
+import msgspec
+
+from greedw_p2p.adapters.libraries.private_names import RunKind
+from greedw_p2p.adapters.loaders.reading import Loader
+from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
+from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
+from greedw_p2p.adapters.recipes.recipe import (
+    BatchPosition,
+    Loss,
+    Optimizer,
+    PeriodicScheduler,
+    Recipe,
+    repeatable_schedulers,
+    step_schedulers,
+)
+from greedw_p2p.adapters.restart.checkpoint import (
+    optimizer_settings,
+    restore_optimizer_settings,
+    try_encode,
+)
+from greedw_p2p.adapters.restart.loop_variables import LoopVariables
+from greedw_p2p.adapters.session import SESSIONS, ScriptSession, TrainingRole
+from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+from greedw_p2p.description.program_settings import ScriptSettings
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.batches import to_device
+from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.type_guards import is_pair
+from greedw_p2p.pytorch.tensors import Module, torch
+
+_VARIABLES: Final = "variables"
+_OPTIMIZER: Final = "optimizer"
+_LEFT: Final = "left"
+"""The parts of a restart checkpoint. With the last, a restart skips the loop."""
+
+_LOOP_EXITS: Final = frozenset({"POP_TOP", "POP_ITER"})
+
+
+def step_losses(
+    model: Module,
+    loader: Loader,
+    optimizer: Optimizer,
+    loss_function: Any,  # noqa: ANN401
+    schedulers: Sequence[PeriodicScheduler],
+    settings: ScriptSettings,
+    step_type: type[Any],
+) -> Iterator[tuple[int, float]]:
+    """Train, and yield the number of steps taken and the loss after each optimizer step.
+
+    ``step_type`` is the class in which the script gets them.
+    """
+    session = SESSIONS[0] if SESSIONS else None
+    role = TrainingRole.OWN
+    if session is not None:
+        role = session.claim("greedw.train()", RunKind.PLAIN_LOOP)
+    if role is TrainingRole.SKIPPED:
+        return iter(())
+    if schedulers != repeatable_schedulers(schedulers):
+        name = type(schedulers[0].scheduler).__name__
+        raise ProgramError(
+            f"greedw.train cannot step {name}",
+            hint="omit the argument, and call scheduler.step() in the loop when step.ends_epoch",
+        )
+    if session is not None and role is TrainingRole.JOB:
+        settings = _resumed(session, settings, schedulers)
+    if not any(module.training for module in model.modules()):
+        model.train()
+    modes = [(module, module.training) for module in model.modules()]
+
+    def restore_modes() -> None:  # the loop's body may have evaluated the model
+        for module, is_training in modes:
+            if module.training != is_training:
+                module.training = is_training
+
+    def loss(batch: Batch, _: BatchPosition) -> Loss:
+        restore_modes()
+        return _checked(loss_function(model, batch))
+
+    recipe = Recipe(
+        model,
+        loader,
+        SamplerOrders(loader, settings.batches_read),
+        optimizer,
+        schedulers,
+        settings,
+        loss,
+        lambda batches: 1 / batches,
+        {"the loss function": loss_function},
+        lambda batch, _: to_device(batch, next(model.parameters()).device),
+        is_movable=True,
+    )
+    optimizer.zero_grad()
+    if session is None or role is TrainingRole.OWN:
+        recipe.orders.of(0)  # a sampler that no job could use is refused under python too
+        return _steps(recipe)
+    if (restart := session.restart_checkpoint) is not None and restart.has(_OPTIMIZER):
+        restore_optimizer_settings(recipe, restart.read(_OPTIMIZER))
+    with torch.random.fork_rng(devices=[]):
+        _draw_loader_seed()
+        recipe.initialize()
+    session.watch_optimizer(optimizer)
+    remote_training = session.follow(recipe)
+    if remote_training is None:  # the member suspends this step, so no more of the script runs
+        batches = StepBatches(recipe, recipe.orders.batches).of(0)
+        compute_gradient(recipe, 0, batches, observe=session.record_batch)
+        optimizer.step()
+        raise AssertionError("the member's thread stays suspended")
+    steps = _steps(recipe, remote_training, restore_modes)
+    return _follow(recipe, steps, remote_training, session, step_type)
+
+
+def _steps(
+    recipe: Recipe,
+    remote_training: RemoteTraining | None = None,
+    restore_modes: Callable[[], None] = lambda: None,
+) -> Iterator[tuple[int, float]]:
+    """Take the steps. Those that the job does not compute are computed here."""
+    settings, order = recipe.settings, list[list[int]]()
+    batches = StepBatches(recipe, lambda _: order)
+    for epoch in range(settings.first_step // settings.steps_per_epoch):
+        recipe.orders.draw_original(epoch)  # a sampler may have a state
+    for step in range(settings.first_step, settings.steps):
+        epoch, offset = divmod(step, settings.steps_per_epoch)
+        is_new_epoch, loss = step == settings.first_step or not offset, None
+        if remote_training is not None:
+            restore_modes()
+            if is_new_epoch:
+                remote_training.begin_epoch(epoch, is_exact=True)
+            loss = remote_training.begin_batch()
+        if is_new_epoch:
+            order = recipe.orders.draw_original(epoch)
+        if loss is None:
+            loss = compute_gradient(recipe, step, batches.of(step))
+        elif is_new_epoch:
+            _draw_loader_seed()
+        recipe.optimizer.step()
+        recipe.optimizer.zero_grad()
+        step_schedulers(recipe.schedulers, step + 1)
+        yield step + 1, loss
+
+
+def _draw_loader_seed() -> None:
+    """Draw a seed as a loader does for each epoch, because later random numbers depend on that."""
+    torch.empty((), dtype=torch.int64).random_()
+
+
+def _resumed(
+    session: ScriptSession, settings: ScriptSettings, schedulers: Sequence[PeriodicScheduler]
+) -> ScriptSettings:
+    """Skip the steps that an earlier process of this script has already yielded."""
+    if session.is_member:  # it gets the state of a later first step with the job
+        return msgspec.structs.replace(settings, first_step=0)
+    if session.resume_point is None or session.resume_point.step <= settings.first_step:
+        return settings
+    if session.restart_checkpoint is None:
+        print_warning(
+            "the script's own variables, such as its best loss so far, start again from their "
+            "initial values"
+        )
+    with warnings.catch_warnings(action="ignore"):  # the optimizer has taken no step
+        for step in range(settings.first_step, session.resume_point.step):
+            step_schedulers(schedulers, step + 1)
+    return msgspec.structs.replace(settings, first_step=session.resume_point.step)
+
+
+def _checked(loss: Any) -> Loss:  # noqa: ANN401
+    value: Any = loss[0] if is_pair(loss) else loss
+    if not isinstance(value, torch.Tensor) or value.numel() != 1:
+        raise ProgramError(
+            f"the loss function returned {type(value).__name__}, not a tensor with one number",
+            hint="return the mean over the batch, or (sum, weight)",
+        )
+    return (value, float(loss[1])) if is_pair(loss) else value
+
+
+def _follow(
+    recipe: Recipe,
+    steps: Iterator[tuple[int, float]],
+    remote_training: RemoteTraining,
+    session: ScriptSession,
+    step_type: type[Any],
+) -> Iterator[tuple[int, float]]:
+    frame = _loop_frame()
+    assert frame is not None, "the script advances the loop"
+    variables = LoopVariables(frame, recipe.module, step_type)
+
+    def parts() -> Mapping[str, object]:
+        stored = try_encode(optimizer_settings(recipe))  # a scheduler may not be plain data
+        return {_VARIABLES: variables.state()} | ({_OPTIMIZER: stored} if stored else {})
+
+    try:
+        if (restart := session.restart_checkpoint) is not None:
+            variables.restore(restart.read(_VARIABLES))
+            if restart.has(_LEFT):
+                return
+        for result in steps:
+            yield result
+            if remote_training.save_restart(parts) is None:
+                remote_training.record_resume_point()
+    except GeneratorExit:
+        if _is_left_on_purpose():
+            remote_training.save_restart(lambda: {**parts(), _LEFT: b""})
+        raise
+    finally:
+        remote_training.finish()
+        session.release()
+
+
+def _is_left_on_purpose() -> bool:
+    """Return whether ``break`` or ``return`` is closing the loop's generator.
+
+    An exception in the loop's body closes it in the same way, but at another instruction.
+    """
+    frame = _loop_frame()
+    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in _LOOP_EXITS
+
+
+def _loop_frame() -> FrameType | None:
+    """Return the frame of the script that advances or closes the generator."""
+    frame = inspect.currentframe()
+    while frame is not None and (
+        frame.f_globals is globals() or frame.f_code.co_flags & inspect.CO_GENERATOR
+    ):
+        frame = frame.f_back
+    return frame

@@ -1,0 +1,132 @@
+"""The values that ``transformers.Trainer`` and its subclasses log besides the loss.
+
+TRL's trainers append each batch's metrics to lists, which their ``log`` averages, and count tokens.
+"""
+
+from collections import defaultdict
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final
+
+from greedw_p2p.adapters.context.side_effects import assigned
+from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrainer
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.step_values import (
+    GRADIENT_NORM,
+    BatchValues,
+    StepValues,
+    names_of,
+    record,
+    subject_of,
+)
+from greedw_p2p.adapters.values.value_trials import (
+    MISSING_CAUSE,
+    columns_of,
+    run_trials,
+    scalar_or_none,
+    within_limit,
+)
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.type_guards import attributes_of, is_mapping
+from greedw_p2p.pytorch.tensors import Tensor, torch
+
+_STORES: Final = ("_metrics", "_stored_metrics")
+"""The attributes with the lists of metrics by mode and name, in newer and older releases of TRL."""
+
+_TOKEN_COUNTER: Final = "_total_train_tokens"  # noqa: S105
+_TOKENS: Final = "num_tokens"
+_IGNORED_LABEL: Final = -100
+
+
+class TrainerValues(StepValues):
+    """Repeats in the user's process what ``training_step`` records on the members."""
+
+    def __init__(self, trainer: HuggingFaceTrainer) -> None:
+        self._trainer, self._own_log = trainer, trainer.log
+        self._keys: list[str] = []
+        self._replayed: Mapping[str, float] | None = None
+        """The values of the newest step, unless the script has computed that step itself."""
+
+        self._step, self._batch = -1, 0
+
+    @property
+    def _store_name(self) -> str | None:
+        attributes = attributes_of(self._trainer)
+        return next((name for name in _STORES if is_mapping(attributes.get(name))), None)
+
+    @contextmanager
+    def recording(self) -> Generator[None]:
+        """Return the context for greedw's own calls of ``training_step``, which log nothing."""
+        if (name := self._store_name) is None:
+            yield
+            return
+        store = defaultdict[str, dict[str, list[object]]](lambda: defaultdict(list))
+        counters = dict.fromkeys({_TOKEN_COUNTER} & attributes_of(self._trainer).keys(), 0)
+        with assigned(self._trainer, **{name: store}, **counters):
+            yield
+            if counters and _TOKENS in store["train"]:
+                del store["train"][_TOKENS]
+                record(f"{_TOKENS}\t", getattr(self._trainer, _TOKEN_COUNTER))
+        for metric, values in store["train"].items():
+            for index, value in enumerate(values):
+                record(f"{metric}\t{index}", scalar_or_none(value))
+
+    def count_tokens(self, batch: Batch) -> Tensor | None:
+        """Return the number of predicted tokens, over which TRL averages."""
+        fields: Mapping[str, Any] = batch if self._store_name and is_mapping(batch) else {}
+        for name, first, ignored in (
+            ("shift_labels", 0, _IGNORED_LABEL),
+            ("labels", 1, _IGNORED_LABEL),
+            ("completion_mask", 1, 0),
+        ):
+            field: Any = fields.get(name)
+            if torch.is_tensor(field) and field.ndim == 2:
+                return (field[:, first:] != ignored).sum()
+        return None
+
+    def discover(self, recipe: Recipe, batch: Batch) -> None:
+        """Find out what a step records, before the job is submitted."""
+        del batch
+        self.names, model = names_of(()), self._trainer.model
+        if self._store_name is None:
+            return
+        # The rounding of mixed precision would hide that a value is not a mean.
+        exact = attributes_of(model).get("_original_forward", model.forward)
+        with assigned(model, forward=exact), torch.no_grad():
+            trials = run_trials(recipe, recipe.loss)
+        columns = columns_of(trials, lambda _: False)
+        self._keys = [column.key for column in columns]
+        self.names = names_of(within_limit(columns, recipe.settings.accumulate))
+
+    def replay(self, values: Mapping[str, float]) -> None:
+        """Record one batch of a step that the job has computed."""
+        trainer, step = self._trainer, self._trainer.state.global_step
+        self._step, self._batch = step, self._batch + 1 if step == self._step else 0
+        self._replayed, batch = values, BatchValues(values, self._batch)
+        self._check_unexpected(batch)
+        if (name := self._store_name) is None:
+            return
+        store = getattr(trainer, name)["train"]
+        self._report_missing([subject_of(k) for k in self._keys if batch.is_lost(k)], MISSING_CAUSE)
+        for key in self._keys:
+            if (metric := subject_of(key)) in self._missing:  # a mean of some batches is wrong
+                store.pop(metric, None)
+            elif (numbers := batch.numbers(key)) and key == f"{_TOKENS}\t":
+                total = getattr(trainer, _TOKEN_COUNTER) + round(numbers[0])
+                setattr(trainer, _TOKEN_COUNTER, total)
+                store[metric] = [total]
+            elif numbers:
+                store.setdefault(metric, []).append(numbers[0])
+
+    def note_own_step(self) -> None:
+        """Note that the script computes the current batch itself."""
+        self._replayed = None
+
+    def log(self, logs: dict[str, float], *args: object, **kwargs: object) -> None:
+        """Log with the job's gradient norm, or without any. This process has no gradient."""
+        if self._replayed is not None and "grad_norm" in logs:
+            if (norm := self._replayed.get(GRADIENT_NORM)) is None:
+                del logs["grad_norm"]
+            else:
+                logs["grad_norm"] = norm
+        self._own_log(logs, *args, **kwargs)

@@ -1,0 +1,1 @@
+"""The checks that a job computes the steps that the script would compute."""

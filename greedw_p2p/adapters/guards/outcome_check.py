@@ -1,0 +1,122 @@
+"""The check by outcome: the script and the members compute the same samples, at the same weights.
+
+It finds differences that no guard in the user's process can see, such as state inside a library on
+a member. The members return their result with the values of the next step (``step_values.py``).
+
+Both sides derive the checked steps from the job's settings: its start, its first kept step, and
+then one kept step in ``CHECK_INTERVAL`` steps. A check is one pass on two samples on each side.
+After the first two, the checks therefore add two such passes to each interval of steps.
+"""
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from greedw_p2p.adapters.context.noise import NOISE_FACTOR
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS
+from greedw_p2p.description.program_settings import ScriptSettings
+from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, host_draws
+from greedw_p2p.pytorch.tensors import torch
+
+CHECK_INTERVAL: Final = 200
+
+_CPU_TOLERANCE, _GPU_TOLERANCE, _HALF_TOLERANCE = 1e-3, 5e-3, 2e-2
+"""The relative difference of the loss between machines that needs no explanation. A GPU may
+multiply float32 with a mantissa of 10 bits."""
+
+_NORM_FACTOR: Final = 10
+"""The gradient's norm may differ this many times as much as the loss."""
+
+_SCALE_MIN: Final = 0.1
+"""Differences are relative to at least this fraction of the job's first values, because the
+rounding errors of a loss near 0 do not shrink with it."""
+
+
+class CheckedOutcome(NamedTuple):
+    """A loss and its gradient's norm, which are NaN if they cannot be computed."""
+
+    loss: float
+    norm: float
+    tolerance: float
+
+
+def is_checked(settings: ScriptSettings, step: int) -> bool:
+    """Return whether the outcome after a number of steps is checked."""
+    if step == settings.first_step:
+        return True
+    first = step - (step - settings.first_step - 1) % CHECK_INTERVAL
+    return (
+        settings.first_step < step < settings.steps
+        and settings.keeps(step)
+        and not any(map(settings.keeps, range(first, step)))
+    )
+
+
+def compute_outcome(recipe: Recipe, step: int, *, rerounds: bool = False) -> CheckedOutcome:
+    """Compute the checked samples without dropout. ``rerounds`` changes their rounding errors."""
+    draws = FixedDraws(recipe.module, DrawRecording(), None, rerounds=rerounds)
+    loss = norm = math.nan
+    with (
+        recipe.dry_run(),
+        torch.inference_mode(False),  # noqa: FBT003
+        torch.enable_grad(),
+        suppress(Exception),
+        host_draws(),
+        draws.active(),
+    ):
+        value: Any = recipe.small_loss(min(step, recipe.settings.steps - 1), is_mean=True)
+        loss = float(value.detach())
+        norm = recipe.gradient_norm(value)
+    tolerance = _CPU_TOLERANCE if recipe.device.type == "cpu" else _GPU_TOLERANCE
+    return CheckedOutcome(loss, norm, _HALF_TOLERANCE if draws.has_half_precision else tolerance)
+
+
+class OutcomeCheck:
+    """The side of the user's process."""
+
+    def __init__(self, recipe: Recipe, settings: ScriptSettings) -> None:
+        self._recipe, self._settings = recipe, settings
+        self._own: dict[int, CheckedOutcome] = {}
+        self._first: CheckedOutcome | None = None
+        self._prepared_step = -1
+        self.verified_step = settings.first_step
+        """The newest step whose outcomes have agreed."""
+
+    def prepare(self, step: int) -> None:
+        """Compute this side if it is due, while the process has the step's weights and the turn."""
+        if step != self._prepared_step and is_checked(self._settings, step):
+            DEVICE_TURN.take()
+            self._own = {step: compute_outcome(self._recipe, step)}
+            self._first = self._first or self._own[step]
+        self._prepared_step = step
+
+    def is_pending(self, step: int) -> bool:
+        """Return whether ``difference`` must be called."""
+        return step in self._own
+
+    def difference(self, step: int, values: Mapping[str, float]) -> str:
+        """Compare with the values of the next step, and describe a difference; else return ""."""
+        own, first = self._own.pop(step), self._first
+        if OUTCOME_FIELDS[0] not in values or first is None:  # as in a job of an earlier release
+            return ""
+        other = CheckedOutcome(*(values[name] for name in OUTCOME_FIELDS))
+        tolerance, rerounded = max(own.tolerance, other.tolerance), None
+        for field, (name, factor) in enumerate((("loss", 1), ("gradient norm", _NORM_FACTOR))):
+            found, expected = other[field], own[field]
+            if math.isfinite(found + expected):
+                scale = max(abs(expected), _SCALE_MIN * abs(first[field]))
+                if (excess := abs(found - expected) - factor * tolerance * scale) <= 0:
+                    continue
+                DEVICE_TURN.take()
+                rerounded = rerounded or compute_outcome(self._recipe, step, rerounds=True)
+                if excess <= NOISE_FACTOR * abs(rerounded[field] - expected):
+                    continue
+            # A backward pass may overflow in float16, or lack memory on one machine.
+            elif field or math.isfinite(found) == math.isfinite(expected):
+                continue
+            return f"the {name} of the same samples is {found:.5g} on them and {expected:.5g} here"
+        self.verified_step = step
+        return ""

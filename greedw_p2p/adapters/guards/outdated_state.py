@@ -1,0 +1,137 @@
+"""Detects a script's use of weights, moments and gradients that its process does not have."""
+
+import gc
+from collections import defaultdict
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
+from typing import Any, Final
+
+from greedw_p2p.adapters.context.contents import memory_of
+from greedw_p2p.adapters.guards.gradient_access import (
+    Accessor,
+    current_accessor,
+    listen,
+    stop_listening,
+)
+from greedw_p2p.adapters.recipes.recipe import Optimizer
+from greedw_p2p.pytorch.tensor_watch import unwatch, watch
+from greedw_p2p.pytorch.tensors import Tensor, torch
+
+GRADIENTS: Final = "the gradients"
+
+_MAPPING_METHODS: Final = (
+    "__contains__",
+    "__delitem__",
+    "__setitem__",
+    "__getitem__",
+    "__iter__",
+    "clear",
+    "get",
+    "items",
+    "keys",
+    "pop",
+    "values",
+)
+
+
+class OutdatedState:
+    """Calls ``on_use`` with the name of a locked value, before the value is used."""
+
+    def __init__(
+        self, optimizer: Optimizer, on_use: Callable[[str], None], on_reset: Callable[[], None]
+    ) -> None:
+        """``on_use`` must call ``unlock``, or raise an exception.
+
+        ``on_reset`` is called when the watched gradients are discarded.
+        """
+        self._optimizer, self._on_use, self._on_reset = optimizer, on_use, on_reset
+        self._locked: dict[int, tuple[str, Tensor]] = {}
+        self._moments: Any = None
+        self._watched_moments: object = None
+        self._without_gradient: set[int] = set()
+        self._is_listening = self._is_ignoring = False
+        self.are_gradients_applied = False
+        """Whether the optimizer has taken its step with the watched gradients."""
+
+    @property
+    def has_gradients(self) -> bool:
+        """Whether the parameters would have gradients under ``python``."""
+        return bool(self._without_gradient)
+
+    def watch_gradients(self, parameters: Iterable[Tensor]) -> None:
+        """Watch the gradients of exactly these parameters, until the next ``zero_grad``."""
+        self._without_gradient, self.are_gradients_applied = set(map(id, parameters)), False
+        if self.has_gradients != self._is_listening:
+            (listen if self.has_gradients else stop_listening)(self._access_gradient)
+            self._is_listening = self.has_gradients
+
+    def _access_gradient(self, parameter: Tensor) -> None:
+        if self._is_ignoring or id(parameter) not in self._without_gradient:
+            return
+        match current_accessor():
+            case Accessor.FRAMEWORK:
+                return
+            case Accessor.FRAMEWORK_RESET:
+                self._without_gradient.clear()
+            case Accessor.SCRIPT_RESET if self.are_gradients_applied:
+                self._without_gradient.remove(id(parameter))
+            case Accessor.SCRIPT | Accessor.SCRIPT_RESET:
+                self._on_use(GRADIENTS)
+                return
+        if not self.has_gradients:
+            self._on_reset()
+
+    @contextmanager
+    def ignoring_gradients(self) -> Generator[None]:
+        """Return a context for greedw's own backward passes."""
+        was_ignoring, self._is_ignoring = self._is_ignoring, True
+        try:
+            yield
+        finally:
+            self._is_ignoring = was_ignoring
+
+    def lock(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        """Watch some tensors, and the optimizer's state."""
+        for name, tensor in tensors:
+            if id(tensor) not in self._locked:
+                self._locked[id(tensor)] = name, tensor
+                watch(tensor, self._use_tensor)
+        if self._moments is None:
+            methods = {name: self._watched_method(name) for name in _MAPPING_METHODS}
+            self._moments = self._optimizer.state
+            self._watched_moments = type("State", (defaultdict,), methods)(dict, self._moments)
+            self._optimizer.state = self._watched_moments
+
+    def replaced_moments(self) -> Any:  # noqa: ANN401
+        """Return the locked state of the optimizer if the script has replaced it, and else None."""
+        return None if self._optimizer.state is self._watched_moments else self._moments
+
+    def unlock(self) -> None:
+        """Stop watching, except for the gradients."""
+        for _, tensor in self._locked.values():
+            unwatch(tensor, self._use_tensor)
+        if self._moments is not None and self._optimizer.state is self._watched_moments:
+            self._optimizer.state = self._moments
+        self._locked, self._moments, self._watched_moments = {}, None, None
+
+    def _use_tensor(self, tensor: Tensor) -> None:
+        self._on_use(self._locked[id(tensor)][0])
+
+    def _watched_method(self, name: str) -> Callable[..., object]:
+        def call(state: Any, *args: object) -> object:  # noqa: ANN401
+            if self._moments is not None and current_accessor() is Accessor.SCRIPT:
+                self._on_use("the optimizer's state")
+            is_replaced = self._optimizer.state is not state
+            return getattr(defaultdict, name)(
+                self._optimizer.state if is_replaced else state, *args
+            )
+
+        return call
+
+
+def with_aliases(tensors: list[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
+    """Add the other tensors in the same memory, such as those of a ``state_dict``."""
+    names = {memory_of(tensor): name for name, tensor in tensors}
+    others: list[Any] = [one for one in gc.get_objects() if type(one) is torch.Tensor]
+    aliases = ((names.get(memory), one) for one in others if (memory := memory_of(one)))
+    return [*tensors, *((name, one) for name, one in aliases if name and one.grad_fn is None)]

@@ -1,0 +1,302 @@
+"""Checks in the user's process that the script's next step is the one that the members compute.
+
+Hooks and the body of a loop run only in the user's process. Each check returns a phrase that says
+what the script has changed, or "".
+"""
+
+import copy
+import math
+import os
+import time
+import warnings
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from greedw_p2p.adapters.context.contents import MISSING, SCALARS, is_a
+from greedw_p2p.adapters.guards.write_checks import carried_variable
+from greedw_p2p.adapters.inputs.input_records import InputChange, Path
+from greedw_p2p.adapters.inputs.placeholders import Place
+from greedw_p2p.adapters.inputs.step_inputs import OBJECTS_MAX, StepInputs
+from greedw_p2p.adapters.inputs.step_writes import current_of
+from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
+from greedw_p2p.adapters.recipes.recipe import (
+    Optimizer,
+    PeriodicScheduler,
+    Recipe,
+    Scheduler,
+    step_schedulers,
+)
+from greedw_p2p.adapters.recipes.recipe_summary import are_close
+from greedw_p2p.adapters.recipes.step_probe import StepProbe
+from greedw_p2p.adapters.recipes.weight_averages import tensors_of
+from greedw_p2p.program_errors import format_names
+from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple
+from greedw_p2p.pytorch.tensors import Tensor, torch
+
+_THOROUGH_INTERVAL_FACTOR: Final = 50
+"""Between kept steps, the comparison of all data takes at most a fiftieth of the time."""
+
+
+class ScheduleGuard:
+    """Compares the script's optimizer settings with those that its schedulers alone would give."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe = recipe
+        self._planned: Optimizer = torch.optim.SGD([torch.zeros(1)])
+        self._planned.param_groups = [
+            copy.deepcopy(group | {"params": list[object]()})
+            for group in recipe.optimizer.param_groups
+        ]
+        self._planned.defaults = recipe.optimizer.defaults
+        self._schedulers: Final = [
+            PeriodicScheduler(_copy_scheduler(scheduler, self._planned), period)
+            for scheduler, period in recipe.schedulers
+        ]
+        self._parameters: Final = [*recipe.model.parameters(), *recipe.optimized]
+        self.trainable: Final = [(one, one.requires_grad) for one in self._parameters]
+        self._optimized: Final = list(map(id, recipe.optimized))
+        self._hooks: Final = gradient_hooks(recipe.optimized)
+        self._others = self._other_settings()
+
+    def check(self, *, ignores_numbers: bool = False) -> str:
+        """Check the settings for the current step."""
+        with torch._C.DisableTorchFunction():  # noqa: SLF001 - the parameters may be watched
+            is_refrozen = any(parameter.requires_grad != flag for parameter, flag in self.trainable)
+        if is_refrozen:
+            return "frozen or unfrozen a parameter"
+        if list(map(id, self._recipe.optimized)) != self._optimized:
+            return "changed the optimizer's parameters"
+        if not (ignores_numbers or self.is_planned(self._recipe.optimizer.param_groups)):
+            return "set the learning rate or another optimizer setting"
+        if self._other_settings() != self._others:
+            return "added, removed or changed an optimizer setting"
+        return ""
+
+    def accept_other_settings(self) -> None:
+        """Accept the settings that the optimizer's step or a loaded state has added."""
+        self._others = self._other_settings()
+
+    def _other_settings(self) -> list[dict[str, object]]:
+        """Return the names of all settings, with the values that ``is_planned`` does not cover."""
+        pairs = zip(self._recipe.optimizer.param_groups, self._planned.param_groups, strict=False)
+        return [
+            {
+                name: one
+                if is_a(one, str) or (name not in planned and is_a(one, SCALARS))
+                else None
+                for name, one in group.items()
+            }
+            for group, planned in pairs
+        ]
+
+    def has_other_hooks(self) -> bool:
+        """Return whether the script has added or removed a hook on a parameter's gradient."""
+        return list(map(id, gradient_hooks(self._recipe.optimized))) != list(map(id, self._hooks))
+
+    def is_planned(self, groups: Sequence[dict[str, Any]]) -> bool:
+        """Return whether parameter groups have the planned numbers."""
+        planned = self._planned.param_groups
+        return len(groups) == len(planned) and all(
+            are_close(_numbers(group.get(name, value)), _numbers(value))
+            for group, own in zip(groups, planned, strict=True)
+            for name, value in own.items()
+            if name not in {"params", "fused", "foreach", "capturable"}
+            and group.get(name, value) is not value
+        )
+
+    def advance(self, steps_done: int) -> None:
+        """Plan the step after this many."""
+        with warnings.catch_warnings(action="ignore"):  # this optimizer never takes a step
+            step_schedulers(self._schedulers, steps_done)
+
+
+def _numbers(value: Any) -> list[float]:  # noqa: ANN401
+    parts: Any = value if is_list_or_tuple(value) else [value]
+    scalars = (one for one in parts if not torch.is_tensor(one) or one.numel() == 1)
+    return [float(one) for one in scalars if hasattr(one, "__float__")]
+
+
+def _copy_scheduler(scheduler: Scheduler, optimizer: Optimizer) -> Scheduler:
+    """Copy a scheduler for another optimizer. A deep copy could include the whole model."""
+    result = copy.copy(scheduler)
+    result.optimizer = optimizer
+    for name, value in attributes_of(scheduler).items():
+        parts: list[Any] = list(value) if is_list_or_tuple(value) else []
+        if parts and all(isinstance(part, torch.optim.lr_scheduler.LRScheduler) for part in parts):
+            setattr(result, name, [_copy_scheduler(part, optimizer) for part in parts])
+        elif isinstance(value, list):  # the script may add a parameter group to its own lists
+            setattr(result, name, parts)
+    return result
+
+
+def _followed_tensors(recipe: Recipe) -> list[Tensor]:
+    """Return the tensors that change in steps, which ``JobFollower`` checks."""
+    averages = (one for _, average, _ in recipe.weight_averages() for one in tensors_of(average))
+    return [*(tensor for _, tensor in recipe.state_tensors()), *averages]
+
+
+class InputGuard:
+    """Compares a step's inputs with those that the members have.
+
+    A probe can prove a change, but not its absence, because other samples or later weights may show
+    an effect. A changed input is therefore accepted only if the step overwrites it, as it then does
+    on the members too. An unnamed variable is no input while the step runs without its value.
+
+    The weights in this process stay constant from one kept step to the next, and so must the result
+    of a probe. That finds changes which no variable shows.
+    """
+
+    def __init__(self, recipe: Recipe, step: int, ignored: set[Path]) -> None:
+        """Record the inputs. The paths of those that a step writes are added to ``ignored``."""
+        self._recipe, self._ignored = recipe, ignored
+        self.inputs: Final = StepInputs(recipe.roots, recipe.writes.names)
+        self.inputs.omit(_followed_tensors(recipe))
+        self._probe: Final = StepProbe(recipe, step)
+        # What reading and computing change themselves, such as a cache, changes on members too.
+        for change in (*self._probe.calibrate(self.inputs), *recipe.writes.variables):
+            ignored.add(change.path)
+        self._environment: Final = dict(os.environ)
+        self._carried: Final = carried_variable(recipe)
+        self._unused: Final[dict[object, tuple[Place, str]]] = {}
+        """The unnamed variables that have changed, with their names. Each probe hides them."""
+
+        self._next_thorough_s = 0.0
+        self.own_tensors: Final = set[int]()
+        """The ids of the tensors that the script updates and the step does not use."""
+
+    @property
+    def obstacle(self) -> str:
+        """Why the members' steps cannot be verified; empty if they can."""
+        if not self.inputs.is_complete:
+            return f"a step can reach more than {OBJECTS_MAX:,} objects"
+        if error := self._probe.recorded.error:
+            return f"a step on the first samples fails with {error}"
+        return self._carried and (
+            f"each step changes and uses the variable {self._carried}. To train on the cluster, "
+            "keep that state in a buffer of the model: register_buffer()"
+        )
+
+    def changed_environment_variable(self) -> str:
+        """Return a changed variable of the environment that the step's code names, or else ""."""
+        names = sorted(self._recipe.writes.names.constants) if self._reads_environment() else ()
+        return next((n for n in names if os.environ.get(n) != self._environment.get(n)), "")
+
+    def _reads_environment(self) -> bool:
+        names = self._recipe.writes.names
+        read = names.attributes, names.methods, *names.globals.values()
+        return any("environ" in some or "getenv" in some for some in read)
+
+    def changes(self, *, is_thorough: bool = True) -> list[InputChange]:
+        """Return the changed inputs."""
+        changes: list[InputChange] = []
+        for change in self.inputs.changes(is_thorough=is_thorough):
+            if change.path in self._ignored:
+                self.inputs.accept(change, forever=True)
+            elif change.unnamed and all(one.identity in self._unused for one in change.unnamed):
+                self._accept_unused(change)
+            else:
+                changes.append(change)
+        return changes
+
+    def thorough_changes(self, *, is_required: bool) -> list[InputChange] | None:
+        """Return ``changes``; None unless comparing all data is required or affordable."""
+        if (started_s := time.monotonic()) < self._next_thorough_s and not is_required:
+            return None
+        changes = self.changes()
+        elapsed_s = time.monotonic() - started_s
+        self._next_thorough_s = started_s + _THOROUGH_INTERVAL_FACTOR * elapsed_s
+        return changes
+
+    def check(self, changes: Sequence[InputChange], *, probes: bool = False) -> str:
+        """Judge some changes, and accept those that members do not need. This needs the weights."""
+        if direct := [change for change in changes if change.is_direct]:
+            return _changed(change.name for change in direct)
+        if not (changes or probes):
+            return ""
+        unused = self._unused | {p.identity: (p, one.name) for one in changes for p in one.unnamed}
+        inputs = {change.path: change.name for change in changes if not change.unnamed}
+        remaining: set[Path] = set()
+
+        def observe() -> None:
+            if inputs:
+                remaining.update(change.path for change in self.inputs.changes(is_thorough=False))
+                remaining.update(one.path for one in changes if one.input.parts is None)
+
+        probe = self._probe.compute(observe, [place for place, _ in unused.values()])
+        if probe.used:
+            keys = {place.key for place in probe.used if isinstance(place.key, str)}
+            self._recipe.writes.names.attributes.update(keys)  # they are direct from now on
+            self._recipe.writes.names.constants.update(keys)
+            return _changed(unused[place.identity][1] for place in probe.used)
+        if names := [name for path, name in inputs.items() if path in remaining]:
+            return _changed(names)
+        if self._probe.differs(probe):
+            return _changed(change.name for change in changes)
+        self._ignored.update(inputs)
+        self._unused.update(unused)
+        for change in changes:
+            if change.unnamed:
+                self._accept_unused(change)
+        return ""
+
+    def are_overwritten(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether each step replaces these tensors unread, as ``weight_norm`` does."""
+        written = {id(current_of(one)): one for one in self._recipe.writes.tensors}
+        if not all(id(one) in written for one in tensors):
+            return False
+        places = [Place(written[id(one)].holder, written[id(one)].path[-1]) for one in tensors]
+        probe = self._probe.compute(hides=places)
+        return not (probe.used or self._probe.differs(probe._replace(written=math.nan)))
+
+    def _accept_unused(self, change: InputChange) -> None:
+        if change.key is MISSING and torch.is_tensor(change.input.value):
+            self.own_tensors.add(id(change.input.value))
+        self.inputs.accept(change)
+
+    def accept_state(self, step: int, loaded: Iterable[Tensor]) -> None:
+        """Take the tensors that have come from the job as the expected ones."""
+        known = set(map(id, loaded))
+        for found in self.inputs.inputs:
+            if id(found.value) in known:
+                found.record()
+        self._probe.record(step)
+
+
+def _changed(names: Iterable[str]) -> str:
+    distinct = list(dict.fromkeys(names))
+    return f"changed {format_names(distinct) if distinct else 'the samples or the loss'}"
+
+
+class OwnStepWatch:
+    """Finds the changes between the script's own steps that a job would miss."""
+
+    def __init__(self, recipe: Recipe, ignored: set[Path]) -> None:
+        self._recipe, self._ignored = recipe, ignored
+        self._guards: tuple[ScheduleGuard, StepInputs] | None = None
+
+    @property
+    def has_baseline(self) -> bool:
+        """Whether ``has_changed`` has been called."""
+        return self._guards is not None
+
+    def has_changed(self) -> bool:
+        """Return whether the script has changed its training since the previous call."""
+        recipe, has_changed = self._recipe, False
+        if self._guards is None:
+            inputs = StepInputs(recipe.roots, recipe.writes.names)
+            inputs.omit((*recipe.optimized, *_followed_tensors(recipe)))
+            self._guards = ScheduleGuard(recipe), inputs
+        schedule, inputs = self._guards
+        for change in inputs.changes(is_thorough=False):
+            is_relevant = not change.unnamed and change.path not in self._ignored
+            inputs.accept(change, forever=not is_relevant)
+            has_changed |= is_relevant
+        if schedule.check():
+            self._guards, has_changed = (ScheduleGuard(recipe), inputs), True
+        return has_changed
+
+    def end_step(self, steps_done: int) -> None:
+        """Note the end of an optimizer step."""
+        if self._guards is not None:
+            self._guards[0].accept_other_settings()
+            self._guards[0].advance(steps_done)

@@ -1,0 +1,227 @@
+"""Refuses a script whose step writes something that the job cannot reproduce."""
+
+import dis
+from contextlib import suppress
+from types import CellType, FunctionType, ModuleType
+from typing import Final
+
+from greedw_p2p.adapters.context.contents import (
+    ARRAYS,
+    CONTAINERS,
+    MISSING,
+    SCALARS,
+    digest_of,
+    is_a,
+)
+from greedw_p2p.adapters.context.noise import is_repeated
+from greedw_p2p.adapters.context.own_code import own_code
+from greedw_p2p.adapters.inputs.input_records import (
+    MODEL_ROOT,
+    OPTIMIZER_ROOT,
+    InputChange,
+    name_of,
+    resolve,
+)
+from greedw_p2p.adapters.inputs.placeholders import Place, hidden
+from greedw_p2p.adapters.inputs.step_writes import STEP_METHODS, current_of
+from greedw_p2p.adapters.recipes.recipe import NORMALIZATION_BUFFERS, Recipe
+from greedw_p2p.program_errors import ProgramError, format_names
+from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.model.replicated_slots import is_normalization
+from greedw_p2p.pytorch.tensors import flatten_arguments
+
+_ATTRIBUTE_READS: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
+_VARIABLE_READS: Final = frozenset({"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"})
+
+
+def check_step_writes(recipe: Recipe) -> None:
+    """Raise ProgramError if the script would miss an effect of its steps."""
+    _check_variables(recipe)
+    _check_repetition(recipe)
+    if recipe.settings.accumulate > 1:
+        _check_accumulated_tensors(recipe)
+
+
+def _check_repetition(recipe: Recipe) -> None:
+    """Refuse a loss that depends on its earlier calls, other than through replicated tensors."""
+    if not (variables := recipe.writes.unreplicated):
+        return
+
+    def loss() -> float:
+        with recipe.writes.undoing(only_tensors=True):
+            return float(recipe.small_loss(0, is_mean=True).detach())
+
+    def first_loss() -> float:
+        with recipe.dry_run():
+            return loss()
+
+    with uncompiled():
+        with recipe.dry_run():
+            loss()
+            second = loss()
+        if is_repeated(recipe.device, first_loss, second):
+            return
+    names = [one.name for one in variables if one.is_direct] or [one.name for one in variables]
+    raise ProgramError(
+        f"the loss changes {format_names(names)}, and then gives another result for the same "
+        "samples, but each machine would have its own copy of such a variable",
+        hint="keep such state in a buffer of the model: register_buffer(). Or run this script "
+        "with python",
+    )
+
+
+def carried_variable(recipe: Recipe) -> str:
+    """Return the name of a variable that each step changes and uses, or else "".
+
+    Its effect may begin late, as that of a memory bank which must fill up first.
+    """
+    if not (own := [one for one in recipe.writes.unreplicated if one.is_direct]):
+        return ""
+
+    def after_step(first: int) -> list[tuple[int, list[object]]]:
+        recipe.small_loss(0, first=first)
+        leaves = ([*flatten_arguments(one.value())] for one in own)
+        return [
+            (digest_of(values), [getattr(one, "shape", one) for one in values]) for values in leaves
+        ]
+
+    used: list[Place] = []
+    places: dict[object, tuple[Place, str]] = {}
+    with recipe.dry_run(), suppress(Exception):
+        states = zip(own, after_step(0), after_step(0), after_step(1), strict=True)
+        # A cache changes only with the shapes of a batch.
+        own = [
+            change
+            for change, first, again, other in states
+            if first[0] != again[0] or (again[0] != other[0] and again[1] == other[1])
+        ]
+        places = {place.identity: (place, one.name) for one in own for place in one.places()}
+        with hidden([place for place, _ in places.values()], used):
+            recipe.small_loss(0)
+    return places[used[0].identity][1] if used else ""
+
+
+def step_dependent(recipe: Recipe) -> list[InputChange]:
+    """Return the numbers and arrays that a step sets, and that depend on its position."""
+    written = [one for one in recipe.writes.unreplicated if one.key is not MISSING]
+    values, plain = list[list[int]](), set[object]()
+    for step in (0, recipe.settings.steps - 1) if written and recipe.has_read_step() else ():
+        with recipe.dry_run(), suppress(Exception):
+            recipe.small_loss(step)
+            values.append([digest_of([one.value()]) for one in written])
+            plain |= {one.path for one in written if is_a(one.value(), (*SCALARS, *ARRAYS))}
+    changes = zip(written, *values, strict=True) if len(values) == 2 else ()
+    return [one for one, first, last in changes if first != last and one.path in plain]
+
+
+def is_temporary(recipe: Recipe, change: InputChange, step: int) -> bool:
+    """Return whether a step sets a variable before it reads it, and no other function reads it."""
+    if change.key is MISSING or change.path[0] in {OPTIMIZER_ROOT, *recipe.controls}:
+        return False
+    # An evaluation may call any function of the step except the outermost one.
+    readers = _readers().get(_variable_of(recipe, change), ())
+    if any(name.rpartition(".")[2] not in STEP_METHODS for _, name in readers):
+        return False
+    used: list[Place] = []
+    with recipe.dry_run(), suppress(Exception), hidden(change.places(), used):
+        placeholder = change.value()
+        recipe.small_loss(step)
+        return not used and change.value() is not placeholder
+    return False
+
+
+def _check_accumulated_tensors(recipe: Recipe) -> None:
+    """Refuse a tensor that each batch advances, because a job advances it once per step.
+
+    The job weights the running statistics of the model's normalization layers by their batches.
+    """
+    tables = {id(one._buffers) for one in recipe.model.modules() if is_normalization(one)}  # noqa: SLF001
+    inputs = [
+        one
+        for one in recipe.writes.tensors
+        if one.path[-1] not in NORMALIZATION_BUFFERS or id(one.holder) not in tables
+    ]
+    if not inputs:
+        return
+    with recipe.dry_run():
+        digests: list[list[int]] = []
+        for one in inputs:  # an average that equals the weights would not move
+            if current_of(one).is_floating_point():
+                current_of(one).detach().add_(1)
+        for _ in range(2):
+            recipe.small_loss(0)
+            digests.append([digest_of(current_of(one)) for one in inputs])
+    for one, first, second in zip(inputs, *digests, strict=True):
+        if first != second:
+            raise ProgramError(
+                f"each batch updates {name_of(one.path)}, but with gradient accumulation the "
+                "members would update it once per step",
+                hint="use a larger batch without accumulation; keep a weight average in "
+                "torch.optim.swa_utils.AveragedModel, and update it after each step; or run this "
+                "script with python",
+            )
+
+
+def _check_variables(recipe: Recipe) -> None:
+    """Raise ProgramError if other code of the script reads what each step stores in a variable.
+
+    Tensors of a fixed shape return with the weights, and ``StepValues`` repeats what it records.
+    """
+    writes = recipe.writes
+    written = [
+        change
+        for change in writes.unreplicated
+        if change.key != "training"
+        if not (
+            recipe.repeats_lists
+            and change.path[:-1] == (MODEL_ROOT,)
+            and is_a(change.input.value, list)
+        )
+    ]
+    if not written:
+        return
+    step_code = {(code.co_filename, code.co_qualname) for code in writes.names.functions}
+    readers = {
+        variable: others[-1][1]
+        for variable, functions in _readers().items()
+        if (others := [one for one in functions if one not in step_code])
+    }
+    if not (read := [one for one in written if _variable_of(recipe, one) in readers]):
+        return
+
+    def digests() -> list[int]:
+        return [digest_of([change.value()]) for change in read]
+
+    with recipe.dry_run():  # a flag is set only once, and a data set's cache is filled by reading
+        recipe.small_loss(0)
+        next(recipe.dry_run_batches(size=2, first=1))
+        before = digests()
+        recipe.small_loss(0, first=1)
+        read = [c for c, old, new in zip(read, before, digests(), strict=True) if old != new]
+    for change in read:
+        reader = readers[_variable_of(recipe, change)].replace("<module>", "the script")
+        raise ProgramError(
+            f"each step stores a value in {change.name}, and {reader} reads it, but the steps run "
+            "on the members",
+            hint="keep such values in a tensor of a fixed shape, or run this script with python",
+        )
+
+
+def _readers() -> dict[tuple[object, bool], list[tuple[str, str]]]:
+    """Return the files and names of the script's functions that read each ``_variable_of``."""
+    readers: dict[tuple[object, bool], list[tuple[str, str]]] = {}
+    for code in own_code():
+        for instruction in dis.get_instructions(code) if code.co_name != "__init__" else ():
+            if instruction.opname in _ATTRIBUTE_READS | _VARIABLE_READS:
+                variable = instruction.argval, instruction.opname in _ATTRIBUTE_READS
+                readers.setdefault(variable, []).append((code.co_filename, code.co_qualname))
+    return readers
+
+
+def _variable_of(recipe: Recipe, change: InputChange) -> tuple[object, bool]:
+    """Return the name that holds a changed value, and whether it is that of an attribute."""
+    path = list(change.path)
+    while len(path) > 1 and is_a(resolve(recipe.roots, (*path[:-1],)), (*CONTAINERS, CellType)):
+        path.pop()
+    owner = resolve(recipe.roots, (*path[:-1],)) if len(path) > 1 else None
+    return path[-1], not is_a(owner, FunctionType | ModuleType)

@@ -1,0 +1,1 @@
+"""The objects that a training step reads and writes. Used in both kinds of process."""

@@ -1,0 +1,178 @@
+"""Classifies the objects that the search of a step's inputs finds (``step_inputs.py``)."""
+
+import sys
+from argparse import Namespace
+from functools import lru_cache
+from types import CellType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any, Final
+
+from greedw_p2p.adapters.context.contents import (
+    ARRAYS,
+    CONTAINERS,
+    SCALARS,
+    is_a,
+    parts_of,
+)
+from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.inputs.framework_counters import is_private_to_trainer
+from greedw_p2p.adapters.inputs.input_records import COLLATE_ROOT, DATA_ROOT, OPTIMIZER_ROOT, Input
+from greedw_p2p.adapters.inputs.placeholders import Place
+from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.shipping.file_access import GREEDW_MODULES
+
+_SEARCHED_ITEMS_MAX: Final = 256
+"""A longer container is data, and is compared as a whole."""
+
+
+_SEARCHED_TENSORS_MAX: Final = 4096
+"""The limit for a container of tensors outside the data set, such as a copy of the weights."""
+
+
+_DATA_ITEMS_MIN: Final = 16
+
+
+_UNSEARCHED: Final = frozenset({
+    "accelerate.Accelerator", "lightning.Logger", "lightning_fabric.Logger", "logging.Logger",
+    "numpy.Generator", "numpy.RandomState", "random.Random", "threading.Thread", "torch.DataLoader",
+    "torch.Generator", "torch.Optimizer", "torchmetrics.Metric",
+    "transformers.TrainerControl",
+})  # fmt: skip
+"""Classes whose state is not an input of a step, or has its own guard, with their packages."""
+
+
+_PASSIVE_CLASSES: Final = frozenset({
+    "ABC", "CheckpointHooks", "DataHooks", "Dataset", "Generic", "HyperparametersMixin",
+    "LightningDataModule", "LightningModule", "ModelHooks", "Module", "Namespace",
+    "SimpleNamespace", "_AttributeHolder", "_DeviceDtypeModuleMixin", "object",
+})  # fmt: skip
+"""Classes of libraries whose methods read none of the attributes that a script adds."""
+
+
+NAMED_ONLY: Final = frozenset({
+    "lightning.Trainer", "lightning.TrainerState", "lightning._LoggerConnector",
+    "pytorch_lightning.Trainer", "pytorch_lightning.TrainerState",
+    "pytorch_lightning._LoggerConnector", "transformers.CallbackHandler",
+    "transformers.TrainerState",
+})  # fmt: skip
+"""Classes of frameworks that only the script's own code reads during a step."""
+
+
+MODULE_TABLES: Final = frozenset({
+    "_modules", "_parameters", "_buffers", "_forward_hooks", "_forward_pre_hooks",
+    "_backward_hooks", "_backward_pre_hooks",
+})  # fmt: skip
+
+
+def is_own_input(found: Input) -> bool:
+    """Return whether the script's own code may write an input, and a library would not."""
+    value = found.value
+    if found.path[-1] in MODULE_TABLES:
+        return found.path[-1] == "_buffers" and _is_own_object(found.holder)
+    if is_a(value, (*CONTAINERS, *ARRAYS, CellType)):
+        is_in_table = len(found.path) > 1 and found.path[-2] in MODULE_TABLES
+        is_own = found.is_direct or found.unnamed is not None or _is_own_object(found.holder)
+        return is_own and not (is_in_table and is_a(value, torch.nn.Parameter))
+    if is_a(value, ModuleType):
+        return is_own_module(value.__name__)
+    return is_a(value, type) or _is_own_object(value)
+
+
+def _is_own_object(value: object) -> bool:
+    return is_own_module(type(value).__module__) or is_a(value, Namespace | SimpleNamespace)
+
+
+def is_searched(found: Input, optimizer: object) -> bool:
+    """Return whether the search records an object. ``optimizer`` is that of the training."""
+    value = found.value
+    kind: Any = class_of(value)
+    if issubclass(kind, ModuleType):
+        return found.is_direct or is_own_module(value.__name__)
+    if is_a(found.holder, ModuleType) and not is_own_module(found.holder.__name__):
+        return is_a(value, (*CONTAINERS, *ARRAYS)) and found.holder is not sys
+    if issubclass(kind, type):
+        return is_own_module(value.__module__)
+    if found.path == (OPTIMIZER_ROOT,):
+        return is_own_module(kind.__module__)
+    classes = library_classes(class_of(value))
+    if "torch.LRScheduler" in classes:  # members step only the schedulers of the optimizer
+        stepped = parts_of(value).get("optimizer")
+        return found.is_direct and optimizer not in {stepped, getattr(stepped, "optimizer", None)}
+    is_excluded = (
+        issubclass(kind, SCALARS)
+        or _UNSEARCHED & classes
+        or (NAMED_ONLY & classes and not found.is_direct)
+    )
+    module = str(kind.__module__)
+    is_tool = module.partition(".")[0] in GREEDW_MODULES or module.startswith("torch._dynamo")
+    return not is_excluded and (not is_tool or issubclass(kind, list | torch.nn.Module))
+
+
+def class_of(value: object) -> type:
+    """Return ``type(value)`` in a form that the type checkers accept as a key."""
+    return type(value)
+
+
+@lru_cache(1024)
+def library_classes(kind: type) -> frozenset[str]:
+    """Return the package and the name of a class and of its base classes."""
+    return frozenset(
+        f"{str(base.__module__).partition('.')[0]}.{base.__name__}" for base in kind.__mro__
+    )
+
+
+def is_compared(data: Input) -> bool:
+    """Return whether an array or a long container is compared."""
+    return data.unnamed is None or is_a(data.value, ARRAYS)
+
+
+def unnamed_place(owner: Input, key: object) -> Place | None:
+    """Return the unnamed variable that holds a part which is not direct."""
+    if owner.unnamed is not None:
+        return owner.unnamed
+    value = owner.value
+    if owner.path[-1] in MODULE_TABLES:  # a module runs its hooks itself
+        is_own = _is_passive(class_of(owner.holder)) and not owner.path[-1].endswith("_hooks")
+    elif is_a(value, dict):
+        is_own = owner.is_direct
+    else:
+        is_own = _is_passive(class_of(value)) and key not in MODULE_TABLES and key != "training"
+        is_own |= is_private_to_trainer(class_of(value), key)
+    return Place(value, key) if is_own else None
+
+
+@lru_cache(1024)
+def _is_passive(kind: type) -> bool:
+    """Return whether only the script's own methods read the attributes of a class's objects."""
+    return all(
+        base.__name__ in _PASSIVE_CLASSES or is_own_module(base.__module__) for base in kind.__mro__
+    )
+
+
+def is_long(found: Input) -> bool:
+    """Return whether a container is data, which is compared as a whole."""
+    value = found.value
+    if found.path[-1] in MODULE_TABLES or not is_a(value, CONTAINERS):
+        return False
+    first: Any = next(iter(value.values() if is_a(value, dict) else value), None)
+    has_weights = found.path[0] != DATA_ROOT and is_a(first, torch.Tensor)
+    return len(value) > (_SEARCHED_TENSORS_MAX if has_weights else _SEARCHED_ITEMS_MAX)
+
+
+def is_part(owner: Input, key: object) -> bool:
+    """Return whether a library may use an attribute or an item of a used object."""
+    is_in_table = key in MODULE_TABLES or owner.path[-1] in MODULE_TABLES
+    return is_in_table or owner.path[0] in {DATA_ROOT, COLLATE_ROOT}
+
+
+def is_component(value: object) -> bool:
+    """Return whether a value is a module, a transformation or a data set."""
+    if is_a(value, (*SCALARS, *CONTAINERS, *ARRAYS, FunctionType, type)):
+        return False
+    return callable(value) or hasattr(type(value), "__getitem__")
+
+
+def is_samples(value: Any) -> bool:  # noqa: ANN401
+    """Return whether a data set's attribute seems to hold its samples."""
+    if is_a(value, list | tuple):
+        return len(value) >= _DATA_ITEMS_MIN or any(is_a(item, ARRAYS) for item in value)
+    return is_a(value, ARRAYS)

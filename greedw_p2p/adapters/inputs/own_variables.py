@@ -1,0 +1,83 @@
+"""The script's own variables, and the writes to them that the first observed step has not made.
+
+A step may write a variable only from some epoch on, or for some samples. On a member, that write
+would never reach the user's process. The member therefore fails the job at that step, and the
+script computes it itself. After greedw's own calls of the loss, such writes are undone.
+"""
+
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+import numpy as np
+
+from greedw_p2p.adapters.context.contents import MISSING, is_a, parts_of, version_of
+from greedw_p2p.adapters.context.own_code import ReadNames
+from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign
+from greedw_p2p.adapters.inputs.input_rules import is_own_input
+from greedw_p2p.adapters.inputs.step_inputs import StepInputs
+from greedw_p2p.pytorch.tensors import Tensor, torch
+
+WRITES_VARIABLE: Final = "the step's own code changes "
+"""The cause with which a job fails, before the variable's name."""
+
+
+class OwnVariables:
+    """Compares the variables after a call of the loss with those before it."""
+
+    def __init__(
+        self,
+        roots: Mapping[str, object],
+        names: ReadNames,
+        state: Sequence[Tensor],
+        controls: Mapping[str, object],
+    ) -> None:
+        """``state`` has the tensors that a job replicates.
+
+        Of the ``controls``, which belong to a framework, only their own attributes are compared.
+        """
+        inputs = self._inputs = StepInputs(roots, names, with_data=False)
+        inputs.omit(state)
+        own = list(filter(is_own_input, inputs.inputs))
+        self._versions: Final = {one: 0 for one in own if is_a(one.value, torch.Tensor)}
+        inputs.inputs = [
+            one
+            for one in own
+            if one.parts is not None or (is_a(one.value, np.ndarray) and not one.is_large_array())
+        ]
+        for one in inputs.inputs:
+            if one.parts is None:
+                one.record()
+        for name, value in controls.items():
+            inputs.inputs.append(Input((name,), value, is_direct=True, parts=parts_of(value)))
+        self._ignored: Final = set[object]()
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """The watched tensors."""
+        return [one.value for one in self._versions]
+
+    def ignore(self, changes: Iterable[InputChange]) -> None:
+        """Stop reporting the writes to some variables."""
+        self._ignored.update(map(_identity, changes))
+
+    @contextmanager
+    def watching(self, writes: list[InputChange], *, undoes: bool = True) -> Generator[None]:
+        """Return a context whose writes are added to a list. Those to tensors are never undone."""
+        for change in self._inputs.changes(is_thorough=False):
+            self._inputs.accept(change)
+        self._versions.update({one: version_of(one.value) for one in self._versions})
+        try:
+            yield
+        finally:
+            for change in self._inputs.changes(is_thorough=False):
+                if _identity(change) not in self._ignored:
+                    writes.append(change)
+                    if undoes:
+                        assign(change.input.value, change.key, change.old_value())
+            written = (one for one, old in self._versions.items() if version_of(one.value) != old)
+            writes += (InputChange(one, MISSING, one.is_direct) for one in written)
+
+
+def _identity(change: InputChange) -> tuple[int, object]:
+    return id(change.input.value), change.key

@@ -1,0 +1,233 @@
+"""What a training step writes besides gradients: statistics, weight averages and variables."""
+
+import math
+import warnings
+from collections.abc import Callable, Generator, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final
+
+from greedw_p2p.adapters.context.contents import (
+    CONTAINERS,
+    MISSING,
+    is_a,
+    memory_of,
+    parts_of,
+    set_part,
+    version_of,
+)
+from greedw_p2p.adapters.context.own_code import ReadNames
+from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign, name_of
+from greedw_p2p.adapters.inputs.step_inputs import StepInputs
+from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, intercepting, torch
+
+STEP_METHODS: Final = ("training_step", "compute_loss")
+_TENSOR_TABLES: Final = ("_buffers", "_parameters")
+_BACKUP_ELEMENTS_MIN: Final = 2**24
+"""The smallest tensors are backed up, up to this total or twice the trained parameters."""
+
+
+class ObservedCall:
+    """What one call has written. The optimizer's trained parameters are not observed."""
+
+    def __init__(
+        self, roots: Mapping[str, object], names: ReadNames, optimized: Sequence[Tensor]
+    ) -> None:
+        """Record the values before the call."""
+        trained = [one for one in optimized if one.requires_grad]
+        self._names, self._inputs = names, StepInputs(roots, names, with_data=False)
+        self._inputs.omit(trained)
+        found = [one for one in self._inputs.inputs if _is_dense(one.value)]
+        owned = {memory_of(one.value) for one in found if one.path[-2] in _TENSOR_TABLES}
+        # A view of a module's tensor, as in a state_dict, changes with that tensor.
+        found = [
+            i for i in found if i.path[-2] in _TENSOR_TABLES or memory_of(i.value) not in owned
+        ]
+        found.sort(key=lambda one: one.value.numel())
+        elements = sum(one.numel() for one in trained if not torch.nn.parameter.is_lazy(one))
+        room, self._backups = max(_BACKUP_ELEMENTS_MIN, 2 * elements), dict[Input, Any]()
+        for one in found:
+            if (room := room - one.value.numel()) >= 0:
+                self._backups[one] = one.value.detach().to("cpu", copy=True)
+        self._stamps: Final = {one: _stamp(one.value) for one in found}
+        self.in_place: list[Input] = []
+        self.tensors: list[Input] = []
+        """The tensors that the call has written in place, or replaced by one of the same shape."""
+
+        self.variables: list[InputChange] = []
+
+    @contextmanager
+    def observing(self) -> Generator[None]:
+        """Return the context of the call."""
+        aliases: list[tuple[int, Tensor]] = []
+
+        def watch(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
+            result = function(*args, **kwargs)
+            # A write through ``data`` may leave both the version and the values as they are.
+            is_data = getattr(getattr(function, "__self__", None), "__name__", "") == "data"
+            if is_data and _is_dense(args[0]):
+                aliases.append((id(args[0]), result))
+            return result
+
+        try:
+            calls = torch.nn.modules.module.register_module_forward_pre_hook(self._note_call)
+            with (
+                calls,
+                uncompiled(),
+                self._names.tracing(),
+                intercepting(watch),
+                warnings.catch_warnings(),
+            ):
+                warnings.filterwarnings("ignore", ".* when there are global hooks on modules")
+                yield
+        finally:
+            aliased = {key for key, alias in aliases if alias is None or version_of(alias)}
+            backups = self._backups
+            self.in_place = [
+                one
+                for one, stamp in self._stamps.items()
+                if id(one.value) in aliased
+                or _stamp(one.value) != stamp
+                or (one in backups and not are_same(one.value.detach().cpu(), backups[one]))
+            ]
+            self.tensors = [i for i in self._stamps if i in self.in_place or _is_replaced(i)]
+            self.variables = self._inputs.changed_parts()
+            self._add_replacements()
+
+    def _add_replacements(self) -> None:
+        """Count a tensor's replacement as a change of its variable, also if both are equal."""
+        holders = {id(one.value): one for one in self._inputs.inputs}
+        known = {(id(one.input.value), one.key) for one in self.variables}
+        for one in filter(_is_replaced, self.tensors):
+            key = MISSING if is_a(one.holder, CONTAINERS) else one.path[-1]
+            if (id(one.holder), key) not in known:
+                known.add((id(one.holder), key))
+                self.variables.append(InputChange(holders[id(one.holder)], key, one.is_direct))
+
+    def undo(self) -> None:
+        """Restore the values from before the call."""
+        for change in self.variables:
+            assign(change.input.value, change.key, change.old_value())
+        for one in self._backups.keys() & self.in_place:
+            restore_tensor(one.value, self._backups[one])
+
+    def _note_call(self, module: Module, _arguments: object) -> None:
+        if module.__class__.__module__.startswith("torch.nn."):
+            self._names.layers.update(map(id, (module, module._parameters, module._buffers)))  # noqa: SLF001
+
+
+def step_names() -> ReadNames:
+    """Return the names that a step is known to read before it has been observed."""
+    names = ReadNames()
+    names.methods.update(STEP_METHODS)
+    return names
+
+
+class StepWrites:
+    """The result of one observed step, whose writes have been undone."""
+
+    def __init__(
+        self, roots: Mapping[str, object], optimized: Sequence[Tensor], step: Callable[[], float]
+    ) -> None:
+        """Call ``step``, which computes a loss."""
+        self.names: Final = step_names()
+        while True:  # the step may call into further modules
+            call = ObservedCall(roots, self.names, optimized)
+            searched = len(self.names.globals)
+            try:
+                with call.observing():
+                    self.loss = step()
+            finally:
+                call.undo()
+            if searched == len(self.names.globals):
+                break
+        self.tensors: Final = call.tensors
+        replaced = {(id(one.holder), one.path[-1]) for one in self.tensors}
+        replaced |= {(holder, MISSING) for holder, _ in replaced}
+        self.variables: Final = call.variables
+        self.unreplicated: Final = [
+            one for one in self.variables if (id(one.input.value), one.key) not in replaced
+        ]
+        """The variables without those of ``tensors``, which a job keeps equal on all machines."""
+
+    @contextmanager
+    def undoing(self, *, only_tensors: bool = False) -> Generator[None]:
+        """Return a context that restores everything that the observed step has written."""
+        with ExitStack() as stack:
+            for tensor in self.current_tensors():
+                stack.callback(restore_tensor, tensor, tensor.detach().clone())
+            for change in self.variables:
+                if not (only_tensors and any(change is one for one in self.unreplicated)):
+                    stack.callback(assign, change.input.value, change.key, change.value())
+            yield
+
+    def current_tensors(self) -> list[Tensor]:
+        """Return the written tensors. The step may replace them."""
+        return [one for one in map(current_of, self.tensors) if is_a(one, torch.Tensor)]
+
+    def outside_of(self, model: Module) -> Module | None:
+        """Return a module with the written tensors that are not attributes of a model's parts."""
+        inside, outside = set[int](), dict[str, Input]()
+        for part in model.modules():
+            inside |= {id(part), id(part._parameters), id(part._buffers)}  # noqa: SLF001
+        for one in sorted(self.tensors, key=lambda one: repr(one.path)):
+            if id(one.holder) not in inside and not is_a(one.holder, tuple):
+                name = name_of(one.path).replace(".", "_").replace(" ", "_")
+                outside[name + "_" * sum(other.startswith(name) for other in outside)] = one
+        if not outside:
+            return None
+        module = torch.nn.Module()
+        vars(module)["_buffers"] = _ForeignBuffers(outside)
+        return module
+
+
+class _ForeignBuffers(MutableMapping[str, Tensor]):
+    """A module's table of buffers whose tensors are stored in other objects."""
+
+    def __init__(self, inputs: Mapping[str, Input]) -> None:
+        self._inputs = inputs
+
+    def __getitem__(self, name: str) -> Tensor:
+        return current_of(self._inputs[name])
+
+    def __setitem__(self, name: str, tensor: Tensor) -> None:
+        found = self._inputs[name]
+        if is_a(current := current_of(found), torch.nn.Parameter):
+            current.data = tensor.data
+        else:
+            set_part(found.holder, found.path[-1], tensor)
+
+    def __delitem__(self, name: str) -> None:
+        raise KeyError(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._inputs)
+
+    def __len__(self) -> int:
+        return len(self._inputs)
+
+
+def current_of(found: Input) -> Any:  # noqa: ANN401
+    """Return the value that is now in the place where an input was found."""
+    holder, key = found.holder, found.path[-1]
+    return (holder if type(holder) is dict else parts_of(holder)).get(key, MISSING)  # pyright: ignore
+
+
+def _is_replaced(found: Input) -> bool:
+    current = current_of(found)
+    return current is not found.value and _is_dense(current) and current.shape == found.value.shape
+
+
+def _is_dense(value: Any) -> bool:  # noqa: ANN401
+    is_plain = type(value) in {torch.Tensor, torch.nn.Parameter} and value.layout == torch.strided
+    return bool(is_plain and not value.is_meta and not value.is_quantized)
+
+
+def _stamp(tensor: Tensor) -> tuple[int, int]:
+    return version_of(tensor), tensor.data_ptr()
+
+
+def restore_tensor(tensor: Tensor, values: Tensor) -> None:
+    """Copy values into a tensor of that size, without changing its version."""
+    if math.prod(tensor.shape) == values.numel() and not tensor.is_inference():
+        tensor.data.copy_(values.view(tensor.shape))

@@ -1,0 +1,1 @@
+"""The releases and private names of the libraries that greedw depends on."""

@@ -1,0 +1,208 @@
+"""Reads a loader's samples in this process as one of the loader's worker processes would."""
+
+import copy
+import os
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import count
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from greedw_p2p.adapters.context.side_effects import assigned, seeded
+from greedw_p2p.programs.generators import ProgramGenerators
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.type_guards import attributes_of
+from greedw_p2p.pytorch.tensors import torch
+
+_CONTAINERS: Final = (dict, list, OrderedDict, defaultdict, deque)
+
+_ITEMS_MAX: Final = 64
+"""A longer container is assumed to hold samples, and the worker shares it with the script."""
+
+_COPIES_MAX: Final = 128
+"""Containers and objects of which a worker has its own copy. Each read checks them for changes."""
+
+
+class _PrivateAttributes:
+    """A copy of the attributes of a data set and of its parts.
+
+    The objects themselves are not copied, because ``worker_init_fn`` may be one of their methods,
+    or reach them through a variable.
+    """
+
+    def __init__(self, dataset: object) -> None:
+        self._objects: list[tuple[object, dict[str, Any]]] = []
+        self._originals: list[tuple[Any, list[object]]] = []
+        self._copies: dict[int, Any] = {}
+        self._pending: deque[tuple[Any, str]] = deque()
+        self._add_object(dataset)
+        while self._pending:
+            container, package = self._pending.popleft()
+            keys: Any = list(container) if hasattr(container, "keys") else range(len(container))
+            for key in keys:
+                container[key] = self._copy(container[key], package)
+
+    def is_current(self) -> bool:
+        """Return whether the script has left the attributes unchanged since they were copied."""
+        return all(
+            list(map(id, _items(container))) == list(map(id, items))
+            for container, items in self._originals
+        )
+
+    @contextmanager
+    def installed(self) -> Generator[None]:
+        """Return a context in which the objects have the copied attributes."""
+        originals = [attributes_of(owner) for owner, _ in self._objects]
+        try:
+            for owner, attributes in self._objects:
+                object.__setattr__(owner, "__dict__", attributes)
+            yield
+        finally:
+            for (owner, _), attributes in zip(self._objects, originals, strict=True):
+                object.__setattr__(owner, "__dict__", attributes)
+
+    def _copy(self, value: object, package: str) -> object:
+        if id(value) in self._copies or len(self._copies) >= _COPIES_MAX:
+            return self._copies.get(id(value), value)
+        container: Any = value
+        if type(value) in _CONTAINERS:
+            return self._add_container(value, package) if len(container) <= _ITEMS_MAX else value
+        # Another library's object, such as an open archive, may have state outside its attributes.
+        if isinstance(value, torch.utils.data.Dataset) or _package_of(value) == package:
+            self._add_object(value)
+        return value
+
+    def _add_object(self, owner: object) -> None:
+        attributes = attributes_of(owner)
+        if (
+            attributes is not owner
+            and _package_of(owner) != "builtins"
+            and type(owner).__dictoffset__
+        ):
+            self._copies[id(owner)] = owner
+            self._objects.append((owner, self._add_container(attributes, _package_of(owner))))
+
+    def _add_container(self, container: Any, package: str) -> Any:  # noqa: ANN401
+        own = self._copies[id(container)] = copy.copy(container)
+        self._originals.append((container, _items(container)))
+        self._pending.append((own, package))
+        return own
+
+
+def _items(container: Any) -> list[object]:  # noqa: ANN401
+    return [*container, *container.values()] if hasattr(container, "keys") else list(container)
+
+
+def _package_of(value: object) -> str:
+    return str(type(value).__module__).partition(".")[0]
+
+
+class _Worker:
+    """The state of a worker process: the result of ``worker_init_fn``, and lazily opened files.
+
+    The worker starts again in a fork, which must not share open files, and after the script has
+    changed its data set, as a loader's workers do in each epoch.
+    """
+
+    def __init__(self, dataset: Any, initialize: Callable[[int], object] | None) -> None:  # noqa: ANN401
+        self._dataset, self._initialize = dataset, initialize
+        self._attributes: dict[int, _PrivateAttributes] = {}
+        """By process id. A fork keeps its parent's, because closing files may release locks."""
+
+        self._generators = ProgramGenerators()
+
+    def call(self, function: Callable[[Any], Any], argument: object) -> Any:  # noqa: ANN401
+        """Call a method of the data set, or ``collate_fn``."""
+        attributes = self._attributes.get(os.getpid())
+        if attributes is None or not attributes.is_current():
+            self._attributes.pop(os.getpid(), None)
+            attributes = self._attributes[os.getpid()] = self._start()
+        if self._generators:  # all machines would otherwise repeat the same draws
+            self._generators.seed(int(torch.randint(2**62, (), device="cpu")))
+        with self._running(attributes):
+            return function(argument)
+
+    def _start(self) -> _PrivateAttributes:
+        attributes, threads = _PrivateAttributes(self._dataset), torch.get_num_threads()
+        variables: dict[str, object] = getattr(self._initialize, "__globals__", {})
+        inherited, self._generators = ProgramGenerators(), ProgramGenerators()
+        inherited.search([self._dataset, *variables.values()])
+        with seeded(0), inherited.restoring(), self._running(attributes):
+            if self._initialize is not None:
+                self._initialize(0)
+            with suppress(Exception):  # the first read may create a generator
+                self._dataset[0]
+            self._generators.search([self._dataset, *variables.values()], excluded=inherited)
+        if torch.get_num_threads() != threads:
+            torch.set_num_threads(threads)
+        return attributes
+
+    @contextmanager
+    def _running(self, attributes: _PrivateAttributes) -> Generator[None]:
+        module = torch.utils.data._utils.worker  # noqa: SLF001
+        seed = torch.initial_seed()
+        info = module.WorkerInfo(id=0, num_workers=1, seed=seed, dataset=self._dataset)
+        with attributes.installed(), assigned(module, _worker_info=info):
+            yield
+
+
+class _WorkerDataset:
+    """A data set whose samples a worker reads."""
+
+    def __init__(self, dataset: Any, worker: _Worker) -> None:  # noqa: ANN401
+        self._dataset, self._worker = dataset, worker
+        if read_many := getattr(dataset, "__getitems__", None):
+            self.__getitems__ = partial(worker.call, read_many)
+
+    def __len__(self) -> int:
+        return len(self._dataset)
+
+    def __getitem__(self, index: object) -> object:
+        return self._worker.call(self._dataset.__getitem__, index)
+
+
+_WORKERS: Final = WeakValueDictionary[tuple[int, int], _Worker]()
+"""Copies of a loader share a worker, because a process may open a database only once."""
+
+
+def _worker_of(loader: Any) -> _Worker:  # noqa: ANN401
+    dataset, initialize = loader.dataset, loader.worker_init_fn
+    return _WORKERS.setdefault((id(dataset), id(initialize)), _Worker(dataset, initialize))
+
+
+def worker_dataset(loader: Any) -> Any:  # noqa: ANN401
+    """Return a DataLoader's data set as its worker processes see it, if it has any."""
+    if not loader.num_workers:
+        return loader.dataset
+    return _WorkerDataset(loader.dataset, _worker_of(loader))
+
+
+def worker_collate(loader: Any) -> Callable[[list[Any]], Batch]:  # noqa: ANN401
+    """Return a DataLoader's ``collate_fn`` as its worker processes call it, if it has any."""
+    collate: Callable[[list[Any]], Batch] = loader.collate_fn
+    # In a worker, the default function would allocate shared memory for each batch.
+    if not loader.num_workers or collate is torch.utils.data.default_collate:
+        return collate
+    return partial(_worker_of(loader).call, collate)
+
+
+def iterate_without_processes(loader: Any) -> Any:  # noqa: ANN401
+    """Return an iterator of a DataLoader that does the work of its workers in this process."""
+    new_iterator = torch.utils.data.dataloader._SingleProcessDataLoaderIter  # noqa: SLF001
+    if not loader.num_workers:
+        return new_iterator(loader)
+    with assigned(loader, num_workers=0, timeout=0):
+        iterator = new_iterator(loader)
+    fetcher = iterator._dataset_fetcher  # noqa: SLF001
+    fetch, seeds = fetcher.fetch, count(iterator._base_seed % 2**62)  # noqa: SLF001
+    if not isinstance(loader.dataset, torch.utils.data.IterableDataset):
+        fetcher.dataset, fetcher.collate_fn = worker_dataset(loader), worker_collate(loader)
+
+    def fetch_aside(indices: object) -> Batch:
+        with seeded(next(seeds)):  # a worker does not advance the script's generators
+            return fetch(indices)
+
+    fetcher.fetch = fetch_aside
+    return iterator

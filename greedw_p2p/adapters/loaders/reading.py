@@ -1,0 +1,91 @@
+"""The data loaders that members can reproduce, and how a member reads their samples."""
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from greedw_p2p.adapters.loaders.loader_layers import LoaderLayer, base_of, first_indices, layers_of
+from greedw_p2p.adapters.loaders.loader_workers import (
+    iterate_without_processes,
+    worker_collate,
+    worker_dataset,
+)
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.pytorch.tensors import torch
+
+Loader = Any
+
+_LOADER_OPTIONS: Final = (
+    "collate_fn", "multiprocessing_context", "num_workers", "pin_memory", "prefetch_factor",
+    "timeout", "worker_init_fn",
+)  # fmt: skip
+
+_VERIFIED_BATCHES: Final = 3
+
+
+def check_loader(loader: Loader) -> None:
+    """Check that any machine can read any batch of a loader.
+
+    Raises:
+        ProgramError: the loader streams its samples, or its batches depend on each other.
+    """
+    data, name, base = torch.utils.data, type(loader).__name__, base_of(loader)
+    if not isinstance(base, data.DataLoader):
+        raise ProgramError(
+            f"the training data is a {name}, not a DataLoader",
+            hint="use one DataLoader; ConcatDataset combines several data sets",
+        )
+    if isinstance(base.dataset, data.IterableDataset):
+        raise ProgramError(
+            "streaming data sets are not supported, because any machine may have to read any "
+            "sample",
+            hint="use a map-style data set, with len() and indexing. For load_dataset, omit "
+            "streaming=True",
+        )
+    if base.batch_sampler is None:
+        raise ProgramError(
+            "a DataLoader with batch_size=None is not supported",
+            hint="return single samples from the data set, and give the loader a batch size",
+        )
+    layers = layers_of(loader)
+    for number, layer in enumerate(layers):
+        layer.verify(partial(_first_batches, base, layers[:number]))
+
+
+def _first_batches(base: Loader, layers: Sequence[LoaderLayer]) -> list[Batch]:
+    data, collate = worker_dataset(base), worker_collate(base)
+    return [
+        _apply(layers, collate([data[number] for number in numbers]))
+        for numbers in first_indices(base, _VERIFIED_BATCHES)
+    ]
+
+
+def dataset_of(loader: Loader) -> Any:  # noqa: ANN401
+    """Return the data set from which greedw reads a loader's samples."""
+    return worker_dataset(base_of(loader))
+
+
+def collate_of(loader: Loader) -> Callable[[list[Any]], Batch]:
+    """Return the function that turns samples into the batch that a loader yields."""
+    collate, layers = worker_collate(base_of(loader)), layers_of(loader)
+    return (lambda samples: _apply(layers, collate(samples))) if layers else collate
+
+
+def read_batches(loader: Loader, batches: Sequence[Sequence[int]]) -> Iterator[Batch]:
+    """Read the batches with these sample indices, with a loader's settings."""
+    base, layers = base_of(loader), layers_of(loader)
+    options = {name: getattr(base, name) for name in _LOADER_OPTIONS}
+    for batch in torch.utils.data.DataLoader(base.dataset, batch_sampler=batches, **options):
+        yield _apply(layers, batch)
+
+
+def _apply(layers: Sequence[LoaderLayer], batch: Batch) -> Batch:
+    for layer in layers:
+        batch = layer.apply(batch)
+    return batch
+
+
+def disable_loader_workers() -> None:
+    """Keep a script's loaders from starting processes, which would stay idle during the job."""
+    torch.utils.data.DataLoader._get_iterator = iterate_without_processes  # noqa: SLF001

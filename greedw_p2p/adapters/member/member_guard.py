@@ -1,0 +1,62 @@
+"""Fails a member's step if only the user's process can compute it correctly."""
+
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, nullcontext
+from functools import wraps
+from itertools import chain
+from typing import Final
+
+from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.guards.gradient_access import refusing_gradients
+from greedw_p2p.adapters.guards.write_checks import is_temporary, step_dependent
+from greedw_p2p.adapters.inputs.input_records import InputChange
+from greedw_p2p.adapters.inputs.own_variables import WRITES_VARIABLE
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.program_errors import ProgramError
+
+
+class MemberGuard:
+    """Watches the calls of the loss for absent gradients, and for writes to variables."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe: Final = recipe
+        self._variables: Final = recipe.own_variables()
+        # An evaluation may need a number that follows the step, such as a temperature.
+        watched = {one.path for one in step_dependent(recipe)}
+        self._variables.ignore(one for one in recipe.writes.variables if one.path not in watched)
+        self._lost_writes: Final[list[InputChange]] = []
+        """What the optimizer's steps have written besides its state, also in the job's checks."""
+
+        if is_own_module(recipe.optimizer.__class__.__module__):
+            recipe.optimizer.step = self._watched(recipe.optimizer.step)
+
+    def _watched(self, step: Callable[..., object]) -> Callable[..., object]:
+        @wraps(step)
+        def watched_step(*args: object, **kwargs: object) -> object:
+            writes, groups = list[InputChange](), set(map(id, self._recipe.optimizer.param_groups))
+            with self._variables.watching(writes, undoes=False):
+                result = step(*args, **kwargs)
+            self._lost_writes.extend(one for one in writes if id(one.input.value) not in groups)
+            return result
+
+        return watched_step
+
+    @contextmanager
+    def watching(self, step: int | None) -> Generator[None]:
+        """Return the context of one call. None stands for a check, which must not fail.
+
+        Raises:
+            ProgramError: the script must compute this step itself.
+        """
+        writes: list[InputChange] = []
+        with (
+            self._variables.watching(writes),
+            nullcontext() if step is None else refusing_gradients(),
+        ):
+            yield
+        if step is None:
+            return
+        lasting = (one for one in writes if not is_temporary(self._recipe, one, step))
+        for change in chain(self._lost_writes, lasting):
+            raise ProgramError(f"{WRITES_VARIABLE}{change.name};")
+        self._variables.ignore(writes)

@@ -1,0 +1,471 @@
+"""A script as a program: it runs up to its first training step, and stays there.
+
+No loop runs on a member, so any step can be repeated, and nothing after the training call is
+executed.
+"""
+
+import copy
+import math
+import os
+import sys
+import zlib
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, Final, cast
+
+import msgspec
+
+from greedw_p2p.adapters.context.failed_checks import overridable
+from greedw_p2p.adapters.context.script_device import naming_unsuitable_device
+from greedw_p2p.adapters.guards.first_step import check_first_step
+from greedw_p2p.adapters.guards.outcome_check import CheckedOutcome, compute_outcome, is_checked
+from greedw_p2p.adapters.member.member_guard import MemberGuard
+from greedw_p2p.adapters.member.script_thread import ScriptThread
+from greedw_p2p.adapters.recipes.recipe import (
+    BatchPosition,
+    Loss,
+    Recipe,
+    step_schedulers,
+)
+from greedw_p2p.adapters.recipes.recipe_summary import ScriptLaunch
+from greedw_p2p.adapters.recipes.step_values import (
+    GRADIENT_NORM,
+    OUTCOME,
+    PartValues,
+    RowLayout,
+    collecting,
+)
+from greedw_p2p.adapters.recipes.weight_averages import AverageUpdates
+from greedw_p2p.adapters.restart.start_state import (
+    load_optimizer_state,
+    load_start,
+    load_tensors,
+    optimizer_state_of,
+    set_optimizer_state,
+)
+from greedw_p2p.adapters.values.value_trials import label_weight
+from greedw_p2p.description.program_settings import (
+    ZERO_LOSS,
+    BatchSlicing,
+    LossKind,
+    ProgramFindings,
+)
+from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.program_errors import ProgramError, format_names
+from greedw_p2p.programs.batches import BatchSlice, SlicingError, WeightedBatches, rows_of
+from greedw_p2p.programs.observations import Inspection
+from greedw_p2p.programs.program import AccumulatedBatch, Batch, Functions, Program, SampleOrders
+from greedw_p2p.programs.type_guards import is_pair
+from greedw_p2p.pytorch.model import label_means
+from greedw_p2p.pytorch.model.adapter_training import adapter_obstacle
+from greedw_p2p.pytorch.state.program_optimizer import OPTIMIZER
+from greedw_p2p.pytorch.state.state_tree import decode_tree
+from greedw_p2p.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.record import unpack
+from greedw_p2p.snapshot import Snapshot
+
+_CHECKED_EPOCHS: Final = 3
+"""Epochs after the first whose batch sizes are checked before the job starts."""
+
+
+class ScriptProgram(Program):
+    """The program whose functions come from a script's recipe."""
+
+    creates_models = may_skip_steps = False
+    sets_module_modes = declares_weight = True
+    zero_loss = ZERO_LOSS
+
+    def _load(self, path: Path) -> Functions:
+        try:
+            launch = unpack(path.read_bytes(), ScriptLaunch)
+        except (OSError, MalformedMessageError) as error:
+            raise ProgramError(f"the script's description cannot be read: {error}") from error
+        self.name, self._recipe_summary = launch.name, launch.recipe_summary
+        self._start_file = self.directory / os.fsdecode(launch.start_file)
+        working_directory = self.directory / os.fsdecode(launch.working_directory)
+        working_directory.mkdir(parents=True, exist_ok=True)
+        os.chdir(working_directory)
+        self._preloaded_modules = set(sys.modules) - {"__main__"}
+        self._thread = ScriptThread(launch, self.directory)
+        self._initial_state: dict[str, Any] | None = None
+        """The state of the optimizer and the schedulers, unless it is in the start file."""
+
+        with self.wrap_errors("the set-up"):
+            recipe = self._recipe = self._thread.start()
+            recipe.average_rules[:] = self._recipe_summary.average_rules
+            if launch.start_file:
+                load_start(recipe, self._start_file)
+            else:
+                self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
+            self._recipe_summary.check_structure(recipe)  # the start file can freeze parameters
+            self._recipe_summary.check_hyperparameters(recipe)
+            self.batch_size = recipe.orders.batch_size
+            self._guard = MemberGuard(recipe)
+        settings = self._recipe_summary.settings
+        self.first_step = settings.first_step
+        self.own_precision = recipe.settings.precision
+        self.initial_loss_scale = recipe.loss_scale.initial
+        if not (recipe.is_movable and recipe.device.type == "cpu"):
+            self.own_device = recipe.device
+        self._is_verified = self._is_step = False
+        self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
+        self._is_dry_run = True
+        """Whether the model is being examined, which needs a loss even for a skipped batch."""
+
+        names = self._recipe_summary.value_names
+        self._layout = RowLayout(names, settings.accumulate) if names else None
+        self._part, self._is_summed = range(0), False
+        self._parts: dict[int, PartValues] = {}
+        """The values of the newest call of the loss on each part, by its first position."""
+
+        self._clipping: _Clipping | None = None
+        self._first_outcome: CheckedOutcome | None = None
+        self._outcome: CheckedOutcome | None = None
+
+        return Functions(
+            model=self._model,
+            data=lambda: (recipe.dataset, list[object]()),
+            collate=recipe.collate,
+            loss=self._loss,
+            optimizer=self._optimizer,
+        )
+
+    @property
+    def epoch_samples(self) -> int:
+        """The number of samples that the script's sampler draws per epoch."""
+        return self._recipe.orders.samples
+
+    @property
+    def late_step(self) -> int:
+        """The last step, if the loss has read the trainer's step or epoch."""
+        return self._recipe_summary.settings.steps - 1 if self._recipe.has_read_step() else 0
+
+    def orders(self, seed: int) -> SampleOrders:
+        """Return the orders of the script's sampler."""
+        del seed
+        return self._recipe.orders
+
+    @cached_property
+    def checksum(self) -> int:
+        """CRC-32 of a few samples and of the first epoch's order."""
+        return zlib.crc32(self._recipe.orders.checksum.to_bytes(4), super().checksum)
+
+    def locate(self, step: int, positions: range, part: range, kind: LossKind) -> None:
+        """Set the position of the next micro-batch, and its weight within its step.
+
+        The framework gives each batch of a step the same factor, also a short one at the end of an
+        epoch, whereas the job averages over the step's samples.
+        """
+        size = self._recipe.orders.batch_size
+        self._position = BatchPosition(step, part.start // size)
+        samples = min(size, positions.stop - part.start // size * size)
+        self._is_dry_run, self._is_whole_batch = False, len(part) == samples
+        self._part, self._is_summed = part, kind is LossKind.SUM
+        self._scale = self._recipe.batch_factor(-(-len(positions) // size))
+        earlier = part.start // size - positions.start // size
+        self.accumulated = AccumulatedBatch(
+            earlier, -(-len(positions) // size), samples / len(positions)
+        )
+        if kind is LossKind.MEAN:
+            self._scale *= len(positions) / samples
+
+    def reset(self) -> None:
+        """Return to the position before the first step."""
+        super().reset()
+        self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
+        self._is_dry_run, self._is_step = True, False
+
+    def begin_values(self) -> None:
+        """Discard the values of earlier calls of the loss."""
+        self._parts.clear()
+        self._outcome, self._is_step = None, True
+
+    def load_own_state(self) -> bool:
+        """Write the script's own state into the model, and return whether there is one."""
+        if self.state_file is not None:
+            with self.wrap_errors("the script's state"):
+                load_tensors(self._recipe, self.state_file)
+        return self.state_file is not None
+
+    def checks_outcome(self, step: int) -> bool:
+        """Return whether the state after a number of steps is compared with the script's."""
+        summary = self._recipe_summary
+        settings = msgspec.structs.replace(summary.settings, first_step=self.first_step)
+        return OUTCOME in summary.value_names and is_checked(settings, step)
+
+    def add_outcome(self, step: int) -> None:
+        """Add the outcome of the current state to the values. The set-up's is computed once."""
+        if step != self._recipe_summary.settings.first_step:
+            self._outcome = compute_outcome(self._recipe, step)
+            return
+        self._outcome = self._first_outcome = self._first_outcome or compute_outcome(
+            self._recipe, step
+        )
+
+    def loss_values(self) -> bytes:
+        """Return the values of the calls of the loss since ``begin_values``."""
+        if self._layout is None or not self._parts:
+            return b""
+        norm = None if self._clipping is None else self._clipping.norm_of(self._position.step)
+        return self._layout.encode(list(self._parts.values()), norm, self._outcome or ())
+
+    def optimizer_values(self) -> bytes:
+        """Return the gradient norm of the newest step."""
+        norm = None if self._clipping is None else self._clipping.norm
+        return b"" if norm is None else RowLayout.encode_norm(norm)
+
+    def verify(self) -> None:
+        """Compare this process with the user's, and the recipe's gradient with the framework's."""
+        if self._is_verified:
+            return
+        with self.wrap_errors("the first step"):
+            self._recipe_summary.check_samples(self._recipe)
+            warn = self.warnings.append if self._recipe_summary.ignores_checks else None
+            with overridable(warn):
+                self._recipe_summary.check_values(self._recipe)
+            settings = self._recipe_summary.settings
+            self._recipe.orders.of(
+                min((settings.steps - 1) // settings.steps_per_epoch, _CHECKED_EPOCHS)
+            )
+            self.slicings = None, BatchSlicing()
+            with overridable(warn):
+                check_first_step(self._recipe, self._thread.compute_first_step, self._find_labels)
+            self.obstacle = self._recipe.splitting_obstacle()
+            if not self.obstacle and self._layout is not None:
+                self.obstacle = self._layout.obstacle
+        self._is_verified = True
+
+    def _find_labels(self, batch: Batch, loss: Tensor) -> None:
+        """Prefer slices only if labels need them, because each machine then reads whole batches."""
+        with suppress(RuntimeError):  # the graph is already freed, or a tensor has an unusual type
+            if self.slicings[0] is None and (field := label_means.find_labels(batch, loss)):
+                slicing, is_uneven = BatchSlicing(field), label_means.is_uneven(batch, field)
+                self.slicings = (slicing, None) if is_uneven else (None, slicing)
+
+    def check_unreplicated(self, names: Sequence[str]) -> None:
+        """Raise ProgramError, because the script's own process would miss the changes."""
+        raise ProgramError(
+            f"the loss changes {format_names(names)}, but each machine "
+            "would have its own copy, and the script's process none",
+            hint="keep such state in a buffer of the model: register_buffer(). Compute "
+            "statistics of the training from the losses that the script gets",
+        )
+
+    def complete_findings(self, findings: ProgramFindings) -> ProgramFindings:
+        """Add the script's settings."""
+        settings, batch_factor = self._recipe_summary.settings, self._recipe.batch_factor
+        last_batches = settings.batches_in(settings.steps_per_epoch - 1)
+        factor = batch_factor(last_batches) / batch_factor(settings.accumulate)
+        script = msgspec.structs.replace(
+            settings, batch_size=self.batch_size, last_step_factor=factor
+        )
+        # The inspection sees the optimizer only as ``_optimizer`` wraps it.
+        recipe = self._recipe
+        unknown = recipe.local_sgd_obstacle()
+        obstacle = adapter_obstacle(recipe.module, recipe.trained, recipe.optimizer) or unknown
+        return msgspec.structs.replace(
+            findings,
+            script=script,
+            averaging_obstacle=obstacle[:200],
+            compressed_bytes=() if unknown else findings.compressed_bytes,
+        )
+
+    def notes(self, inspection: Inspection) -> Iterator[str]:
+        """Yield a note on a script whose result depends on the size of its forward passes."""
+        if inspection.has_flexible_micro_batch:
+            return
+        splitting, options = inspection.splitting, inspection.options
+        accumulate = self._recipe_summary.settings.accumulate
+        cause = splitting.obstacle or splitting.uncertainty
+        cause = cause or ("the model has batch normalization" if splitting.has_batch_norm else "")
+        if options.micro_batch is None:
+            option = "--fastest" if inspection.can_normalize_parts else "--micro-batch N"
+            yield (
+                f"{cause or 'the loss changes buffers or variables'}, so batches stay whole, and "
+                f"at most {accumulate} of the machines can compute a step. {option} "
+                "splits them anyway, which changes the result"
+            )
+        elif cause and options.micro_batch < self.batch_size:
+            yield (
+                f"{cause}, so parts of {options.micro_batch} samples train differently from the "
+                f"script's batches of {self.batch_size}"
+            )
+
+    def variables(self) -> Iterator[tuple[object, str, Any]]:
+        """Yield the functions, which reach the training call's objects, and then the globals."""
+        functions = self._functions._asdict().items()
+        yield from ((self._functions, name, one) for name, one in functions if one is not None)
+        yield from self._module_variables()
+
+    @contextmanager
+    def wrap_errors(self, operation: str, hint: str = "") -> Generator[None]:
+        """Convert the script's exceptions, and recognize those that the device causes."""
+        with naming_unsuitable_device(), super().wrap_errors(operation, hint):
+            yield
+
+    def _own_prefix(self, name: str) -> str:
+        del name
+        return f"{self.directory}{os.sep}"
+
+    def _model(self) -> Module:
+        trained = set(map(id, self._recipe.trained))
+        for parameter in self._recipe.module.parameters():
+            parameter.requires_grad = id(parameter) in trained
+        return self._recipe.module
+
+    def _loss(self, _model: Module, batch: Batch) -> Loss:
+        try:
+            if isinstance(batch, WeightedBatches):
+                return self._weighted_sum(batch)
+            if isinstance(batch, BatchSlice):
+                return self._slice_loss(batch)
+            loss = self._scaled_loss(batch)
+            is_whole_mean = self._is_whole_batch and not self._is_dry_run and not is_pair(loss)
+            return label_means.without_empty_mean(loss) if is_whole_mean else loss
+        except SlicingError as error:
+            error.hint = f"to keep batches whole, use --micro-batch {self.batch_size}"
+            raise
+
+    def _weighted_sum(self, batches: WeightedBatches) -> Loss:
+        total = torch.zeros((), device=self._recipe.trained[0].device)
+        for batch, weight in batches.terms:
+            total = total + weight * label_means.without_empty_mean(self._scaled_loss(batch))
+        if batches.terms and (part := self._parts.get(self._part.start)):
+            # The last call has recorded the values of other samples than the part's.
+            self._parts[self._part.start] = part._replace(values=dict.fromkeys(part.values))
+        return total
+
+    def _slice_loss(self, part: BatchSlice) -> Loss:
+        field = part.slicing.labels
+        if len(part.rows) == part.samples:
+            loss = self._scaled_loss(part.batch)
+            return loss if field is None else label_means.without_empty_mean(loss)
+        batch = rows_of(part.batch, part.samples, part.rows)
+        if field is None:
+            return self._scaled_loss(batch)
+        labels = label_means.labels_in(part.batch, field)
+        loss = self._scaled_loss(batch)
+        weighted = label_means.weighted_loss(loss, labels, field, part.rows)
+        if not self._is_dry_run and (values := self._parts.get(self._part.start)) and values.values:
+            weight = label_weight(weighted, loss, len(part.rows))
+            tokens = values.tokens if torch.is_tensor(values.tokens) else weight
+            self._parts[self._part.start] = values._replace(tokens=tokens, loss_weight=weight)
+        return weighted
+
+    def _scaled_loss(self, batch: Batch) -> Loss:
+        recipe, position = self._recipe, self._position
+        batch = recipe.prepare(batch, position)
+        tokens = recipe.values.count_tokens(batch)  # the loss may remove the labels
+        with self._guard.watching(position.step if self._is_step else None), collecting() as values:
+            found: Any = recipe.loss(batch, position)
+        if self._layout is not None and not self._is_dry_run:
+            weight: Any = found[1] if is_pair(found) else len(self._part)
+            self._parts[self._part.start] = PartValues(
+                values,
+                position.batch % recipe.settings.accumulate,
+                len(self._part),
+                self._is_whole_batch,
+                weight if tokens is None else tokens,
+                None if self._is_summed else weight,
+            )
+        if found is None:
+            return self._recipe.substitute_loss() if self._is_dry_run else self._skipped_loss()
+        return found if is_pair(found) or self._scale == 1 else cast("Tensor", found) * self._scale
+
+    def _skipped_loss(self) -> Loss:
+        """Return a loss without a gradient. The optimizer and the schedulers still take a step."""
+        if not self._is_whole_batch:
+            raise ProgramError(
+                "training_step has returned None for a part of a batch. To keep batches whole, "
+                f"use --micro-batch {self._recipe.orders.batch_size}"
+            )
+        return torch.zeros((), device=self._recipe.trained[0].device)
+
+    def _optimizer(self, _model: Module, steps: int) -> tuple[object, ...]:
+        del steps
+        if self.state_file is not None or self._initial_state is None:
+            load_optimizer_state(self._recipe, self.state_file or self._start_file)
+        else:
+            set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
+        schedule = _Schedule(self._recipe, self.first_step)
+        is_measured = GRADIENT_NORM in self._recipe_summary.value_names
+        recipe = self._recipe
+        averages = [
+            AverageUpdates(
+                *recipe.average_of(rule), partial(recipe.is_average_due, rule), self.first_step
+            )
+            for rule in recipe.average_rules
+        ]
+        self._clipping = _Clipping(recipe, schedule, is_measured=is_measured)
+        self._clipping.averages = averages
+        return self._clipping, recipe.optimizer, schedule, *averages
+
+
+def gradient_norm_in(snapshot: Snapshot, step: int) -> float | None:
+    """Return the gradient norm of the step after which a snapshot was taken, if it is known."""
+    state = decode_tree(snapshot.metadata[OPTIMIZER], lambda _: None)[0]
+    return state["norm"] if state.get("step") == step else None
+
+
+class _Clipping:
+    """Measures a step's gradient and clips it as the script would, as a part of ``optimizer()``."""
+
+    def __init__(self, recipe: Recipe, schedule: "_Schedule", *, is_measured: bool) -> None:
+        self._recipe, self._schedule, self._is_measured = recipe, schedule, is_measured
+        self.norm: Tensor | None = None
+        self._step = 0
+        self.averages: Sequence[AverageUpdates] = ()
+        """Their pending updates need the weights from before the optimizer's step."""
+
+    def norm_of(self, step: int) -> Tensor | None:
+        return self.norm if step == self._step else None
+
+    def step(self) -> None:
+        for average in self.averages:
+            average.apply_pending()
+        recipe, limit = self._recipe, self._recipe.settings.clip_norm
+        if not self._is_measured:
+            recipe.clip()
+            return
+        parameters = list(
+            recipe.model.parameters() if recipe.clips_model_only else recipe.optimized
+        )
+        gradients = [one.grad for one in parameters if one.grad is not None]
+        dense = [one.coalesce().values() if one.is_sparse else one for one in gradients]
+        self.norm, self._step = torch.nn.utils.get_total_norm(dense), self._schedule.steps_done + 1
+        if limit:
+            torch.nn.utils.clip_grads_with_norm_(parameters, limit, self.norm)
+
+    def state_dict(self) -> dict[str, Any]:
+        norm = math.nan if self.norm is None else float(self.norm)
+        return {"step": self._step, "norm": norm} if math.isfinite(norm) else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._step = state.get("step", 0)
+        self.norm = torch.tensor(state["norm"], device="cpu") if state else None
+
+
+class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
+    """Steps a script's schedulers at their intervals, as a part of ``optimizer()``.
+
+    The base class only marks it as a scheduler, which local SGD advances by all machines' steps.
+    """
+
+    def __init__(self, recipe: Recipe, first_step: int) -> None:
+        self.optimizer = recipe.optimizer
+        self._schedulers, self.steps_done = recipe.schedulers, first_step
+
+    def step(self) -> None:
+        self.steps_done += 1
+        step_schedulers(self._schedulers, self.steps_done)
+
+    def state_dict(self) -> dict[str, Any]:
+        states = [scheduler.state_dict() for scheduler, _ in self._schedulers]
+        return {"steps_done": self.steps_done, "schedulers": states}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.steps_done = state["steps_done"]
+        for (scheduler, _), stored in zip(self._schedulers, state["schedulers"], strict=True):
+            scheduler.load_state_dict(stored)

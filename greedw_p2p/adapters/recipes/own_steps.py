@@ -1,0 +1,92 @@
+"""Training steps that a process computes itself, from a recipe."""
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from typing import Any
+
+from greedw_p2p.adapters.loaders.reading import read_batches
+from greedw_p2p.adapters.recipes.recipe import BatchPosition, Recipe
+from greedw_p2p.description.program_settings import Precision
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.type_guards import is_pair
+from greedw_p2p.pytorch.state.gradient_sums import SCALE_MIN
+from greedw_p2p.pytorch.tensors import torch
+
+
+class StepBatches:
+    """Reads the batches of consecutive steps. ``order_of`` returns an epoch's sample indices."""
+
+    def __init__(self, recipe: Recipe, order_of: Callable[[int], list[list[int]]]) -> None:
+        self._recipe, self._order_of = recipe, order_of
+        self._batches: Iterator[Batch] = iter(())
+        self._next_step = -1
+
+    def of(self, step: int) -> Iterator[Batch]:
+        """Return the batches of the step that follows ``step`` earlier ones."""
+        settings = self._recipe.settings
+        epoch, offset = divmod(step, settings.steps_per_epoch)
+        if step != self._next_step or not offset:
+            indices = self._order_of(epoch)[offset * settings.accumulate :]
+            self._batches = read_batches(self._recipe.loader, indices)
+            if offset:  # the script's own loader would draw a seed only at the epoch's start
+                with torch.random.fork_rng(devices=[]):
+                    self._batches = chain(list(islice(self._batches, 1)), self._batches)
+        self._next_step = step + 1
+        return islice(self._batches, settings.batches_in(step))
+
+
+def compute_gradient(
+    recipe: Recipe,
+    step: int,
+    batches: Iterable[Batch],
+    *,
+    observe: Callable[[Batch], None] = lambda _: None,
+) -> float:
+    """Accumulate and clip the gradient of a step, and return its loss."""
+    settings, total, weight = recipe.settings, 0.0, 0.0
+    first = step % settings.steps_per_epoch * settings.accumulate
+    divisor = 1 / recipe.batch_factor(settings.batches_in(step))
+    for index, loaded in enumerate(batches, first):
+        batch = recipe.prepare(loaded, position := BatchPosition(step, index))
+        observe(batch)
+        found: Any = recipe.loss(batch, position)
+        if found is None:
+            continue
+        if is_pair(found):  # keep the gradient equal to the weighted mean so far
+            factor = weight / ((weight := weight + found[1]) or 1.0)
+            _scale_gradients(recipe, factor)
+            loss, total = found[0] / (weight or 1.0), total * factor
+        else:
+            loss = found / divisor
+        recipe.scaled(loss).backward()
+        total += float(loss.detach())
+    recipe.clip()
+    return total
+
+
+def compute_finite_gradient(recipe: Recipe, step: int, batches: Iterable[Batch]) -> None:
+    """Compute a gradient as a member does, which repeats a step that overflows in float16."""
+    if recipe.settings.precision is not Precision.FLOAT16:
+        compute_gradient(recipe, step, batches)
+        return
+    stored = list(batches)
+    written = {name: one.clone() for name, one in recipe.state_tensors() if not one.requires_grad}
+    while recipe.loss_scale.scale >= SCALE_MIN:
+        compute_gradient(recipe, step, map(copy_batch, stored))
+        if all(one.grad is None or one.grad.sum().isfinite() for one in recipe.trained):
+            return
+        recipe.loss_scale.scale /= 2
+        recipe.zero_grad()
+        for name, tensor in recipe.state_tensors():
+            if name in written:
+                tensor.detach().copy_(written[name])
+    recipe.loss_scale.scale = recipe.loss_scale.initial
+    print_warning(f"step {step + 1:,} is skipped, because its gradient is not finite")
+
+
+def _scale_gradients(recipe: Recipe, factor: float) -> None:
+    for parameter in recipe.optimized if factor != 1 else ():
+        if parameter.grad is not None:
+            parameter.grad *= factor

@@ -1,0 +1,577 @@
+"""The description of a script's training that an adapter builds."""
+
+import sys
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from itertools import starmap
+from typing import Any, Final, NamedTuple
+
+from greedw_p2p.adapters.context.debugging import without_breakpoints
+from greedw_p2p.adapters.context.own_code import is_own_module, module_of
+from greedw_p2p.adapters.context.side_effects import preserved, saved_generators, seeded
+from greedw_p2p.adapters.inputs.first_call import FirstCall, FirstCallSetting
+from greedw_p2p.adapters.inputs.input_records import (
+    COLLATE_ROOT,
+    DATA_ROOT,
+    MODEL_ROOT,
+    OPTIMIZER_ROOT,
+)
+from greedw_p2p.adapters.inputs.own_variables import OwnVariables
+from greedw_p2p.adapters.inputs.step_inputs import StepInputs
+from greedw_p2p.adapters.inputs.step_writes import StepWrites
+from greedw_p2p.adapters.inputs.tensor_undo import undoing_tensor_writes
+from greedw_p2p.adapters.loaders.loader_layers import base_of
+from greedw_p2p.adapters.loaders.reading import Loader, collate_of, dataset_of
+from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
+from greedw_p2p.adapters.recipes.loss_scale import LossScale
+from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks, gradient_norm
+from greedw_p2p.adapters.recipes.step_values import StepValues
+from greedw_p2p.adapters.recipes.weight_averages import AverageRule, averages_of
+from greedw_p2p.description.program_settings import Precision, ScriptSettings
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.generators import ProgramGenerators
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.seeding import seed_global_generators
+from greedw_p2p.programs.type_guards import attributes_of, is_pair
+from greedw_p2p.pytorch.devices import Device, include_in_seeding
+from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.offloading import claim_device
+from greedw_p2p.pytorch.state.program_optimizer import averaging_obstacle
+from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
+
+Optimizer = Any
+Scheduler = Any
+Loss = Tensor | tuple[Tensor, float]
+"""A batch's loss, or ``(sum, weight)`` if a step divides all its sums by all its weights."""
+
+_TRIED_BATCHES_MAX: Final = 64
+"""Batches in which a check looks for a loss. The second half is placed in the next epoch."""
+
+_READING_TOLERANCE: Final = 1e-5
+_PLATEAU_SCHEDULERS: Final = frozenset({"ReduceLROnPlateau", "GreedyLR"})
+
+NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
+
+
+class BatchPosition(NamedTuple):
+    """The number of earlier optimizer steps, and the index of a batch within its epoch."""
+
+    step: int
+    batch: int
+
+
+class PeriodicScheduler(NamedTuple):
+    """A learning rate scheduler, which is stepped after every ``period`` optimizer steps."""
+
+    scheduler: Scheduler
+    period: int = 1
+
+
+class FirstProbe(NamedTuple):
+    """The first samples' loss, and the buffers that it changes apart from running statistics."""
+
+    loss: float
+    changed_buffers: Sequence[str]
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """A training run. ``loss`` may be called for any position, any number of times."""
+
+    model: Module
+    loader: Loader
+    orders: SamplerOrders
+    optimizer: Optimizer
+    schedulers: Sequence[PeriodicScheduler]
+    settings: ScriptSettings
+    loss: Callable[[Batch, BatchPosition], Loss | None]
+    """Returns None if the script skips the batch, which then adds nothing to the gradient."""
+
+    batch_factor: Callable[[int], float]
+    """Returns the factor on each batch's loss in a step of that many batches."""
+
+    sources: Mapping[str, object] = field(default_factory=dict[str, object])
+    """The objects of the script that compute the loss, besides the model."""
+
+    prepare: Callable[[Batch, BatchPosition], Batch] = lambda batch, _: batch
+    """Converts a batch of the loader to the argument of ``loss``."""
+
+    values: StepValues = field(default_factory=StepValues)
+    owners: Sequence[object] = ()
+    """The objects other than the model in which ``loss`` may record metrics."""
+
+    clips_model_only: bool = False
+    """Whether clipping ignores the optimizer's parameters outside the model."""
+
+    find_obstacle: Callable[[], str] = lambda: ""
+    """Returns a reason against splitting batches that a test of the first samples may not show."""
+
+    has_read_step: Callable[[], bool] = lambda: False
+    """Returns whether any call of ``prepare`` or ``loss`` has used its position's step."""
+
+    repeats_lists: bool = False
+    """Whether ``values`` handles what a step appends to the lists of the model."""
+
+    script_schedulers: Sequence[Scheduler] = ()
+    """All schedulers that the framework steps, also those that members do not."""
+
+    is_ending: Callable[[], bool] = lambda: False
+    """Returns whether the script has decided to end its training early."""
+
+    average_rules: list[AverageRule] = field(default_factory=list[AverageRule])
+    """The weight averages that members update. The user's process chooses them."""
+
+    framework_averages: Callable[[], Mapping[int, Callable[[int], bool]]] = dict
+    """Returns, by the id of an average, whether the framework updates it after a step."""
+
+    loss_scale: LossScale = field(default_factory=LossScale)
+    is_movable: bool = False
+    """Whether a member may move a model from the CPU to its own device."""
+
+    controls: Mapping[str, object] = field(default_factory=dict[str, object])
+    """The framework's objects through which a step can stop the training, by their names."""
+
+    first_call: FirstCall = field(default_factory=FirstCall)
+
+    def __post_init__(self) -> None:
+        include_in_seeding(self.device)
+        claim_device(self.device)
+
+    @property
+    def device(self) -> Device:
+        """The device that the script has chosen. A ``device_map`` may also use the CPU."""
+        devices = (one.device for one in self.optimized if not (one.is_cpu or one.is_meta))
+        return next(devices, torch.device("cpu"))
+
+    def scaled(self, loss: Tensor) -> Tensor:
+        """Return a loss whose backward pass uses ``loss_scale``."""
+        if self.settings.precision is not Precision.FLOAT16:
+            return loss
+        parameters = {id(one): one for one in (*self.model.parameters(), *self.optimized)}
+        return self.loss_scale.apply(loss, parameters.values())
+
+    def initialize(self) -> None:
+        """Let the model initialize itself, unless it has. This precedes all other calls."""
+        if self.first_call.is_done:
+            return
+        setting = FirstCallSetting(
+            self._written_roots,
+            self.optimized,
+            self.device,
+            partial(self._first_batch_loss, saved_generators()),
+            partial(self.small_loss, 0),
+            partial(preserved, self.model, self.owners),
+        )
+        with self._seeded():
+            self.first_call.run(setting)
+
+    def _first_batch_loss(self, restore_generators: Callable[[], None]) -> float:
+        """Return the loss of the training's first batch, with the script's own random numbers."""
+        for has_graph in (False, True):  # the loss may differentiate the model itself
+            # The batch may be skipped, have a damaged sample, or not fit into memory.
+            with suppress(Exception), torch.set_grad_enabled(has_graph):
+                self.seed(0)
+                numbers = self.orders.at(0, range(self.orders.batch_size))
+                batch = self.collate([self.dataset[number] for number in numbers])
+                batch = self.prepare(batch, position := BatchPosition(0, 0))
+                restore_generators()
+                found: Any = self.loss(batch, position)
+                return float((found[0] if is_pair(found) else found).detach())
+        return float(self.small_loss(0).detach())
+
+    @cached_property
+    def writes(self) -> StepWrites:
+        """What a step writes, and the names that its own code reads."""
+        self.initialize()
+        with self._seeded(), preserved(self.model, self.owners):
+            return StepWrites(self._written_roots, self.optimized, self._observed_step)
+
+    def own_variables(self) -> OwnVariables:
+        """Return a watch on the variables that the observed step has not written."""
+        state = [*self.optimized, *(tensor for _, tensor in self.state_tensors())]
+        groups = {f"parameter group {n}": g for n, g in enumerate(self.optimizer.param_groups, 1)}
+        return OwnVariables(self.roots, self.writes.names, state, {**self.controls, **groups})
+
+    @cached_property
+    def _undone_variables(self) -> OwnVariables:
+        variables = self.own_variables()
+        variables.ignore(self.writes.variables)
+        return variables
+
+    @property
+    def _written_roots(self) -> dict[str, object]:
+        return {name: root for name, root in self.roots.items() if name != DATA_ROOT}
+
+    def _observed_step(self) -> float:
+        self.orders.begin_copy()  # a sampler may read the script's variables too
+        loss = self.small_loss(0, is_mean=True)
+        with suppress(Exception):  # hooks may write too; other checks report an error
+            gradient_norm(loss, self.model, self.optimized)
+        return float(loss.detach())
+
+    def gradient_norm(self, loss: Tensor) -> float:
+        """Return the norm of a loss's gradient, and leave the parameters' gradients unchanged."""
+        return gradient_norm(loss, self.module, self.optimized)
+
+    def _own_hooks(self) -> list[object]:
+        return [hook for hook in gradient_hooks(self.optimized) if is_own_module(module_of(hook))]
+
+    @property
+    def roots(self) -> dict[str, object]:
+        """The objects from which a step reaches its inputs, by their names in messages."""
+        loader = base_of(self.loader)
+        own = {DATA_ROOT: loader.dataset, MODEL_ROOT: self.model, COLLATE_ROOT: loader.collate_fn}
+        averages = (average for _, average, _ in averages_of(self.optimized))
+        rules = [(one.avg_fn, one.multi_avg_fn) for one in averages]
+        more = {"the weight averages": rules, "the gradient hooks": self._own_hooks()}
+        return {**own, **self.sources, **more, OPTIMIZER_ROOT: self.optimizer}
+
+    def state_tensors(self) -> list[tuple[str, Tensor]]:
+        """Return the tensors that a step changes, with their names."""
+        changed = set(map(id, (*self.trained, *self.writes.current_tensors())))
+        return [
+            (name, tensor)
+            for name, tensor in named_tensors(self.module).items()
+            if id(tensor) in changed or name.endswith(NORMALIZATION_BUFFERS)
+        ]
+
+    def forget_objects(self) -> None:
+        """Examine the script's objects again, because they have changed."""
+        for name in (
+            "trained",
+            "module",
+            "writes",
+            "_undone_variables",
+            "first_probe",
+            "generators",
+            "dataset",
+            "collate",
+        ):
+            vars(self).pop(name, None)
+
+    def weight_averages(self) -> list[tuple[int, Module, Module]]:
+        """Return the number, the average and the model of those that a step does not use."""
+        if not (found := list(averages_of(self.optimized))):
+            return []
+        inputs = StepInputs(self.roots, self.writes.names, with_data=False).inputs
+        used = {id(one.value) for one in inputs if one.is_direct}
+        return [one for one in found if id(one[1]) not in used]
+
+    def expected_average_rules(self) -> list[AverageRule]:
+        """Guess the rules before the training. Equal weights usually mean updates by epoch."""
+        decided = self.framework_averages()
+        return [
+            AverageRule(number, 0 if id(average) in decided else 1)
+            for number, average, _ in self.weight_averages()
+            if id(average) in decided or average.avg_fn or average.multi_avg_fn
+        ]
+
+    def is_average_due(self, rule: AverageRule, steps_done: int) -> bool:
+        """Return whether an average is updated after this number of steps."""
+        if rule.period:
+            return steps_done % rule.period == rule.phase
+        return self.framework_averages()[id(self.average_of(rule)[0])](steps_done)
+
+    def average_of(self, rule: AverageRule) -> tuple[Module, Module]:
+        """Return a rule's average and its model; raises ProgramError."""
+        for number, average, model in averages_of(self.optimized):
+            if number == rule.number:
+                return average, model
+        raise ProgramError("the script has not created the same AveragedModel on this machine")
+
+    @cached_property
+    def dataset(self) -> Any:  # noqa: ANN401
+        """The data set, for greedw's own reads."""
+        return dataset_of(self.loader)
+
+    @cached_property
+    def collate(self) -> Callable[[list[Any]], Batch]:
+        """Turns samples into a batch of the loader."""
+        return collate_of(self.loader)
+
+    @cached_property
+    def trained(self) -> list[Tensor]:
+        """The parameters that the optimizer updates."""
+        return [parameter for parameter in self.optimized if parameter.requires_grad]
+
+    @cached_property
+    def generators(self) -> ProgramGenerators:
+        """The script's own random number generators."""
+        generators, script = ProgramGenerators(), vars(sys.modules["__main__"]).values()
+        generators.search([self.model, self.loss, self.dataset, self.collate])
+        generators.search(script)
+        return generators
+
+    def seed(self, seed: int) -> None:
+        """Seed the global generators and the script's own."""
+        seed_global_generators(seed)
+        self.generators.seed(seed)
+
+    def zero_grad(self) -> None:
+        """Clear the gradients, also those that count only in the clipping."""
+        self.optimizer.zero_grad()
+        self.model.zero_grad()
+
+    def clip(self) -> None:
+        """Clip the gradient of a step."""
+        if self.settings.clip_norm:
+            parameters = self.model.parameters() if self.clips_model_only else self.optimized
+            torch.nn.utils.clip_grad_norm_(parameters, self.settings.clip_norm)
+
+    def probe(
+        self,
+        step: int = 0,
+        data_seed: int = 0,
+        *,
+        batched: bool = False,
+        observe: Callable[[], None] = lambda: None,
+    ) -> float:
+        """Return the first samples' loss after ``step`` steps, seeded and without side effects.
+
+        ``batched`` reads the samples with ``__getitems__``, as a loader does where it exists.
+        ``observe`` is called before the side effects are undone.
+        """
+
+        def compute() -> float:
+            with self.dry_run():
+                found = self._first_loss(self.dry_run_batches(step, data_seed, batched=batched))
+                observe()
+            loss: Tensor = found[0] if is_pair(found) else found
+            return float(loss.detach())
+
+        try:
+            with torch.no_grad():
+                return compute()
+        except RuntimeError:  # the loss may differentiate the model itself
+            with torch.enable_grad():
+                return compute()
+
+    @cached_property
+    def first_probe(self) -> FirstProbe:
+        """The result of ``probe`` before the training, which several checks share."""
+        buffers = self.module.named_buffers
+        before = {n: b.clone() for n, b in buffers() if not n.endswith(NORMALIZATION_BUFFERS)}
+        changed: list[str] = []
+
+        def is_changed(name: str, now: Tensor) -> bool:
+            is_comparable = name in before and now.layout == torch.strided and not now.is_meta
+            return is_comparable and not are_same(now, before[name].to(now.device))
+
+        loss = self.probe(
+            observe=lambda: changed.extend(name for name, now in buffers() if is_changed(name, now))
+        )
+        return FirstProbe(loss, changed)
+
+    @contextmanager
+    def dry_run(self) -> Generator[None]:
+        """Return a seeded context for greedw's own calls of the loss, and undo their effects."""
+        self.initialize()
+        with (
+            self._seeded(),
+            self.undoing(),
+            uncompiled(),
+            undoing_tensor_writes(self._existing_tensors),
+        ):
+            yield
+
+    def _existing_tensors(self) -> list[Tensor]:
+        """Return the tensors whose writes ``undoing`` does not expect."""
+        expected = set(map(id, self.writes.current_tensors()))
+        known = (*self.module.parameters(), *self.module.buffers(), *self._undone_variables.tensors)
+        return [one for one in known if id(one) not in expected]
+
+    @contextmanager
+    def undoing(self) -> Generator[None]:
+        """Return a context that undoes the effects of calls of the loss, but not its draws."""
+        with (
+            self.writes.undoing(),
+            preserved(self.model, self.owners),
+            self._undone_variables.watching([]),
+        ):
+            yield
+
+    @contextmanager
+    def _seeded(self) -> Generator[None]:
+        with without_breakpoints(), seeded(0), self.generators.restoring():
+            yield
+
+    def small_loss(
+        self, step: int, data_seed: int = 0, first: int = 0, *, is_mean: bool = False
+    ) -> Tensor:
+        """Return the loss of two samples, or of a whole batch if it needs that, in a dry run."""
+        found: Any = None
+        with suppress(Exception):
+            found = self._first_loss(self.dry_run_batches(step, data_seed, size=2, first=first))
+        if found is None or not (found[0] if is_pair(found) else found).isfinite().all():
+            found = self._first_loss(self.dry_run_batches(step, data_seed, first=first))
+        if not is_pair(found):
+            return found
+        return found[0] / (found[1] or 1) if is_mean else found[0]
+
+    def dry_run_batches(
+        self,
+        step: int = 0,
+        data_seed: int = 0,
+        *,
+        batched: bool = False,
+        size: int = 0,
+        first: int = 0,
+    ) -> Iterator[tuple[Batch, BatchPosition]]:
+        """Yield the first samples, and then other batches for as long as the script skips them.
+
+        Raises:
+            ProgramError: the caller has found no batch with a loss.
+        """
+        data, settings = self.dataset, self.settings
+        stride = max(len(data) // size, 1) if size else 1  # the data may be sorted by class
+        size = min(size or len(data), self.orders.batch_size, len(data))
+        for index in range(_TRIED_BATCHES_MAX):
+            numbers = [(first + index * size + n * stride) % len(data) for n in range(size)]
+            later = index if 2 * index < _TRIED_BATCHES_MAX else settings.steps_per_epoch + index
+            position = BatchPosition((step + later) % settings.steps, index % settings.batches)
+            self.seed(data_seed)
+            samples = data.__getitems__(numbers) if batched else [data[n] for n in numbers]
+            self.seed(index)
+            yield self.prepare(self.collate(samples), position), position
+        raise ProgramError(
+            f"training_step has returned None for all {_TRIED_BATCHES_MAX} batches that were tried",
+            hint="return the loss, and remove the samples that are always skipped",
+        )
+
+    def substitute_loss(self) -> Loss:
+        """Return the loss that a check uses in place of a batch that the script skips."""
+        return self._first_loss(self.dry_run_batches())
+
+    def _first_loss(self, batches: Iterator[tuple[Batch, BatchPosition]]) -> Loss:
+        return next(loss for loss in starmap(self.loss, batches) if loss is not None)
+
+    def check_batched_reading(self) -> None:
+        """Raise ProgramError if the loader gets other samples than a member, which reads singly.
+
+        Random samples cannot be compared, because the two methods may draw in different orders.
+        """
+        if not getattr(self.dataset, "__getitems__", None):
+            return
+        single = self.first_probe.loss
+        differs = abs(self.probe(batched=True) - single) > _READING_TOLERANCE * abs(single)
+        if differs and self.probe(data_seed=1) == single:
+            raise ProgramError(
+                "the data set's __getitems__ returns other samples than its __getitem__",
+                hint="move the code that depends on the whole batch into collate_fn",
+            )
+
+    def splitting_obstacle(self) -> str:
+        """Return why batches must stay whole although the first samples allow parts, or else ""."""
+        data, collate = self.dataset, self.collate
+        # The weight of a part would depend on the samples that the other parts have dropped.
+        with self._seeded(), suppress(Exception):
+            plain, padded = (collate([data[0], *extra]) for extra in ([], [None]))
+            if _count_nones(padded) == _count_nones(plain):
+                return "collate_fn drops samples that are None"
+        if self.first_call.has_written_statistics:
+            return "the model takes statistics from its first batch"
+        if self._own_hooks():
+            return "a hook of the script gets the gradient of a parameter"
+        return self.find_obstacle()
+
+    def local_sgd_obstacle(self) -> str:
+        """Return why the script cannot train with local SGD, or else ""."""
+        if obstacle := averaging_obstacle([self.optimizer]):
+            return obstacle
+        if self.average_rules:
+            return "the script keeps an average of the weights"
+        changed = self.first_probe.changed_buffers
+        # A buffer that counts steps would advance by one machine's steps only.
+        return f"each step changes the buffer {changed[0]}" if changed else ""
+
+    @property
+    def optimized(self) -> list[Tensor]:
+        """The optimizer's parameters, frozen ones included."""
+        return [p for group in self.optimizer.param_groups for p in group["params"]]
+
+    @cached_property
+    def module(self) -> Module:
+        """The model, with the optimizer's other parameters and all tensors that a step writes."""
+        known = set(map(id, self.model.parameters()))
+        others = [parameter for parameter in self.trained if id(parameter) not in known]
+        if not all(isinstance(parameter, torch.nn.Parameter) for parameter in others):
+            raise ProgramError(
+                "the optimizer updates a tensor that is not a parameter",
+                hint="wrap it in torch.nn.Parameter",
+            )
+        parts = {"loss": torch.nn.ParameterList(others)} if others else {}
+        if (outside := self.writes.outside_of(self.model)) is not None:
+            parts["outside"] = outside
+        return torch.nn.ModuleDict({"model": self.model, **parts}) if parts else self.model
+
+
+def named_tensors(module: Module) -> dict[str, Tensor]:
+    """Return a model's parameters, buffers and other tensors under all their names."""
+    tensors = dict(module.named_parameters(remove_duplicate=False))
+    for path, part in module.named_modules():
+        plain = ((k, v) for k, v in attributes_of(part).items() if isinstance(v, torch.Tensor))
+        tensors |= {f"{path}.{key}".lstrip("."): value for key, value in plain}
+    return tensors | dict(module.named_buffers(remove_duplicate=False))
+
+
+def repeatable_schedulers(schedulers: Iterable[PeriodicScheduler]) -> list[PeriodicScheduler]:
+    """Return the schedulers that members step. The others count as changes by the script.
+
+    Raises:
+        ProgramError: one of the others would change the training in every step.
+    """
+    repeatable: list[PeriodicScheduler] = []
+    for one in schedulers:
+        if is_plateau_scheduler(one.scheduler):
+            continue
+        if isinstance(one.scheduler, torch.optim.lr_scheduler.LRScheduler):
+            repeatable.append(one)
+        elif one.period == 1:
+            raise ProgramError(
+                f"the scheduler {type(one.scheduler).__name__} is not supported: it is not a "
+                "PyTorch LRScheduler",
+                hint="express the schedule as torch.optim.lr_scheduler.LambdaLR",
+            )
+    return repeatable
+
+
+def is_plateau_scheduler(scheduler: Scheduler) -> bool:
+    """Return whether a scheduler is stepped with a metric."""
+    return bool(_PLATEAU_SCHEDULERS & class_names(scheduler))
+
+
+def _count_nones(batch: Batch) -> int:
+    return sum(value is None for value in flatten_arguments(batch))
+
+
+def step_schedulers(schedulers: Sequence[PeriodicScheduler], steps_done: int) -> None:
+    """Step the schedulers that are due after this number of optimizer steps."""
+    for scheduler, period in schedulers:
+        if steps_done % period == 0:
+            scheduler.step()
+
+
+def class_names(value: object) -> set[str]:
+    """Return the names of an object's class and of its base classes."""
+    return {kind.__name__ for kind in type(value).__mro__}
+
+
+def adversarial_error(reason: str) -> ProgramError:
+    """Return the refusal of a training run with alternating updates."""
+    return ProgramError(
+        f"{reason}: alternating updates, as in a GAN, are not supported",
+        hint="greedw applies one gradient per step. Combine the losses into one, with one "
+        "optimizer, or run this script with python",
+    )
+
+
+def reinforcement_error(reason: str) -> ProgramError:
+    """Return the refusal of a training run that generates its own samples."""
+    return ProgramError(
+        f"{reason}: reinforcement learning is not supported, because its samples depend on the "
+        "model",
+        hint="train on a fixed data set, as SFTTrainer and DPOTrainer do, or run this script with "
+        "python",
+    )

@@ -1,0 +1,268 @@
+"""The facts about a script's training that must be equal in all processes that run it."""
+
+import math
+import os
+import zlib
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Self
+
+import msgspec
+
+from greedw_p2p.adapters.context.failed_checks import CheckError, overridable
+from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation
+from greedw_p2p.adapters.context.noise import is_repeated
+from greedw_p2p.adapters.context.side_effects import seeded
+from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe
+from greedw_p2p.adapters.recipes.step_probe import probe_step
+from greedw_p2p.adapters.recipes.step_values import OUTCOME
+from greedw_p2p.adapters.recipes.weight_averages import AverageRule
+from greedw_p2p.analysis import fingerprint
+from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.type_guards import is_list_or_tuple
+from greedw_p2p.pytorch.tensors import projection
+from greedw_p2p.record import Record
+
+_HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
+_WEIGHTS_TOLERANCE: Final = 1e-3
+_NORM_TOLERANCE: Final = 0.05
+_LOSS_TOLERANCE: Final = 3e-3
+"""Relative difference of a loss in bfloat16 between processes with unequal numbers of threads."""
+
+_DIFFERENCE_HINT: Final = (
+    "the members run the script with the same arguments. Pass the environment variables that it "
+    "reads with --env, do not seed it from the time, and sort directory listings"
+)
+
+
+class RecipeSummary(Record, frozen=True):
+    """A summary of the recipe in the user's process.
+
+    ``names`` is a checksum of the trained parameters' names and shapes, and ``weights`` a scalar
+    projection of all parameters. ``loss`` is the result of ``Recipe.probe``, and ``seed`` the
+    script's PyTorch seed. ``gradient`` is that of ``probe_step``, if the script has taken steps
+    whose hooks a member has not run. With ``ignores_checks``, a CheckError is only a warning.
+    """
+
+    settings: ScriptSettings
+    optimizer: str
+    hyperparameters: tuple[float, ...]
+    names: int
+    weights: float
+    loss: float
+    samples: int
+    data: Fingerprint
+    seed: int
+    value_names: tuple[str, ...] = ()
+    average_rules: tuple[AverageRule, ...] = ()
+    gradient: float = math.nan
+    ignores_checks: bool = False
+
+    @classmethod
+    def of(cls, recipe: Recipe, *, ignores_checks: bool = False) -> Self:
+        """Summarize a recipe before its first step.
+
+        Raises:
+            ProgramError: the loss of a batch is not repeatable.
+        """
+        data, loss = recipe.dataset, recipe.first_probe.loss
+        with overridable(print_warning if ignores_checks else None):
+            if not _is_repeatable(recipe):
+                raise CheckError(
+                    "the loss of the same samples differs from one call to the next, with equal "
+                    "seeds",
+                    hint="keep the loss's state in buffers of the model, take all samples from the "
+                    "data set and not from an iterator, and draw random numbers from random, numpy "
+                    "or torch",
+                )
+        with seeded(0), recipe.generators.restoring():
+            data_fingerprint = fingerprint.fingerprint_of(partial(_read, recipe, []), len(data))
+        return cls(
+            recipe.settings,
+            type(recipe.optimizer).__name__,
+            hyperparameters_of(recipe.optimizer),
+            _names_checksum(recipe),
+            projection(recipe.module.parameters()),
+            loss,
+            len(data),
+            data_fingerprint,
+            recipe.orders.seed,
+            (*recipe.values.names, *(() if ignores_checks else (OUTCOME,))),
+            tuple(recipe.average_rules),
+            probe_step(recipe, 0).gradient if recipe.settings.first_step else math.nan,
+            ignores_checks,
+        )
+
+    def check_structure(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe describes another training run."""
+        own, expected = recipe.settings, self.settings
+        for subject, found, submitted in (
+            ("number of samples", len(recipe.dataset), self.samples),
+            ("number of batches per epoch", own.batches, expected.batches),
+            ("gradient accumulation", own.accumulate, expected.accumulate),
+            ("number of steps", own.steps, expected.steps),
+            ("gradient clipping", own.clip_norm, expected.clip_norm),
+            ("optimizer", type(recipe.optimizer).__name__, self.optimizer),
+            ("checksum of the trained parameters' names", _names_checksum(recipe), self.names),
+        ):
+            if found != submitted:
+                raise _difference_error(f"its {subject} is {found} instead of {submitted}")
+
+    def check_hyperparameters(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe starts with other settings of the optimizer."""
+        if not are_close(hyperparameters_of(recipe.optimizer), self.hyperparameters):
+            raise _difference_error("its learning rate or another optimizer setting differs")
+
+    def check_samples(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe has other samples."""
+        errors: list[Exception] = []
+        with seeded(0), recipe.generators.restoring():
+            read = partial(_read, recipe, errors)
+            difference = fingerprint.difference(self.data, read, self.samples)
+        if difference > fingerprint.DECODING_TOLERANCE:
+            raise errors[0] if errors else _difference_error("its samples differ")
+
+    def check_values(self, recipe: Recipe) -> None:
+        """Raise CheckError if a recipe has other initial weights, losses or gradients."""
+        weights = projection(recipe.module.parameters())
+        if not math.isclose(weights, self.weights, abs_tol=_WEIGHTS_TOLERANCE):
+            raise _difference_error("its initial weights differ", CheckError)
+        if not is_repeated(recipe.device, recipe.probe, self.loss, _LOSS_TOLERANCE):
+            text = f"the loss of a batch is {recipe.probe():.5g} instead of {self.loss:.5g}"
+            raise _difference_error(text, CheckError)
+
+        def norm() -> float:
+            return self.gradient if math.isnan(own := probe_step(recipe, 0).gradient) else own
+
+        if not (
+            math.isnan(self.gradient)
+            or is_repeated(recipe.device, norm, self.gradient, _NORM_TOLERANCE)
+        ):
+            text = f"a gradient has the norm {norm():.4g}, not {self.gradient:.4g}"
+            raise _difference_error(text, CheckError)
+
+
+def _is_repeatable(recipe: Recipe) -> bool:
+    """Return whether the losses that the first checks have seen are still the same."""
+
+    def small_loss() -> float:
+        with recipe.dry_run():
+            return float(recipe.small_loss(0, is_mean=True).detach())
+
+    # A script that resumes may load its weights after the first checks.
+    has_same_weights = not recipe.settings.first_step
+    return (
+        recipe.first_call.is_repeatable
+        and (not has_same_weights or is_repeated(recipe.device, small_loss, recipe.writes.loss))
+        and is_repeated(recipe.device, recipe.probe, recipe.first_probe.loss)
+    )
+
+
+class ScriptLaunch(Record, frozen=True):
+    """The main file of a script's job. Its paths are relative to the job's directory.
+
+    ``start_file`` is the file of ``save_start`` unless the job starts from the set-up's state.
+    ``earlier_trainings`` is that of ``ScriptSession``.
+    ``seed`` initializes the global generators, so that a script that sets no seed still splits its
+    data and initializes its model in the same way everywhere.
+
+    The other fields are those of ``Invocation``, with the paths of the submitting machine. A job of
+    version 0.3 has none of them.
+    """
+
+    path: bytes
+    working_directory: bytes
+    seed: int
+    recipe_summary: RecipeSummary
+    start_file: bytes = b""
+    kind: EntryPointKind = EntryPointKind.FILE
+    target: bytes = b""
+    entry_name: bytes = b""
+    search_path: tuple[bytes, ...] | None = None
+    python_path: bytes = b""
+    earlier_trainings: tuple[bytes, ...] = ()
+
+    @classmethod
+    def of(
+        cls,
+        invocation: Invocation,
+        root: Path,
+        main: str,
+        seed: int,
+        recipe_summary: RecipeSummary,
+        start_file: bytes = b"",
+        earlier_trainings: Sequence[bytes] = (),
+    ) -> Self:
+        """Describe this process. The job's directory is a copy of ``root``, and has ``main``."""
+        kind, target = invocation.portable_entry()
+        return cls(
+            os.fsencode(main),
+            os.fsencode(invocation.working_directory.relative_to(root)),
+            seed,
+            recipe_summary,
+            start_file,
+            kind,
+            os.fsencode(target),
+            os.fsencode(invocation.name),
+            tuple(map(os.fsencode, invocation.search_path)),
+            os.fsencode(invocation.python_path),
+            tuple(earlier_trainings),
+        )
+
+    @property
+    def name(self) -> str:
+        """The name of the script or the module, for messages."""
+        return os.fsdecode(self.entry_name or os.path.basename(self.path))
+
+
+def hyperparameters_of(optimizer: Optimizer) -> tuple[float, ...]:
+    """Return the settings of an optimizer's groups that a script or a scheduler may change."""
+    return hyperparameters_in(optimizer.param_groups)
+
+
+def hyperparameters_in(groups: Sequence[dict[str, Any]]) -> tuple[float, ...]:
+    """Return the settings of parameter groups as numbers."""
+    values = (group[name] for group in groups for name in _HYPERPARAMETERS if name in group)
+    parts: Any = (value if is_list_or_tuple(value) else [value] for value in values)
+    return tuple(float(number) for part in parts for number in part if number is not None)
+
+
+def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
+    """Return whether two sets of hyperparameters are equal within rounding."""
+    pairs = zip(one, other, strict=False)
+    return len(one) == len(other) and all(math.isclose(a, b, rel_tol=1e-6) for a, b in pairs)
+
+
+def with_kept_steps(settings: ScriptSettings, period: int) -> ScriptSettings:
+    """Return settings that also keep the state after every ``period`` steps, unless that is 0."""
+    periods = tuple(sorted({*settings.keep_every, period} - {0}))
+    return msgspec.structs.replace(settings, keep_every=periods)
+
+
+def _read(recipe: Recipe, errors: list[Exception], numbers: Sequence[int]) -> list[Any]:
+    """Read samples for a fingerprint. A damaged one fails only the step that reaches it."""
+    samples: list[Any] = []
+    for number in numbers:
+        recipe.seed(number)
+        try:
+            samples.append(recipe.dataset[number])
+        except Exception as error:
+            errors[:] = errors or [error]
+            raise ProgramError(f"sample {number} cannot be read") from error
+    return samples
+
+
+def _names_checksum(recipe: Recipe) -> int:
+    trained = set(map(id, recipe.trained))
+    named = recipe.module.named_parameters()
+    return zlib.crc32(repr([(n, tuple(p.shape)) for n, p in named if id(p) in trained]).encode())
+
+
+def _difference_error(difference: str, kind: type[ProgramError] = ProgramError) -> ProgramError:
+    return kind(
+        f"the script does not repeat the training that was submitted: {difference}",
+        hint=_DIFFERENCE_HINT,
+    )

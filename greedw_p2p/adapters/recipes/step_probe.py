@@ -1,0 +1,151 @@
+"""A seeded step on two samples, whose result shows whether the script has changed its training."""
+
+import math
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from typing import Any, Final, NamedTuple
+
+from greedw_p2p.adapters.context.contents import ARRAYS, SCALARS, digest_of, is_a
+from greedw_p2p.adapters.context.noise import NOISE_FACTOR, NOISE_SAMPLES, ROUNDING, spread_of
+from greedw_p2p.adapters.inputs.input_records import InputChange
+from greedw_p2p.adapters.inputs.placeholders import Place, hidden
+from greedw_p2p.adapters.inputs.step_inputs import StepInputs
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.description.program_settings import Precision
+from greedw_p2p.program_errors import is_out_of_memory
+from greedw_p2p.pytorch.tensors import flatten_arguments, projection, torch
+
+_SAMPLES_READ: Final = 16
+
+
+class StepOutcome(NamedTuple):
+    """A digest of some samples, a loss, the norm of its gradient, and the tensors that it writes.
+
+    A value is NaN if it cannot be computed.
+    """
+
+    samples: float
+    loss: float
+    gradient: float
+    written: float
+    error: str = ""
+    used: Sequence[Place] = ()
+    """The hidden variables that the step has needed."""
+
+
+_COMPARED: Final = ("samples", "loss", "gradient", "written")
+
+
+def probe_step(
+    recipe: Recipe,
+    step: int,
+    observe: Callable[[], None] = lambda: None,
+    *,
+    is_scaled: bool = False,
+    hides: Sequence[Place] = (),
+) -> StepOutcome:
+    """Compute a probe after ``step`` steps. ``observe`` is called before its effects are undone."""
+    samples = loss = gradient = written = math.nan
+    step, error, used = min(step, recipe.settings.steps - 1), "", list[Place]()
+    # If the script's next step fails too, it does so after the script has saved this one.
+    with recipe.dry_run(), torch.inference_mode(False), torch.enable_grad():  # noqa: FBT003
+        try:
+            with hidden(hides, used):
+                samples = _samples_digest(recipe)
+                value = recipe.small_loss(step, is_mean=is_scaled)
+            loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
+            gradient = recipe.gradient_norm(recipe.scaled(value) if is_scaled else value)
+        except Exception as raised:  # noqa: BLE001 - the script's code decides what is raised
+            # A device that lacks the memory for a backward pass may still follow a job.
+            if math.isnan(loss) or not is_out_of_memory(raised):
+                error = f"{type(raised).__name__}: {raised}".partition("\n")[0]
+        observe()
+    return StepOutcome(samples, loss, gradient, written, error, used)
+
+
+def calibrate_loss_scale(recipe: Recipe, step: int) -> None:
+    """Choose ``recipe.loss_scale`` for the current weights, if the script scales its loss."""
+    if recipe.settings.precision is Precision.FLOAT16:
+        recipe.loss_scale.calibrate(lambda: probe_step(recipe, step, is_scaled=True).gradient)
+
+
+class StepProbe:
+    """Compares probes with a recorded one, at the same weights and the same step."""
+
+    def __init__(self, recipe: Recipe, step: int) -> None:
+        self._recipe, self._step = recipe, step
+        self._groups = self._settings()
+        self.recorded = StepOutcome(math.nan, math.nan, math.nan, math.nan)
+        self._unsteady: set[str] = set()
+        self._spreads: Final[dict[str, float]] = dict.fromkeys(_COMPARED, 0.0)
+        """The largest relative spread of each field so far. Rare roundings may not recur."""
+
+    def calibrate(self, inputs: StepInputs) -> list[InputChange]:
+        """Record the first probe, and return the inputs that it changes."""
+        changes: list[InputChange] = []
+        self.recorded = probe_step(
+            self._recipe, self._step, lambda: changes.extend(inputs.changes())
+        )
+        # Such as samples from a generator without a seed.
+        self._unsteady = self._differences(self.compute())
+        return changes
+
+    def record(self, step: int) -> None:
+        """Record a probe at the current weights."""
+        self._step, self.recorded = step, probe_step(self._recipe, step)
+        self._groups = self._settings()
+
+    def compute(
+        self, observe: Callable[[], None] = lambda: None, hides: Sequence[Place] = ()
+    ) -> StepOutcome:
+        """Compute a probe at the recorded step."""
+        # The loss may read the learning rate, which has its own guard.
+        with ExitStack() as stack:
+            for group, recorded in zip(
+                self._recipe.optimizer.param_groups, self._groups, strict=False
+            ):
+                stack.callback(group.update, dict(group))
+                group.update({name: recorded[name] for name in recorded.keys() & group.keys()})
+            return probe_step(self._recipe, self._step, observe, hides=hides)
+
+    def _settings(self) -> list[dict[str, Any]]:
+        groups = self._recipe.optimizer.param_groups
+        return [{name: one for name, one in g.items() if is_a(one, SCALARS)} for g in groups]
+
+    def differs(self, probe: StepOutcome) -> bool:
+        """Return whether a probe has failed, or has another result than the recorded one."""
+        return bool(probe.error or self._differences(probe))
+
+    def _differences(self, probe: StepOutcome) -> set[str]:
+        """Return the steady fields that differ by more than the spread of repeated probes."""
+        fields, probes = set(_COMPARED) - self._unsteady, [probe]
+        repetitions = 1 if self._recipe.device.type == "cpu" else NOISE_SAMPLES
+        while (fields := {name for name in fields if self._is_different(name, probes)}) and len(
+            probes
+        ) < repetitions:
+            probes.append(self.compute())
+        return fields
+
+    def _is_different(self, name: str, probes: list[StepOutcome]) -> bool:
+        values: list[float] = [getattr(probe, name) for probe in probes]
+        found, recorded = values[-1], getattr(self.recorded, name)
+        if math.isnan(found + recorded):  # a backward pass may lack memory only at times
+            return name == "loss" and math.isnan(found) != math.isnan(recorded)
+        if name == "samples":
+            return bool(found != recorded)
+        if self._recipe.device.type != "cpu":
+            self._spreads[name] = max(self._spreads[name], spread_of(values))
+        tolerance = ROUNDING + NOISE_FACTOR * self._spreads[name]
+        return not math.isclose(found, recorded, rel_tol=tolerance)
+
+
+def _samples_digest(recipe: Recipe) -> float:
+    data, leaves = recipe.dataset, list[Any]()
+    # These differ from the samples that earlier checks may have put into a cache.
+    for number in sorted(
+        {len(data) * n // (2 * _SAMPLES_READ) for n in range(1, 2 * _SAMPLES_READ, 2)}
+    ):
+        recipe.seed(number)
+        with suppress(Exception):  # a damaged sample fails the step that reaches it
+            leaves += flatten_arguments(recipe.collate([data[number]]))
+    return float(digest_of([leaf for leaf in leaves if is_a(leaf, (*ARRAYS, *SCALARS))]) >> 12)

@@ -1,0 +1,225 @@
+"""Restart checkpoints: the state of a script's own loop after a kept step.
+
+A restarted script repeats its set-up, and then jumps to this state. The weights and the optimizer's
+moments are not included, because the job keeps them. The files are read with PyTorch's
+``weights_only``, which executes no code from them.
+"""
+
+import io
+import os
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from enum import Enum
+from pathlib import Path, PurePath
+from typing import Any, Final, Self
+
+import numpy as np
+
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.restart.script_changes import group_names, regroup
+from greedw_p2p.adapters.restart.start_state import (
+    load_plain,
+    optimizer_state_of,
+    set_optimizer_state,
+)
+from greedw_p2p.disk_limit import RECORD_BYTES_MAX, wait_for_room
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.program_errors import format_names
+from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.type_guards import attributes_of, is_mapping
+from greedw_p2p.pytorch.tensors import torch
+
+_MARKER: Final = "greedw-restart"
+"""An empty file that distinguishes a restart checkpoint from a framework's own."""
+
+_DEPTH_MAX: Final = 8
+_COMPARED_BYTES_MAX: Final = 2**20
+"""A larger numpy array is assumed to be data, which the script does not change in place."""
+
+_ARRAYS: Final[Any] = (torch.Tensor, np.ndarray)
+_SCALARS: Final[Any] = (type(None), int, float, str, bytes, Enum, PurePath, np.generic)
+_CONTAINERS: Final[Any] = (dict, list, tuple, set, deque)
+_PLAIN_TYPES: Final[dict[Any, Any]] = {defaultdict: dict, deque: list}
+
+
+class RestartCheckpoint:
+    """A directory with one file per part. A part may need classes that the script defines later."""
+
+    def __init__(self, path: Path) -> None:
+        self.path: Final = path
+
+    @classmethod
+    def at(cls, path: str) -> Self | None:
+        """Return the checkpoint of a resume point; None if it has a framework's own, or none."""
+        return cls(Path(path)) if path and os.path.exists(Path(path, _MARKER)) else None
+
+    def write(self, parts: Mapping[str, object]) -> None:
+        """Write the parts durably, and bytes as they are; raises OSError or CheckpointError."""
+        files = {n: part if isinstance(part, bytes) else _encode(part) for n, part in parts.items()}
+        if (nbytes := sum(map(len, files.values()))) > RECORD_BYTES_MAX:
+            # Skipping the checkpoint would keep the job's earlier states on disk.
+            wait_for_room(self.path.parent, "restart files", nbytes, print_warning)
+        self.path.mkdir(parents=True)
+        for name, content in {**files, _MARKER: b""}.items():
+            with (self.path / name).open("wb") as file:
+                file.write(content)
+                file.flush()
+                os.fsync(file.fileno())
+        descriptor = os.open(self.path, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+    def has(self, name: str) -> bool:
+        """Return whether the checkpoint has a part."""
+        return (self.path / name).exists()
+
+    def read(self, name: str) -> Any:  # noqa: ANN401
+        """Return a part; raises CheckpointError."""
+        try:
+            return _decode((self.path / name).read_bytes())
+        except Exception as error:
+            raise CheckpointError(
+                f"the script cannot be restarted, because {self.path / name} cannot be read: "
+                f"{error}. greedw export still writes the job's weights"
+            ) from error
+
+
+def optimizer_settings(recipe: Recipe) -> dict[str, Any]:
+    """Return the learning rates, the schedulers' states and the parameters' ``requires_grad``."""
+    state = optimizer_state_of(recipe)
+    state["optimizer"]["state"] = {}
+    return state | {
+        "trainable": [parameter.requires_grad for parameter in recipe.optimized],
+        "groups": group_names(recipe),
+        "script_schedulers": [try_encode(one.state_dict()) for one in recipe.script_schedulers],
+    }
+
+
+def restore_optimizer_settings(recipe: Recipe, state: dict[str, Any]) -> None:
+    """Load the result of ``optimizer_settings``."""
+    if "groups" in state:
+        regroup(recipe, state["groups"])
+    set_optimizer_state(recipe, state)
+    for scheduler, stored in zip(
+        recipe.script_schedulers, state.get("script_schedulers", ()), strict=False
+    ):
+        if stored is not None:
+            scheduler.load_state_dict(_decode(stored))
+    for parameter, is_trainable in zip(recipe.optimized, state["trainable"], strict=True):
+        parameter.requires_grad = is_trainable
+
+
+class ChangedAttributes:
+    """The attributes of callbacks and similar objects that have changed during the training.
+
+    Few callbacks declare their state, such as a best score, to their framework. Only numbers,
+    text, arrays and containers of them are restored; a restart names the other attributes.
+    """
+
+    def __init__(self, owners: Collection[object], ignored: Collection[str] = ()) -> None:
+        """Record the values at the start of the training."""
+        self._owners: dict[tuple[str, int], object] = {}
+        for owner in owners:
+            kind = type(owner).__name__
+            self._owners[kind, sum(kind == other for other, _ in self._owners)] = owner
+        self._ignored = ignored
+        self._initial = {(key, name): _marked(value) for key, name, value in self._all()}
+        self._has_warned = False
+
+    def state(self) -> dict[tuple[tuple[str, int], str], bytes | None]:
+        """Return each changed attribute in its stored form, or None if it cannot be restored."""
+        state: dict[tuple[tuple[str, int], str], bytes | None] = {}
+        for key, name, value in self._all():
+            now, marks = _marked(value)
+            before, initial = self._initial.get((key, name), ([], []))
+            if marks != initial:
+                has_same_type = bool(before) and before[0].__class__ is value.__class__
+                stored = _plain(value) if has_same_type else value
+                state[key, name] = try_encode(stored) if all(map(_is_data, now)) else None
+        return state
+
+    def restore(self, state: Mapping[tuple[tuple[str, int], str], bytes | None]) -> None:
+        """Load the result of ``state``."""
+        lost: list[str] = []
+        for (key, name), stored in state.items():
+            if stored is None or key not in self._owners:
+                lost.append(f"{key[0]}.{name}")
+                continue
+            attributes, value = attributes_of(self._owners[key]), _decode(stored)
+            current: Any = attributes.get(name)
+            if value is not None and isinstance(current, Enum):
+                attributes[name] = type(current)(value)
+            elif type(_plain(current)) is type(value) and type(value) in {list, dict}:
+                container = attributes[name]
+                container.clear()  # the script may have another reference to it
+                (container.extend if type(value) is list else container.update)(value)
+            else:
+                attributes[name] = value
+        if lost and not self._has_warned:
+            self._has_warned = True
+            print_warning(f"the restart cannot restore {format_names(lost)}")
+
+    def _all(self) -> Iterator[tuple[tuple[str, int], str, Any]]:
+        for key, owner in self._owners.items():
+            named = attributes_of(owner).items()
+            yield from ((key, name, value) for name, value in named if name not in self._ignored)
+
+
+def try_encode(value: object) -> bytes | None:
+    """Return the stored form of a value; None if it has none."""
+    with suppress(CheckpointError):
+        return _encode(value)
+    return None
+
+
+def _encode(value: object) -> bytes:
+    """Return the stored form of a value; raises CheckpointError unless it can be read again."""
+    try:
+        torch.save(value, buffer := io.BytesIO())
+        _decode(content := buffer.getvalue())
+    except Exception as error:  # the value's own class decides what is raised
+        raise CheckpointError("the script's state has an object that is not plain data") from error
+    return content
+
+
+def _decode(content: bytes) -> Any:  # noqa: ANN401
+    return load_plain(io.BytesIO(content))
+
+
+def _plain(value: Any) -> object:  # noqa: ANN401
+    """Convert a value that cannot be stored. ``restore`` takes its type from the original."""
+    if isinstance(value, Enum):
+        return value.value
+    return _PLAIN_TYPES[value.__class__](value) if value.__class__ in _PLAIN_TYPES else value
+
+
+def _marked(value: object) -> tuple[list[object], list[object]]:
+    """Return a value's contents, and marks that change when one is replaced or modified.
+
+    The marks contain ids, so they are valid only while the contents are referenced.
+    """
+    contents = list(contents_of(value))
+    return contents, [(id(item), _version_of(item)) for item in contents]
+
+
+def _version_of(item: Any) -> object:  # noqa: ANN401
+    if type(item) is torch.Tensor and not item.is_inference():
+        return item._version  # noqa: SLF001 - PyTorch's count of in-place operations
+    is_small = item.__class__ is np.ndarray and item.nbytes <= _COMPARED_BYTES_MAX
+    return hash(item.tobytes()) if is_small else None
+
+
+def contents_of(value: Any, depth: int = 0) -> Iterator[object]:  # noqa: ANN401
+    """Yield a value and, if it is a container, everything in it."""
+    yield value
+    if isinstance(value, _CONTAINERS) and depth < _DEPTH_MAX:
+        for item in (*value, *value.values()) if is_mapping(value) else value:
+            yield from contents_of(item, depth + 1)
+
+
+def _is_data(value: object) -> bool:
+    is_parameter = isinstance(value, torch.nn.Parameter)
+    return isinstance(value, (*_SCALARS, *_ARRAYS, *_CONTAINERS)) and not is_parameter

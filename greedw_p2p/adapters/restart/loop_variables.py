@@ -1,0 +1,99 @@
+"""The variables that the body of a plain loop changes, such as its best loss, for a restart.
+
+They are those of the function with the loop and of its module, and the attributes of the objects
+among them whose classes are defined beside the script.
+"""
+
+import ctypes
+import os
+import sys
+from dataclasses import astuple
+from itertools import islice
+from types import FrameType
+from typing import Any, Final
+
+from greedw_p2p.adapters.recipes.recipe import class_names, named_tensors
+from greedw_p2p.adapters.restart.checkpoint import ChangedAttributes, contents_of
+from greedw_p2p.pytorch.tensors import Module, torch
+
+_ITEMS_MAX: Final = 100_000
+"""A container with more items before the training is taken for data, and is not watched."""
+
+_OPAQUE: Final = object()
+"""Stands for a value that a copy cannot replace, so that a restart names its variable."""
+
+
+class Variables:
+    """A copy of a namespace as attributes. A restart's warning shows the name of this class."""
+
+
+class LoopVariables:
+    """Saves and restores what has changed since the start of the loop in ``frame``."""
+
+    def __init__(self, frame: FrameType, model: Module, step_type: type[Any]) -> None:
+        """``step_type`` is the class of the loop's own variable."""
+        self._frame, self._model, self._step_type = frame, model, step_type
+        self._copies = [Variables() for _ in self._namespaces()]
+        named = [item for namespace in self._namespaces() for item in namespace.items()]
+        self._data = {id(value): value for _, value in named if _is_large(value)}
+        self._refresh()
+        directory = os.path.dirname(frame.f_code.co_filename)
+        objects = {id(v): v for _, v in named if _is_helper(v, directory)}.values()
+        self._changed = ChangedAttributes([*self._copies, *objects])
+
+    def state(self) -> dict[str, Any]:
+        """Return the changes in their stored form."""
+        self._refresh()
+        steps = [
+            {name: astuple(v) for name, v in namespace.items() if type(v) is self._step_type}
+            for namespace in self._namespaces()
+        ]
+        return {"changed": self._changed.state(), "steps": steps}
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Load the result of ``state``, and warn of the variables that it lacks."""
+        before = [dict(vars(copy)) for copy in self._copies]
+        self._changed.restore(state["changed"])
+        for namespace, copy, old, steps in zip(
+            self._namespaces(), self._copies, before, state["steps"], strict=True
+        ):
+            namespace.update({n: v for n, v in vars(copy).items() if v is not old.get(n, _OPAQUE)})
+            namespace.update({name: self._step_type(*fields) for name, fields in steps.items()})
+        if sys.version_info < (3, 13):  # f_locals is a copy
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), 0)
+
+    def _namespaces(self) -> list[dict[str, Any]]:
+        module, local = self._frame.f_globals, self._frame.f_locals
+        return [module] if local is module else [module, local]
+
+    def _refresh(self) -> None:
+        weights = set(map(_storage_of, named_tensors(self._model).values())) - {0}
+        for copy, namespace in zip(self._copies, self._namespaces(), strict=True):
+            vars(copy).clear()
+            for name, value in namespace.items():
+                if name.startswith("__") or type(value) is self._step_type:
+                    continue
+                # A view of the weights, as in model.state_dict(), must keep following them.
+                storages = map(_storage_of, contents_of(value))
+                is_opaque = id(value) in self._data or not weights.isdisjoint(storages)
+                setattr(copy, name, _OPAQUE if is_opaque else value)
+
+
+def _is_large(value: object) -> bool:
+    return bool(list(islice(contents_of(value), _ITEMS_MAX, _ITEMS_MAX + 1)))
+
+
+def _is_helper(value: object, directory: str) -> bool:
+    """Return whether a value is a small object of the script's own, such as an early stopper."""
+    kind = type(value)
+    if {"LRScheduler", "ReduceLROnPlateau"} & class_names(value):  # the loop may step it
+        return True
+    file = str(getattr(sys.modules.get(kind.__module__), "__file__", ""))
+    is_own = file.startswith(f"{directory}{os.sep}") and "-packages" not in file[len(directory) :]
+    is_restored = any(base.__module__.startswith(("torch.", "greedw")) for base in kind.__mro__)
+    return is_own and not is_restored and hasattr(value, "__dict__") and not _is_large(vars(value))
+
+
+def _storage_of(value: Any) -> int:  # noqa: ANN401
+    is_dense = type(value) in {torch.Tensor, torch.nn.Parameter} and value.layout == torch.strided
+    return value.untyped_storage().data_ptr() if is_dense else 0

@@ -1,0 +1,107 @@
+"""The state from which a job starts if the script's set-up does not produce it.
+
+That is the case for a script that has resumed from a checkpoint, has changed its training, has
+trained before, or has computed its first steps itself.
+"""
+
+from collections.abc import Container
+from pathlib import Path, PosixPath
+from typing import Any, BinaryIO
+
+import numpy as np
+
+from greedw_p2p.adapters.context.side_effects import same_groups
+from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe, named_tensors
+from greedw_p2p.adapters.recipes.weight_averages import averages_of, load_average, tensors_of
+from greedw_p2p.adapters.restart.script_changes import apply_changes
+from greedw_p2p.pytorch.state.paged_state import clear_moments, is_paged, page_moments
+from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
+from greedw_p2p.pytorch.tensors import torch
+
+
+def optimizer_state_of(recipe: Recipe) -> dict[str, Any]:
+    """Return the states of the optimizer and the schedulers, without copying their tensors."""
+    schedulers = [scheduler.state_dict() for scheduler, _ in recipe.schedulers]
+    return {"optimizer": recipe.optimizer.state_dict(), "schedulers": schedulers}
+
+
+def set_optimizer_state(recipe: Recipe, state: dict[str, Any]) -> None:
+    """Load the result of ``optimizer_state_of``. The optimizer takes over its tensors."""
+    clear_moments(recipe.optimizer)
+    with same_groups(recipe.optimizer):
+        load_optimizer(recipe.optimizer, state["optimizer"], keeps_rates=False)
+    for (scheduler, _), stored in zip(recipe.schedulers, state["schedulers"], strict=True):
+        scheduler.load_state_dict(stored)
+
+
+def save_start(
+    recipe: Recipe, path: Path, changes: bytes = b"", trained_before: Container[int] = ()
+) -> None:
+    """Write a state, with the result of ``ScriptChanges.encode``.
+
+    ``trained_before`` has the ids of the parameters that earlier trainings have changed.
+    """
+    state, buffers = dict(recipe.state_tensors()), recipe.module.named_buffers()
+    frozen = ((n, p) for n, p in recipe.module.named_parameters() if id(p) in trained_before)
+    tensors = {name: one.detach() for name, one in (*state.items(), *buffers, *frozen)}
+    averages = {
+        number: [one.detach() for one in tensors_of(average)]
+        for number, average, _ in averages_of(recipe.optimized)
+    }
+    encoded = torch.frombuffer(bytearray(changes), dtype=torch.uint8) if changes else None
+    parts = {"tensors": tensors, "averages": averages, "changes": encoded}
+    torch.save(parts | optimizer_state_of(recipe) | {"scale": recipe.loss_scale.of_script}, path)
+
+
+def load_start(recipe: Recipe, path: Path) -> None:
+    """Load the file of ``save_start``."""
+    state = _read(path)
+    recipe.loss_scale.of_script = state.get("scale") or recipe.loss_scale.of_script
+    if state.get("changes") is not None:
+        apply_changes(recipe, state["changes"].numpy().tobytes())
+    load_tensors(recipe, path)
+    load_optimizer_state(recipe, path)
+
+
+def load_tensors(recipe: Recipe, path: Path) -> None:
+    """Load only the model and its averages."""
+    state, tensors = _read(path), named_tensors(recipe.module)
+    for name, values in state["tensors"].items():
+        tensors[name].detach().copy_(values)
+    for number, average, _ in averages_of(recipe.optimized):
+        if number in state.get("averages", ()):
+            load_average(average, state["averages"][number])
+
+
+def load_optimizer_state(recipe: Recipe, path: Path) -> None:
+    """Load only the optimizer and the schedulers."""
+    set_optimizer_state(recipe, _read(path))
+    place_moments(recipe.optimizer)
+
+
+def check_readable(path: Path) -> None:
+    """Raise PyTorch's error if a saved state has an object that is not plain data."""
+    _read(path)
+
+
+def _read(path: Path) -> Any:  # noqa: ANN401
+    return load_plain(path, map_location="cpu", mmap=True)
+
+
+def load_plain(source: Path | BinaryIO, **options: object) -> Any:  # noqa: ANN401
+    """Load PyTorch's and numpy's plain data, without executing code from the file."""
+    numpy_builders = (one.__reduce__()[0] for one in (np.zeros(1), np.float64()))
+    dtypes = (np.dtype(code).__class__ for code in "?bhilBHILefd")
+    needed = {bytes, PosixPath, np.ndarray, np.dtype, *numpy_builders, *dtypes}
+    # Leaving the context would also remove the classes that the script itself has allowed.
+    with torch.serialization.safe_globals([*needed - {*torch.serialization.get_safe_globals()}]):
+        return torch.load(source, weights_only=True, **options)
+
+
+def place_moments(optimizer: Optimizer) -> None:
+    """Move an optimizer's state to the devices of its parameters."""
+    if is_paged(optimizer):
+        page_moments(optimizer)
+        return
+    with same_groups(optimizer):
+        optimizer.load_state_dict(optimizer.state_dict())

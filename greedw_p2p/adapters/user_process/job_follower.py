@@ -1,0 +1,470 @@
+"""The state of the user's process while a job computes the script's steps.
+
+After a *kept step* (``ScriptSettings.keeps``), the weights and the optimizer state are loaded from
+the job's snapshot of exactly that step. After any other step they are outdated. If the script
+*diverges* from the job, ``catch_up`` computes the steps since the last kept one in this process.
+"""
+
+import time
+from collections.abc import Callable, Container, Generator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final, NamedTuple
+
+from greedw_p2p.adapters.context.contents import digest_of
+from greedw_p2p.adapters.context.own_code import is_own_module, module_of
+from greedw_p2p.adapters.context.side_effects import assigned, same_groups, seeded
+from greedw_p2p.adapters.guards.outcome_check import CHECK_INTERVAL, OutcomeCheck
+from greedw_p2p.adapters.guards.outdated_state import GRADIENTS, OutdatedState, with_aliases
+from greedw_p2p.adapters.guards.step_guards import InputGuard, ScheduleGuard
+from greedw_p2p.adapters.inputs.input_records import InputChange, Path, undone
+from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_finite_gradient
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
+from greedw_p2p.adapters.recipes.weight_averages import load_average, tensors_of
+from greedw_p2p.adapters.restart.start_state import place_moments
+from greedw_p2p.adapters.user_process.kept_states import KeptState
+from greedw_p2p.adapters.user_process.script_job import ScriptJob
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.seeding import seed_of
+from greedw_p2p.pytorch.state.paged_state import clear_moments, retained_moments
+from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
+from greedw_p2p.pytorch.tensor_watch import is_watched
+from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
+
+_PROBE_INTERVAL_FACTOR: Final = 100
+"""The probes between kept steps take at most a hundredth of the time."""
+
+
+class _Rollback(NamedTuple):
+    """A loaded state in host memory, with the optimizer's settings in the steps since then."""
+
+    step: int
+    tensors: list[Tensor]
+    moments: dict[Tensor, Any]
+    groups: list[list[dict[str, Any]]]
+    updates: list[tuple[int, int]]
+
+
+class Divergence(NamedTuple):
+    """What the script has done that the job does not repeat, as a phrase for a message."""
+
+    text: str
+    is_lasting: bool = False
+    """Whether a further job could not repeat it either."""
+
+    needs_weights: bool = False
+    is_unverified: bool = False
+    """Whether the text instead says why greedw cannot verify the members' steps."""
+
+    @staticmethod
+    def unverified(reason: str) -> "Divergence":
+        """Return the lasting divergence for such a reason."""
+        return Divergence(reason, is_lasting=True, is_unverified=True)
+
+    def describe(self, step: int) -> str:
+        """Return the start of the warning for a divergence after this many steps."""
+        if self.is_unverified:
+            return (
+                f"greedw cannot verify the members' steps after step {step:,}, because "
+                f"{self.text}. The script continues on this machine"
+            )
+        return (
+            f"after step {step:,} the script has {self.text}, which the members do not repeat. "
+            "It continues on this machine"
+        )
+
+
+CHANGED_HOOKS: Final = Divergence("changed the hooks on its gradients", is_lasting=True)
+
+
+def lasting_divergence(recipe: Recipe, inputs: InputGuard) -> Divergence | None:
+    """Return why no job could compute the script's next step, if a cheap check shows that."""
+    if _has_own_hooks(recipe.optimizer):
+        return Divergence("registered a hook on its optimizer", is_lasting=True)
+    if inputs.obstacle:
+        return Divergence.unverified(inputs.obstacle)
+    if name := inputs.changed_environment_variable():
+        return Divergence(f"changed the environment variable {name}", is_lasting=True)
+    return None
+
+
+class JobFollower:
+    """Follows one job, from the recipe's first step."""
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        job: ScriptJob,
+        ignored: set[Path],
+        on_use: Callable[[Divergence], None],
+        taken_over: tuple[int, InputGuard] | None = None,
+    ) -> None:
+        """``on_use`` is called before an outdated value is used, and must bring it up to date.
+
+        ``taken_over`` has the step after which a pending job has started, and that job's guard.
+        """
+        self._recipe, self._job, self._on_use = recipe, job, on_use
+        self.first_step, inputs = taken_over or (recipe.settings.first_step, None)
+        self.step = self.loaded_step = self._compared_step = self.first_step
+        self._probed_step, self._next_probe_s = self.step, 0.0
+        self.loaded_s = time.monotonic()
+        self._outdated: Final = OutdatedState(recipe.optimizer, self._use, self.forget_gradients)
+        self._is_locked = False
+        self._groups: list[list[dict[str, Any]]] = []
+        """The optimizer's settings in each step since the loaded one."""
+
+        self._averages: Final = {n: (one, model) for n, one, model in recipe.weight_averages()}
+        self._rules = {rule.number: rule for rule in recipe.average_rules}
+        """The rules that the script's calls have matched so far."""
+
+        self._updates: list[tuple[int, int]] = []
+        """The step and the average of each update since the loaded step, except those at it."""
+
+        self._updated: set[int] = set()
+        self._needs_rollback = False
+        self._rollback: _Rollback | None = None
+        """The state from which the gradients of the loaded step can be computed."""
+
+        if self.step != job.settings.first_step:
+            self._load(KeptState(recipe, job, self.step), is_restart=True)
+        DEVICE_TURN.take()
+        self._schedule: Final = ScheduleGuard(recipe)
+        self._inputs: Final = inputs or InputGuard(recipe, self.step, ignored)
+        self._outcomes: Final = OutcomeCheck(recipe, job.settings)
+        self._digests = self._state_digests()
+        self._state = with_aliases(recipe.state_tensors())
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the weights in this process are those of an earlier step."""
+        return self.loaded_step != self.step
+
+    def accept_set_up(self) -> None:
+        """Accept the changes to the loss that a restarted script makes before its first batch."""
+        DEVICE_TURN.take()
+        self._inputs.accept_state(self.step, ())
+
+    # -- checks -----------------------------------------------------------------------------------
+
+    def check(self, *, is_quick: bool = False, is_paused: bool = False) -> Divergence | None:
+        """Check what the script has done since the last check.
+
+        Unless ``is_quick``, everything is compared after a kept step. A script that ``is_paused``
+        between two steps may still restore the training modes, and update its averages.
+        """
+        if divergence := lasting_divergence(self._recipe, self._inputs):
+            return divergence
+        if self._outdated.replaced_moments() is not None:
+            return Divergence("replaced the optimizer's state")
+        is_kept = not (self.is_outdated or self._is_locked or is_quick)
+        text = self._schedule.check() or ("" if is_paused else self._check_averages())
+        if not text and self._schedule.has_other_hooks():
+            return CHANGED_HOOKS
+        if not text and is_kept and (name := self._changed_state()):
+            text = f"changed {name}"
+        # A probe between the batches of a step would cost a further turn on the device.
+        is_thorough = is_kept and not any(map(is_watched, self._recipe.trained))
+        text = text or self._check_inputs(is_thorough=is_thorough, is_paused=is_paused)
+        if not text and is_kept and not is_paused:
+            with self._outdated.ignoring_gradients():
+                self._outcomes.prepare(self.step)
+        return Divergence(text) if text else None
+
+    def compare_outcome(self) -> Divergence | None:
+        """Make the check by outcome if it is due, once the job has computed the next step."""
+        if not self._outcomes.is_pending(self.step):
+            return None
+        with self._unlocked(), self._outdated.ignoring_gradients():
+            text = self._outcomes.difference(self.step, self._job.values_of(self.step + 1))
+        if text and self._outcomes.verified_step < self.step:
+            print_warning(
+                f"the members have computed another training than the script since a step between "
+                f"{self._outcomes.verified_step:,} and {self.step:,}, so the result can differ "
+                "from that of python"
+            )
+        return Divergence.unverified(text) if text else None
+
+    def _check_inputs(self, *, is_thorough: bool, is_paused: bool = False) -> str:
+        def judged(changes: list[InputChange], *, probes: bool = False) -> str:
+            changes = [one for one in changes if not (is_paused and one.key == "training")]
+            if not (changes or probes):
+                return ""
+            DEVICE_TURN.take()
+            with self._unlocked(), self._outdated.ignoring_gradients():
+                return self._inputs.check(changes, probes=probes)
+
+        if text := judged(self._inputs.changes(is_thorough=False)):
+            return text
+        started_s = time.monotonic()
+        is_due = self.step >= self._probed_step + CHECK_INTERVAL and started_s >= self._next_probe_s
+        probes = (is_thorough or is_due) and not is_paused
+        if (changes := self._inputs.thorough_changes(is_required=is_thorough or probes)) is None:
+            return ""
+        text = judged(changes, probes=probes)
+        first = self._compared_step if changes else self._probed_step
+        if probes:
+            elapsed_s, self._probed_step = time.monotonic() - started_s, self.step
+            self._next_probe_s = started_s + _PROBE_INTERVAL_FACTOR * elapsed_s
+        if text and first < self.step - bool(changes):
+            print_warning(
+                f"between the steps {first:,} and {self.step:,} the script has {text}. The exact "
+                "step is unknown, so the result can differ from that of python"
+            )
+        self._compared_step = self.step
+        return text
+
+    def begin_update(self) -> None:
+        """Lock the state, because the script is in the last batch of a step."""
+        if not self._is_locked:
+            self._outdated.lock(self._state)
+        self._is_locked = True
+
+    def note_backward(self) -> None:
+        """Note that the script would have gradients now."""
+        self._outdated.watch_gradients(self._recipe.trained)
+        self._rollback = None
+
+    def forget_gradients(self) -> None:
+        """Stop watching the gradients."""
+        self._outdated.watch_gradients(())
+        self._rollback = None
+
+    def end_step(self) -> Divergence | None:
+        """Count an optimizer step, and load its state if it is kept; raises GreedwError."""
+        self.begin_update()
+        self.step += 1
+        self._updated, self._outdated.are_gradients_applied = set(), True
+        self._groups.append([_copy_group(group) for group in self._recipe.optimizer.param_groups])
+        self._schedule.accept_other_settings()
+        if text := self._schedule.check():
+            return Divergence(text)
+        self._schedule.advance(self.step)
+        if not self._job.settings.keeps(self.step):
+            return None
+        self.unlock()
+        state = KeptState(self._recipe, self._job, self.step)
+        text = self._check_inputs(is_thorough=True)
+        return self._load_kept(state) or (Divergence(text) if text else None)
+
+    def defers_update(self, number: int, model: object) -> bool:
+        """Record an update of an average, and return whether the members have made it."""
+        rule, (average, source) = self._rules.get(number), self._averages[number]
+        is_planned = rule is not None and self._recipe.is_average_due(rule, self.step)
+        is_planned &= model is source and number not in self._updated
+        self._updated.add(number)
+        if not is_planned:
+            if self._is_locked:
+                self._on_use(Divergence("updated a weight average"))
+            self._rules.pop(number, None)
+            return False
+        if not self.is_outdated:  # the next check compares the average after this update
+            average.update_parameters.__wrapped__(average, model)
+            self._digests |= self._average_digests()
+        else:
+            self._updates.append((self.step, number))
+            self._outdated.lock(("a weight average", one) for one in tensors_of(average))
+        return True
+
+    def _check_averages(self) -> str:
+        """Stop relying on an average whose planned update the script has omitted."""
+        is_first = self.step == self.first_step
+        for number, rule in list(self._rules.items()) if not is_first else ():
+            if number not in self._updated and self._recipe.is_average_due(rule, self.step):
+                del self._rules[number]
+                if any(number == updated for _, updated in self._updates):
+                    return "omitted an update of a weight average"
+        return ""
+
+    def _use(self, name: str) -> None:
+        self._needs_rollback = name == GRADIENTS and self._rollback is not None
+        is_lasting = name == GRADIENTS or self.step == self.loaded_step
+        self._on_use(Divergence(f"used {name}", is_lasting, needs_weights=True))
+
+    def _state_digests(self) -> dict[str, int]:
+        moments = flatten_arguments(list(self._recipe.optimizer.state.values()))
+        groups = {name: [tensor] for name, tensor in self._recipe.state_tensors()}
+        return _digests_of(groups | {"the optimizer's state": [*moments]}) | self._average_digests()
+
+    def _average_digests(self) -> dict[str, int]:
+        averages = ((number, self._averages[number][0]) for number in self._rules)
+        return _digests_of({f"weight average {n + 1}": tensors_of(one) for n, one in averages})
+
+    def _changed_state(self) -> str:
+        digests = self._state_digests()
+        if not (changed := [n for n, one in digests.items() if one != self._digests.get(n)]):
+            return ""
+        tensors = dict(self._recipe.state_tensors())
+        DEVICE_TURN.take()
+        with self._outdated.ignoring_gradients():
+            if not self._inputs.are_overwritten([tensors.get(name) for name in changed]):
+                return changed[0]
+        self._digests = self._state_digests()
+        return ""
+
+    def unlock(self) -> None:
+        """Allow any use of the state."""
+        self._outdated.unlock()
+        self._is_locked = False
+
+    def lock(self) -> None:
+        """Watch the state again after ``unlock``."""
+        self.begin_update()
+        for number in {number for _, number in self._updates}:
+            tensors = tensors_of(self._averages[number][0])
+            self._outdated.lock(("a weight average", one) for one in tensors)
+
+    @contextmanager
+    def _unlocked(self) -> Generator[None]:
+        was_locked = self._is_locked
+        self.unlock()
+        try:
+            yield
+        finally:
+            if was_locked:
+                self.lock()
+
+    # -- the job's states -------------------------------------------------------------------------
+
+    def _load_kept(self, state: KeptState) -> Divergence | None:
+        if state.steps_done == self.step:
+            if not self._schedule.is_planned(state.optimizer["param_groups"]):
+                return Divergence("used a scheduler that the members cannot repeat", True)  # noqa: FBT003
+        # A member's schedulers, unlike the agreed weights, may have advanced into the next round.
+        # Skipped rounds leave the weights as they are, so the job may reuse an earlier snapshot.
+        elif not self._job.allows_local_sgd or any(
+            map(self._job.loss_of, range(state.steps_done + 1, self.step + 1))
+        ):
+            raise CheckpointError(
+                f"the state of step {self.step:,} has {state.steps_done:,} optimizer steps"
+            )
+        if name := state.lost_tensor():
+            return Divergence(f"written to {name} in its loss", is_lasting=True)
+        if self._outdated.has_gradients:
+            self._rollback = self._save_rollback()._replace(updates=[])
+        loaded = self._load(state, skipped=self._inputs.own_tensors)
+        self._schedule.accept_other_settings()
+        with self._outdated.ignoring_gradients():
+            self._inputs.accept_state(self.step, loaded)
+        self._digests = self._state_digests()
+        return None
+
+    def load_later_state(self, step: int) -> None:
+        """Load the state of a later step, after the script has left its training."""
+        self.unlock()
+        with torch.inference_mode(False):  # noqa: FBT003
+            self._load(KeptState(self._recipe, self._job, step))
+        self.step = self.loaded_step = step
+
+    def _load(
+        self, state: KeptState, *, skipped: Container[int] = (), is_restart: bool = False
+    ) -> list[Tensor]:
+        loaded = state.load_tensors(skipped)
+        clear_moments(self._recipe.optimizer)
+        with same_groups(self._recipe.optimizer):
+            load_optimizer(self._recipe.optimizer, state.optimizer, keeps_rates=True)
+        for rule, stored in zip(self._recipe.average_rules, state.averages, strict=True):
+            average, model = self._averages[rule.number]
+            if rule.number in self._rules:
+                load_average(average, stored["tensors"])
+                loaded += tensors_of(average)
+                if is_restart and stored["buffers"] is not None:
+                    average.update_parameters.__wrapped__(average, model)
+        self.loaded_step, self.loaded_s = self.step, time.monotonic()
+        self._groups, self._updates = [], []
+        return loaded
+
+    # -- catching up ------------------------------------------------------------------------------
+
+    def _save_rollback(self) -> _Rollback:
+        tensors = [one.detach().to("cpu", copy=True) for _, one in self._recipe.state_tensors()]
+        moments = retained_moments(self._recipe.optimizer)
+        return _Rollback(self.loaded_step, tensors, moments, self._groups, self._updates)
+
+    def _roll_back(self, saved: _Rollback) -> None:
+        self.loaded_step, tensors, moments, self._groups, self._updates = saved
+        for (_, target), values in zip(self._recipe.state_tensors(), tensors, strict=True):
+            target.detach().copy_(values)
+        clear_moments(self._recipe.optimizer)
+        self._recipe.optimizer.state.update(moments)
+        place_moments(self._recipe.optimizer)
+
+    def catch_up(self, pending: Sequence[Callable[[], object]] = ()) -> None:
+        """Compute the steps since the loaded one, and then the ``pending`` batches of the next.
+
+        The script's inputs have the members' values meanwhile.
+        """
+        recipe, optimizer = self._recipe, self._recipe.optimizer
+        keeps_gradients = self._outdated.has_gradients and not pending
+        rollback = self._rollback if self._needs_rollback else None
+        self.forget_gradients()
+        DEVICE_TURN.take()
+        with ExitStack() as stack:
+            stack.enter_context(torch.inference_mode(False))  # noqa: FBT003
+            if (moments := self._outdated.replaced_moments()) is not None:
+                stack.callback(setattr, optimizer, "state", optimizer.state)
+                optimizer.state = moments
+            self.unlock()
+            if rollback is None:
+                place_moments(optimizer)
+            else:
+                stack.callback(self._roll_back, self._save_rollback())
+                self._roll_back(rollback)
+            calibrate_loss_scale(recipe, self.step)
+            if not (self.is_outdated or pending):
+                return
+            stack.enter_context(torch.enable_grad())
+            stack.enter_context(torch.autocast(recipe.trained[0].device.type, enabled=False))
+            stack.enter_context(seeded(seed_of(recipe.orders.seed, self.step)))
+            stack.enter_context(undone(self._inputs.changes()))
+            for parameter, is_trainable in self._schedule.trainable:
+                stack.callback(parameter.requires_grad_, parameter.requires_grad)
+                parameter.requires_grad_(is_trainable)
+            stack.callback(setattr, optimizer, "param_groups", optimizer.param_groups)
+            with assigned(recipe.loss_scale, scale=recipe.loss_scale.initial):
+                self._compute_steps()
+            torch.clear_autocast_cache()
+            if not keeps_gradients:
+                recipe.zero_grad()
+            for compute in pending:
+                compute()
+        self.loaded_step = self.step
+
+    def _compute_steps(self) -> None:
+        recipe, optimizer = self._recipe, self._recipe.optimizer
+        batches = StepBatches(recipe, recipe.orders.batches)
+        for step, groups in enumerate(self._groups, self.loaded_step):
+            optimizer.param_groups = groups
+            recipe.zero_grad()
+            torch.clear_autocast_cache()  # an outer autocast context would keep the old weights
+            compute_finite_gradient(recipe, step, batches.of(step))
+            optimizer.step()
+            for average, model in (self._averages[n] for s, n in self._updates if s == step + 1):
+                average.update_parameters.__wrapped__(average, model)
+
+
+def _digests_of(groups: dict[str, list[Any]]) -> dict[str, int]:
+    """Return the digest of each group of values, unless it has been offloaded."""
+
+    def is_offloaded(values: list[Any]) -> bool:
+        # A use brings a parameter or a moment back. Buffers and step counters never leave.
+        kind = (
+            torch.nn.Parameter
+            if values and isinstance(values[0], torch.nn.Parameter)
+            else torch.Tensor
+        )
+        movable = [one for one in values if isinstance(one, kind) and not one.is_cpu]
+        return bool(movable) and all(map(is_watched, movable))
+
+    return {name: digest_of(values) for name, values in groups.items() if not is_offloaded(values)}
+
+
+def _has_own_hooks(optimizer: Any) -> bool:  # noqa: ANN401
+    """Return whether code of the script would run in steps without gradients."""
+    tables = optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks  # noqa: SLF001
+    return any(is_own_module(module_of(hook)) for table in tables for hook in table.values())
+
+
+def _copy_group(group: dict[str, Any]) -> dict[str, Any]:
+    return {name: one.clone() if torch.is_tensor(one) else one for name, one in group.items()}

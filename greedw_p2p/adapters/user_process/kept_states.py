@@ -1,0 +1,81 @@
+"""Reads a job's state after a kept step into the script's own objects."""
+
+import gc
+import math
+from collections.abc import Container
+from typing import Any, Final
+
+from greedw_p2p.adapters.recipes.recipe import Recipe, named_tensors
+from greedw_p2p.adapters.user_process.script_job import ScriptJob
+from greedw_p2p.programs.buffers import decode_buffer
+from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.programs.flat_layout import PARAMETERS
+from greedw_p2p.programs.model_file import StoredTensor
+from greedw_p2p.pytorch.state.program_optimizer import OPTIMIZER
+from greedw_p2p.pytorch.state.state_tree import decode_tree
+from greedw_p2p.pytorch.tensor_io import read_into, read_tensor
+from greedw_p2p.pytorch.tensors import Tensor, are_same, torch
+from greedw_p2p.snapshot import no_progress
+
+_FIRST_AVERAGE: Final = 3
+"""The index of the first weight average among the parts of ``ScriptProgram._optimizer``."""
+
+
+class KeptState:
+    """One verified state. With local SGD, it has no moments of the optimizer."""
+
+    def __init__(self, recipe: Recipe, job: ScriptJob, step: int) -> None:
+        """Wait for the state, and then for the turn on the device; raises GreedwError."""
+        self._snapshot, model_file = job.state_after(step)
+        DEVICE_TURN.take()
+        self._stored: Final = [one for one in model_file.tensors if one.start is not None]
+        self._tensors: Final = named_tensors(recipe.module)
+
+        def read(name: str) -> Any:  # noqa: ANN401
+            # The moments stay on the host, because only the script's own steps use them.
+            return read_tensor(self._snapshot, name, no_progress, "cpu")
+
+        parts = decode_tree(self._snapshot.metadata[OPTIMIZER], read)
+        self.optimizer: Final[dict[str, Any]] = parts[1]
+        self.steps_done: Final[int] = parts[2]["steps_done"]
+        self.averages: Final = [parts[_FIRST_AVERAGE + n] for n in range(len(recipe.average_rules))]
+
+    def load_tensors(self, skipped: Container[int]) -> list[Tensor]:
+        """Load the weights and the buffers, except those with these ids. Return the loaded ones."""
+        loaded: list[Tensor] = []
+        for stored in self._stored:
+            if (target := self._tensors.get(stored.name)) is not None and id(target) not in skipped:
+                values = self._values_of(stored)
+                target.detach().copy_(values if target.is_floating_point() else values.round())
+                loaded.append(target)
+        return loaded
+
+    def lost_tensor(self) -> str:
+        """Return the name of a tensor outside the recipe's module that the job has changed.
+
+        Members also replicate small buffers that their first step has not written. Such a buffer
+        is unchanged if any tensor of this process has its values.
+        """
+        foreign = {s.name: self._values_of(s) for s in self._stored if s.name not in self._tensors}
+        if not foreign:
+            return ""
+        own = {id(one) for values in foreign.values() for one in (values, values._base)}  # noqa: SLF001
+        shapes, kinds = {one.shape for one in foreign.values()}, {torch.Tensor, torch.nn.Parameter}
+        tensors: list[Any] = [o for o in gc.get_objects() if type(o) in kinds and id(o) not in own]
+        candidates = [
+            one.detach().to("cpu", torch.float32)
+            for one in tensors
+            if one.layout == torch.strided
+            and not (one.is_meta or one.is_quantized or one.is_nested)
+            if one.shape in shapes and not one.is_complex()
+        ]
+        lost = (n for n, one in foreign.items() if not any(are_same(one, c) for c in candidates))
+        return next(lost, "")
+
+    def _values_of(self, stored: StoredTensor) -> Tensor:
+        assert stored.start is not None
+        values = torch.empty(math.prod(stored.shape), dtype=torch.float32, device="cpu")
+        read_into(self._snapshot, PARAMETERS, no_progress, stored.start, values)
+        if not stored.is_trained:
+            values = torch.from_numpy(decode_buffer(values.numpy()))
+        return values.view(stored.shape)

@@ -1,0 +1,379 @@
+"""The script's own loop in the user's process: greedw distributes only what it has verified.
+
+The script begins with its own steps (``own_loop.py``), unless it has to wait for its job. While it
+follows a job, it computes no gradients, and takes each step's loss from the job. Guards check each
+step (``job_follower.py``). If the script diverges, or if this machine is fastest alone, the job is
+stopped, and the script's own code computes the further steps from the exact state.
+"""
+
+import inspect
+import math
+import re
+import shutil
+import time
+import traceback
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from greedw_p2p.adapters.guards.gradient_access import USES_GRADIENTS
+from greedw_p2p.adapters.inputs.own_variables import WRITES_VARIABLE
+from greedw_p2p.adapters.loaders.loader_layers import base_of
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.weight_averages import INTERCEPTORS, AverageRule
+from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
+from greedw_p2p.adapters.restart.script_changes import ScriptChanges
+from greedw_p2p.adapters.user_process.job_follower import Divergence, JobFollower
+from greedw_p2p.adapters.user_process.own_loop import OwnLoop, StartedJob
+from greedw_p2p.adapters.user_process.script_job import PendingJob, ScriptJob, ScriptRun
+from greedw_p2p.description.program_settings import ZERO_LOSS, Precision
+from greedw_p2p.errors import CheckpointError, GreedwError
+from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.programs.host import print_note, print_warning
+from greedw_p2p.reduction.faults import NOT_FINITE
+
+_ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20
+"""Upper bound on the sum of ``ZERO_LOSS`` over the samples of a step."""
+
+_OWN_FAILURES: Final = (
+    (NOT_FINITE, "reached a loss or a gradient that is not finite", True),
+    (USES_GRADIENTS, "used the gradients inside its step", True),
+    (f"{WRITES_VARIABLE}(.*?);", r"changed \1 inside its step", False),
+    (r"loss\(\) writes to (.*?), although", r"changed \1 inside its step", True),
+    (r"loss\(\) unfreezes (.*?), which", r"unfrozen \1 inside its step", False),
+)
+"""The patterns of a job's failures after which the script continues, and their ``Divergence``."""
+
+_RETURN: Final = Divergence("taken its steps back")
+
+_RECOMPUTED_S_MAX: Final = 30.0
+"""A script that has left its training gets the job's later weights if its own step is further than
+this from the last kept one."""
+
+
+class RemoteTraining:
+    """One training call. Adapters report its epochs and batches, and ask who computes them."""
+
+    def __init__(self, recipe: Recipe, run: ScriptRun, changes: ScriptChanges) -> None:
+        """Start at the recipe's first step. Without a further call, no job takes part."""
+        self._recipe, self._run, self._changes = recipe, run, changes
+        self.step = self._first_step = recipe.settings.first_step
+        """The number of optimizer steps that the script has taken."""
+
+        self._has_exact_orders: Final = not self.step and not base_of(recipe.loader).num_workers
+        self._imposing: Final = recipe.orders
+        self._job: ScriptJob | None = None
+        self._follower: JobFollower | None = None
+        self._own: Final = OwnLoop(recipe, run, changes, self._learned_rules)
+        self._pending: list[Callable[[], object]] = []
+        """Functions that compute the gradients of the current step's batches so far."""
+
+        self._begun_step = -1
+        self._update_steps: Final[dict[int, list[int]]] = {}
+        self._is_catching_up = self._is_finished = self._has_followed = False
+        self.is_skipped = False
+        """Whether the script has skipped all batches of the step that ``loss`` last waited for."""
+
+        self._hook: Final = recipe.optimizer.register_step_post_hook(self._after_step)
+        self._averages: Final = {id(one): number for number, one, _ in recipe.weight_averages()}
+        for key, number in self._averages.items():
+            INTERCEPTORS[key] = partial(self._defers_update, number)
+
+    def follow(self, job: ScriptJob) -> None:
+        """Follow a job, whose first step may be earlier than the recipe's."""
+        self._follow(StartedJob(self._recipe, job))
+
+    def begin_alone(self, pending: PendingJob) -> None:
+        """Compute the steps until a pending job takes over."""
+        self._follow(self._own.begin(pending))
+
+    def watch_own_steps(self) -> None:
+        """Compute the steps, and offer a job as soon as their time is known."""
+        self._own.watch(self.step)
+
+    @property
+    def is_following(self) -> bool:
+        """Whether a job computes the steps."""
+        return self._follower is not None
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the weights in this process are those of an earlier step."""
+        return self._follower is not None and self._follower.is_outdated
+
+    @property
+    def is_at_kept_step(self) -> bool:
+        """Whether the weights in this process are current, and a restart could load them."""
+        if (job := self._job) is None:
+            return self._begun_step != self.step and self._own.is_state_due(self.step)
+        return not self.is_outdated and self.step != job.settings.first_step
+
+    def accept_set_up(self) -> None:
+        """Accept the changes to the loss that a restarted script makes before its first batch."""
+        if self._follower is not None:
+            self._follower.accept_set_up()
+
+    # -- the adapter's reports --------------------------------------------------------------------
+
+    def begin_epoch(self, epoch: int, *, is_exact: bool = False) -> None:
+        """Check the sampler before it draws an epoch's order.
+
+        With ``is_exact``, it is known to have drawn each earlier epoch once.
+        """
+        orders = self._own.orders
+        if self._follower is None and not (self._own.may_have_job or self._imposing.is_imposed):
+            return
+        if self.step != epoch * self._recipe.settings.steps_per_epoch:
+            if self.step != self._first_step:
+                self.diverge("ended an epoch early")
+                self._imposing.impose(None)
+        elif epoch > orders.first_epoch:
+            current = orders.at_epoch(epoch)
+            if not orders.agrees_with(current, is_exact=is_exact or self._has_exact_orders):
+                self._diverge(Divergence("changed the order of the samples"))
+                self._own.orders = current
+                self._imposing.impose(current)
+
+    def begin_step(self) -> None:
+        """Change between a job and the script's own steps. ``begin_batch`` includes this."""
+        is_new, self._begun_step = self._begun_step != self.step, self.step
+        if not is_new or self.step >= self._recipe.settings.steps:
+            return
+        last = None if self._job is None else self._job.return_step
+        if last is not None and self.step >= last:
+            self._diverge(_RETURN)
+        if self._follower is None:
+            self._follow(self._own.begin_step(self.step))
+
+    def end_step(self, steps_done: int) -> None:
+        """Count a step whose optimizer step the script's loss scaler has skipped, if it has."""
+        if self._follower is None and steps_done == self.step + 1:
+            self.step = steps_done
+            self._own.end_step(self.step, is_skipped=True)
+
+    def begin_batch(self, index: int | None = None) -> float | None:
+        """Return the loss of the current step if the job computes it, and otherwise None.
+
+        The loss is the total over the step's batches. ``index`` is the batch's position in its
+        epoch; None stands for all batches of the step.
+
+        Raises:
+            GreedwError: the job has ended before this step.
+        """
+        settings = self._recipe.settings
+        first = self.step % settings.steps_per_epoch * settings.accumulate
+        batches = range(first, first + settings.batches_in(self.step))
+        if self.step >= settings.steps:
+            self.diverge(f"continued after its {settings.steps:,} planned steps")
+        elif index is not None and index not in batches:
+            self.diverge("skipped batches")
+        elif index in {None, first}:
+            self.begin_step()
+        if self._follower is not None:
+            if index in {None, first} and not self.is_outdated:
+                DEVICE_TURN.take()
+            self._diverge(self._follower.check(is_quick=index not in {None, first, batches[-1]}))
+        if self._follower is None or self._job is None:
+            return None
+        try:
+            loss = self._job.loss_of(self.step + 1)
+        except GreedwError as error:
+            for pattern, text, is_lasting in _OWN_FAILURES:
+                if found := re.search(pattern, str(error)):
+                    self._diverge(Divergence(found.expand(text), is_lasting))
+                    return None
+            raise
+        if divergence := self._follower.compare_outcome():
+            self._diverge(divergence)
+            return None
+        if index in {None, batches[-1]}:
+            self._follower.begin_update()
+        self.is_skipped = not loss
+        if abs(loss) > _ZERO_LOSS_MAX:
+            return loss
+        return math.nan if loss < 0 else 0.0  # a mean over no labels is NaN, as under python
+
+    def values(self) -> Mapping[str, float]:
+        """Return the other values of the step whose loss ``begin_batch`` has returned."""
+        return {} if self._job is None else self._job.values_of(self.step + 1)
+
+    def skip_backward(self, compute: Callable[[], object]) -> None:
+        """Note the time of a batch's backward pass. ``compute`` adds its gradient, if needed."""
+        if self._follower is None:
+            compute()
+        else:
+            self._pending.append(compute)
+            self._follower.note_backward()
+
+    def diverge(self, text: str) -> None:
+        """Let the script compute all further steps, because of something that it has done."""
+        self._diverge(Divergence(text, is_lasting=True))
+
+    # -- restarts ---------------------------------------------------------------------------------
+
+    def record_resume_point(self) -> None:
+        """Record that a restart needs only the job's state after the current step."""
+        if self._resumable_job() is not None:
+            self._run.record_resume_point(self.step, "")
+
+    def save_restart(self, parts: Callable[[], Mapping[str, object]]) -> RestartCheckpoint | None:
+        """Write a restart checkpoint of the current step, and make it the resume point."""
+        if self._follower is None and self.step == self._first_step and self._begun_step < 0:
+            return self._own.save_start(self.step, parts())
+        if self._follower is None:
+            return self._own.save(self.step, parts) if self.is_at_kept_step else None
+        if (job := self._resumable_job()) is None or not (path := job.restart_path(self.step)):
+            return None
+        checkpoint = RestartCheckpoint(Path(path))
+        try:
+            checkpoint.write(parts())
+        except (OSError, CheckpointError) as error:
+            shutil.rmtree(path, ignore_errors=True)
+            print_warning(
+                f"{path} cannot be written, so the job's earlier states stay on disk: {error}"
+            )
+            return None
+        self._run.record_resume_point(self.step, path)
+        return checkpoint
+
+    def record_full_checkpoint(self, path: str) -> None:
+        """Make the framework's checkpoint the resume point, if a restart needs a full one."""
+        job = self._job
+        if job is not None and not self.is_outdated and not job.restart_path(self.step):
+            self._run.record_resume_point(self.step, path)
+
+    def requested_checkpoint(self) -> str:
+        """Return a path for a checkpoint if the script must save the current step, or else ""."""
+        return "" if self._job is None else self._job.requested_checkpoint(self.step)
+
+    def _resumable_job(self) -> ScriptJob | None:
+        """Return the job if a restart from the current step would continue the same training."""
+        if self._follower is None or self.is_outdated:
+            return None
+        settings = self._recipe.settings
+        # The training may end here, so a change is reported only before the next step.
+        is_checked = self._follower.first_step < self.step < settings.steps
+        return None if is_checked and self._follower.check(is_paused=True) else self._job
+
+    # -- the end ----------------------------------------------------------------------------------
+
+    def allow_cleanup(self) -> None:
+        """Let a framework move the outdated parameters while it handles an exception."""
+        if self._follower is not None:
+            self._follower.unlock()
+
+    def finish(self) -> None:
+        """End the training. Outdated weights are brought up to date if the script uses them."""
+        self._is_finished = True
+        self._hook.remove()
+        for key in self._averages:
+            INTERCEPTORS.pop(key, None)
+        self._own.finish()
+        self._run.end_job(None if self._follower else self.step, self._recipe.settings.steps)
+        DEVICE_TURN.take()
+        if self._follower is not None:
+            self._follower.forget_gradients()
+        if self._follower is not None and self.is_outdated:
+            self._follower.lock()
+        elif self._follower is not None:
+            self._follower.catch_up()
+
+    # -- changing between the job and the script's own steps ---------------------------------------
+
+    def _follow(self, start: StartedJob | None) -> None:
+        if start is None:
+            return
+        self._recipe, self._job, self._first_step = start.recipe, start.job, self.step
+        with self._run.excluding_time():
+            self._follower = JobFollower(
+                start.recipe, start.job, self._changes.ignored, self._diverge, start.taken_over
+            )
+        if start.job.settings.precision is Precision.FLOAT16 and not self._has_followed:
+            print_warning(
+                "a step whose float16 gradient overflows is repeated with a smaller loss scale, "
+                "whereas python would skip it"
+            )
+        self._has_followed = True
+
+    def _after_step(self, *_: object) -> None:
+        if self._is_catching_up or _is_inner_step(self._recipe.optimizer):
+            return
+        self.step += 1
+        self._pending = []
+        if self._follower is not None:
+            self._diverge(self._follower.end_step())
+        else:
+            self._own.end_step(self.step, is_skipped=False)
+
+    def _defers_update(self, number: int, model: object) -> bool:
+        self._update_steps[number] = [*self._update_steps.get(number, [0])[-1:], self.step]
+        return self._follower is not None and self._follower.defers_update(number, model)
+
+    def _diverge(self, divergence: Divergence | None) -> None:
+        if divergence is None:
+            return
+        is_ending = self._is_finished or self._recipe.is_ending()
+        if (follower := self._follower) is None:
+            self._own.note_change(self.step, divergence, is_ending=is_ending)
+            return
+        self._follower = self._job = None
+        with self._run.leaving_job(self.step):
+            self._own.note_change(self.step, divergence, is_ending=is_ending, has_left_job=True)
+            if is_ending:
+                self._prefer_later_state(follower)
+            else:
+                self._announce(follower, divergence)
+            self._catch_up(follower)
+
+    def _announce(self, follower: JobFollower, why: Divergence) -> None:
+        if why is _RETURN and not follower.is_outdated:
+            print_note(
+                f"after step {self.step:,} the script computes its own steps, because the "
+                "cluster is not faster"
+            )
+            return
+        text = why.describe(self.step)
+        text += ", until a further job is worth its start" if self._own.may_have_job else ""
+        if follower.is_outdated:
+            text += (
+                f". The steps after {follower.loaded_step:,} are computed again for their weights"
+            )
+        print_warning(text)
+
+    def _prefer_later_state(self, follower: JobFollower) -> None:
+        is_far = time.monotonic() - follower.loaded_s > _RECOMPUTED_S_MAX
+        if is_far and (later := self._run.last_step()) >= self.step:
+            if later > self.step:
+                print_warning(
+                    f"the script has ended its training after step {self.step:,}, and gets the "
+                    f"weights of step {later:,}, which the job had reached"
+                )
+            follower.load_later_state(later)
+
+    def _catch_up(self, follower: JobFollower) -> None:
+        self._is_catching_up = True
+        try:
+            follower.catch_up(self._pending)
+        finally:
+            self._is_catching_up, self._pending = False, []
+
+    def _learned_rules(self) -> list[AverageRule]:
+        """Return rules that continue the script's recent updates of its weight averages."""
+        rules = [rule for rule in self._recipe.average_rules if not rule.period]
+        for number, (before, last) in sorted(self._update_steps.items()):
+            period = last - before
+            is_regular = self.step - last <= period and number not in {r.number for r in rules}
+            if is_regular and not all(map(self._recipe.settings.keeps, (last, last + period))):
+                rules.append(AverageRule(number, period, last % period))
+        return rules
+
+
+def _is_inner_step(optimizer: object) -> bool:
+    """Return whether a hook belongs to ``super().step()``, for which PyTorch runs hooks too."""
+    wrappers = (
+        frame
+        for frame, _ in traceback.walk_stack(inspect.currentframe())
+        if frame.f_code.co_qualname == "Optimizer.profile_hook_step.<locals>.wrapper"
+    )
+    return sum(frame.f_locals.get("self") is optimizer for frame in wrappers) > 1

@@ -1,0 +1,165 @@
+"""The cluster, as the user's process of a script uses it."""
+
+from collections.abc import Container, Mapping
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.description.program_settings import ScriptSettings
+from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.snapshot import Snapshot
+
+
+class ScriptJob(Protocol):
+    """The job that trains a script. The methods wait for it, and raise GreedwError if it ends."""
+
+    @property
+    def settings(self) -> ScriptSettings:
+        """The settings with which the job was submitted."""
+        ...
+
+    @property
+    def allows_local_sgd(self) -> bool:
+        """Whether the job was submitted with ``--fastest``."""
+        ...
+
+    @property
+    def return_step(self) -> int | None:
+        """The step after which the script computes its own steps again, as that is no slower."""
+        ...
+
+    def loss_of(self, step: int) -> float:
+        """Return the loss of a step, counted from 1. With local SGD, the mean of its round."""
+        ...
+
+    def values_of(self, step: int) -> Mapping[str, float]:
+        """Return the other values of a step whose loss has been read, as far as they are known."""
+        ...
+
+    def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
+        """Return the verified snapshot of a kept step, and the locations of its tensors."""
+        ...
+
+    def restart_path(self, step: int) -> str:
+        """Return an unused path for a restart checkpoint; "" if a restart needs a full one."""
+        ...
+
+    def requested_checkpoint(self, step: int) -> str:
+        """Return a path for a checkpoint if the script is interrupted after a step, or else ""."""
+        ...
+
+
+class PendingJob(Protocol):
+    """A job that the members load while the script computes its own steps."""
+
+    changes: bytes
+    """The result of ``ScriptChanges.encode`` with which the members load it, if any."""
+
+    failure: str
+    """Why it cannot start, with the remedy; empty while it can."""
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the members have started it, because the script seemed dead."""
+        ...
+
+    @property
+    def is_loading_here(self) -> bool:
+        """Whether a worker on this machine is loading it."""
+        ...
+
+    @property
+    def wants_state(self) -> bool:
+        """Whether the members are due to get a newer state."""
+        ...
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it can take over now, and would finish sooner than the script."""
+        ...
+
+    def waiting_at_start(self) -> AbstractContextManager[None]:
+        """Return a context for a hand-over before the first step, after a wait if that pays off."""
+        ...
+
+    def note_progress(self, steps_done: int, step_s: float) -> None:
+        """Note the script's newest step, and its time per step; 0 if that is unknown."""
+        ...
+
+    def hand_over(self, step: int | None, path: str) -> ScriptJob:
+        """Start it from a saved state, or else from its own start; raises GreedwError."""
+        ...
+
+
+class ScriptRun(Protocol):
+    """The run of a script, which has one job at a time."""
+
+    @property
+    def prefers_own_steps(self) -> bool:
+        """Whether a further job is offered. Otherwise the script submits it, and waits."""
+        ...
+
+    @property
+    def needs_own_states(self) -> bool:
+        """Whether a restart could use the states of the script's own steps."""
+        ...
+
+    @property
+    def trained_before(self) -> Container[int]:
+        """The ids of the parameters that earlier trainings have changed."""
+        ...
+
+    def submit(self, recipe: Recipe, changes: bytes) -> ScriptJob:
+        """Start a further job at the recipe's first step; raises GreedwError."""
+        ...
+
+    def offer(self, recipe: Recipe, changes: bytes) -> PendingJob:
+        """Let the members load a further job; raises GreedwError."""
+        ...
+
+    def withdraw(self) -> None:
+        """End the pending job."""
+        ...
+
+    def own_time_s(self) -> float:
+        """Return a clock that counts only the script's own time."""
+        ...
+
+    def excluding_time(self) -> AbstractContextManager[None]:
+        """Return a context whose time is greedw's."""
+        ...
+
+    def note_own_steps(self, count: int, step_s: float) -> None:
+        """Note steps that the script has computed, and its time per step; 0 if that is unknown."""
+        ...
+
+    def own_restart_path(self, step: int) -> str:
+        """Return an unused path for a restart checkpoint with the script's own state."""
+        ...
+
+    def record_own_state(self, step: int, path: str, *, is_published: bool) -> None:
+        """Make that checkpoint the resume point and update the pending job; raises GreedwError."""
+        ...
+
+    def start_seconds(self) -> float:
+        """Return the expected time of a start; infinite if there can be no further job."""
+        ...
+
+    def record_resume_point(self, step: int, path: str) -> None:
+        """Record that a restarted script can continue after a step, and release earlier states."""
+        ...
+
+    def end_job(self, own_steps: int | None, total: int) -> None:
+        """Note the end of a training call, and stop its job unless a restart may need it.
+
+        ``own_steps`` is the script's last step, unless a job has computed that.
+        """
+        ...
+
+    def leaving_job(self, step: int) -> AbstractContextManager[None]:
+        """Stop the job, and return a context for the work of continuing without it."""
+        ...
+
+    def last_step(self) -> int:
+        """Return the step at which the job has ended, and whose state it has; 0 if unknown."""
+        ...

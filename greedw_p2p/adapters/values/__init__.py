@@ -1,0 +1,1 @@
+"""The values that a training step logs besides its loss."""
