@@ -51,18 +51,19 @@ def run(clusters, greedw, tmp_path, monkeypatch):
     return run_on
 
 
-@pytest.mark.parametrize(("device", "index"), [("cpu", 1), ("gpu", 0)])
-def test_frameworks_select_only_rank_0_and_keep_the_index_of_a_gpu(run, device, index):
+@pytest.mark.parametrize("device", ["cpu", "gpu"])
+def test_frameworks_select_only_rank_0(run, device):
     done = run(device, "once_per_disk.py")
 
     assert done.code == 0, done
     assert recorded("selected") == [ONLY_RANK_0, ["on_local_process"]]
-    assert recorded("indices") == [5 * [0], 5 * [index]]
+    assert recorded("indices") == [5 * [0], 5 * [1]]
 
 
 @pytest.mark.parametrize("launcher", ["python", "python -m torch.distributed.launch"])
-def test_ranks_without_gpus_have_the_local_ranks_of_one_machine(run, launcher):
-    done = run("cpu", *launcher.split(), "local_rank_split.py")
+@pytest.mark.parametrize("device", ["cpu", "gpu"])
+def test_ranks_have_the_local_ranks_of_one_machine(run, device, launcher):
+    done = run(device, *launcher.split(), "local_rank_split.py")
 
     assert done.code == 0, done
     assert recorded("split") == [[[30, 10], [rank, 2, 0, 1]] for rank in range(2)]
@@ -70,8 +71,8 @@ def test_ranks_without_gpus_have_the_local_ranks_of_one_machine(run, launcher):
 
 
 @pytest.mark.parametrize("options", [(), ("--without-barrier",)])
-def test_random_split_on_each_rank_with_a_gpu_ends_the_run(run, options):
-    done = run("gpu", "local_rank_split.py", *options)
+def test_random_split_on_each_rank_ends_the_run(run, options):
+    done = run("gpu", "local_rank_split.py", "--local-rank=0", *options)
 
     assert done.code != 0
     text = " ".join(done.err.split())
@@ -80,11 +81,8 @@ def test_random_split_on_each_rank_with_a_gpu_ends_the_run(run, options):
     assert not os.path.exists("predictions")
 
 
-def test_seeded_split_and_divided_work_continue_on_ranks_with_gpus(run):
-    done = run("gpu", "local_rank_split.py", "--seed", 5)
+def test_seeded_split_and_divided_work_continue(run):
+    done = run("gpu", "local_rank_split.py", "--local-rank=0", "--seed", 5)
 
     assert done.code == 0, done
-    assert recorded("split") == [[[30, 10], [0, 1, rank, 2]] for rank in range(2)]
-    text = " ".join(done.err.split())
-    assert text.count("several ranks have filled") == 1
-    assert "project/predictions; if the files are meant to be written once" in text
+    assert recorded("split") == [[[30, 10], [rank, 2, 0, 1]] for rank in range(2)]

@@ -14,25 +14,28 @@ from tests.ranks.comparison import (
     enter_project,
     needs,
     recorded,
-    run_with_gloo,
 )
 
-pytestmark = needs("torch")
+pytestmark = needs("accelerate", "lightning")
 
-ALL = ["ddp", "accelerate", "lightning"]
-
-
-def with_forks(names):
-    """Start torchrun's processes without its agent, and import PyTorch once."""
-    run_with_gloo("torch._dynamo", f"placed_loops.py cpu {' '.join(names)}")
+FRAMEWORKS = ["ddp", "accelerate", "lightning"]
 
 
-def with_torchrun(names):
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory):
+    """Return a directory with the results of torchrun."""
+    project = tmp_path_factory.mktemp("torchrun") / "project"
+    with pytest.MonkeyPatch.context() as patch:
+        enter_project(project, patch)
+        run_torchrun()
+    return project
+
+
+def run_torchrun():
     torchrun = sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=3"
     rendezvous = "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"
     done = subprocess.run(
-        [*torchrun, *rendezvous, "placed_loops.py", "--torchrun", "cpu", *names],
-        cwd=shutil.copytree(".", "../gloo"),
+        [*torchrun, *rendezvous, "placed_loops.py", "--torchrun", "cpu", *FRAMEWORKS],
         env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"},
         capture_output=True,
         text=True,
@@ -42,28 +45,21 @@ def with_torchrun(names):
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.boundary(cases=1)
-@pytest.mark.parametrize(
-    ("device", "names", "reference"),
-    [
-        ("strict", ["ddp"], with_forks),
-        pytest.param("cpu", ALL, with_torchrun, marks=needs("accelerate", "lightning")),
-        pytest.param("strict", ALL, with_torchrun, marks=needs("accelerate", "lightning")),
-    ],
-)
+@pytest.mark.boundary
+@pytest.mark.parametrize("device", ["cpu", "strict"])
 def test_a_placement_of_two_to_one_equals_torchrun(
-    trio, greedw, tmp_path, monkeypatch, device, names, reference
+    trio, greedw, tmp_path, monkeypatch, device, reference
 ):
     enter_project(tmp_path / "project", monkeypatch)
-    reference(names)
+    shutil.copytree(reference, "../gloo")
     options = "--state-dir", trio.first.state_dir, "--ranks", "a=2,b=1"
 
-    done = greedw("run", *options, "placed_loops.py", device, *names, limit_s=WAIT_S)
+    done = greedw("run", *options, "placed_loops.py", device, *FRAMEWORKS, limit_s=WAIT_S)
 
     assert done.code == 0, done
     assert "3 ranks on a (2) and b" in done.err
-    assert_same_as_gloo(names)
-    assert all(recorded(name) == 3 * recorded(name)[:1] for name in names)
+    assert_same_as_gloo(FRAMEWORKS)
+    assert all(recorded(name) == 3 * recorded(name)[:1] for name in FRAMEWORKS)
     for load in RunDirectory.all(trio.first.state_dir)[0][1].rank_status.loads:
         assert load.step_us > 0
         assert load.busy_us > 0

@@ -27,16 +27,16 @@ def split(seed, count, first_part):
 def test_different_splits_are_repeated_work_and_equal_ones_are_harmless(count, first_part):
     own, first = split(1, count, first_part), split(0, count, first_part)
 
-    assert find_mixed_directory(own, first) == ("train", True)
+    assert find_mixed_directory(own, first) == "train"
     assert find_mixed_directory(first, first) is None
 
 
 @pytest.mark.parametrize(
     ("own", "first", "expected"),
     [
-        pytest.param(range(20, 100), range(80), ("data", True), id="large random subset"),
-        pytest.param(range(1, 80, 2), range(0, 80, 2), ("data", False), id="divided samples"),
-        pytest.param([*range(16, 24), *range(8)], range(16), ("data", False), id="padded batch"),
+        pytest.param(range(20, 100), range(80), "data", id="large random subset"),
+        pytest.param(range(1, 80, 2), range(0, 80, 2), None, id="divided samples"),
+        pytest.param([*range(16, 24), *range(8)], range(16), None, id="padded batch"),
         pytest.param(["config", "rng_1", "log_1"], ["config", "rng_0"], None, id="checkpoint"),
         pytest.param(range(80), ["index"], None, id="one producer"),
     ],
@@ -50,9 +50,7 @@ def test_divided_work_with_equal_names_in_several_directories_is_accepted():
     assert find_mixed_directory(own, first) is None
 
 
-@pytest.mark.parametrize(
-    ("contents", "expected"), [("1212", ("a", True)), ("1234", None), ("1111", None)]
-)
+@pytest.mark.parametrize(("contents", "expected"), [("1212", "a"), ("1234", None), ("1111", None)])
 def test_only_distinct_copies_in_other_directories_are_repeated_work(contents, expected):
     for name, content in zip(("a/1", "b/2", "b/1", "a/2"), contents, strict=True):
         write(name, content)
@@ -128,5 +126,4 @@ def test_divided_work_continues_if_it_replaces_most_files_of_the_user(run):
         barrier()
         assert list(map(read, glob.glob("features/*"))) == ["new"] * 60
     """
-    (warning,) = run(source).messages
-    assert warning.text.startswith("warning: several ranks have filled")
+    assert run(source).messages == []

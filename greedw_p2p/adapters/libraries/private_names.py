@@ -280,6 +280,12 @@ def _distributed_rows() -> Iterator[PrivateName]:
     )
     yield from _rows(torch, _REPLACES, _RANKS, f"{c10d}._set_pg_timeout", before="2.14")
     yield from _rows(_package("torch"), _READS, _RANKS, "_dynamo")
+    yield from _rows(_package("torch.utils"), _READS, _RANKS, "_device")
+    yield from _rows(_module("torch.utils._device"), _READS, _RANKS, "_device_constructors")
+    yield from _rows(
+        torch, _READS, _RANKS, "jit._builtins._register_builtin",
+        "nn.parameter.UninitializedTensorMixin._allowed_methods",
+    )
     yield from _rows(
         _class("torch", "distributed.ProcessGroup"), _REPLACES, _RANKS,
         "_allgather_base", "_device_types", "_get_backend_name", "_has_hooks",
@@ -351,10 +357,6 @@ def _lightning_rows(module: str, fit: RunKind) -> Iterator[PrivateName]:
     yield from _rows(
         _module(f"{module}.trainer.connectors.accelerator_connector"), _REPLACES, _RANKS,
         "_AcceleratorConnector",
-    )
-    yield from _rows(
-        _module(f"{module}.trainer.connectors.data_connector"), _REPLACES, _RANKS,
-        "_DataConnector.prepare_data",
     )
 
 

@@ -215,8 +215,7 @@ def _start_text(settings: protocol.RankSettings) -> str:
     text = f"Run {settings.run}: {placement_text(settings.machines)}."
     if (size := settings.world_size) == 1:
         return text
-    text += f" The global batch is {size} times the batch of one rank"
-    return f"{text}." if settings.is_cpu_only else f"{text}, and LOCAL_RANK is 0."
+    return f"{text} The global batch is {size} times the batch of one rank."
 
 
 def supervise_ranks(directory: RunDirectory) -> int:

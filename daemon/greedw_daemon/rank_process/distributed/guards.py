@@ -35,7 +35,7 @@ _METRIC_VALUES_MAX: Final = 1024
 _EQUAL_GRADIENTS: Final = 0.004
 """The relative rounding error of bfloat16."""
 
-_LOCAL_RANK_HINT: Final = "LOCAL_RANK is 0 on each rank with a GPU: divide data and seeds by RANK"
+_RANK_HINT: Final = "divide data and seeds by RANK, because a tensor's device index is always 0"
 _SEPARATE_HINT: Final = (
     "call init_process_group, and compute the loss through DistributedDataParallel, as "
     "examples/ddp.py does"
@@ -105,7 +105,7 @@ class TrainingGuard:
             if difference.norm() < _EQUAL_GRADIENTS * expected.norm():
                 self._channel.notify(
                     "warning: all ranks have computed the same gradient, so they probably train on "
-                    f"the same samples. {_LOCAL_RANK_HINT}"
+                    f"the same samples. {_RANK_HINT}"
                 )
 
         return check
@@ -118,7 +118,7 @@ class TrainingGuard:
             construct(sampler, *args, **kwargs)
             if settings.rank and (sampler.num_replicas, sampler.rank) == (settings.world_size, 0):
                 text = "its DistributedSampler has rank=0, so it would repeat the samples of rank 0"
-                self._channel.refuse(text, _LOCAL_RANK_HINT)
+                self._channel.refuse(text, _RANK_HINT)
 
         torch.utils.data.DistributedSampler.__init__ = construct_checked
 

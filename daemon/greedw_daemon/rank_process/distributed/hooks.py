@@ -15,7 +15,7 @@ from greedw_daemon.rank_process.distributed.launch_commands import (
     PYTHON,
     parse_launcher,
 )
-from greedw_daemon.rank_process.distributed.variables import local_rank, rank_variables
+from greedw_daemon.rank_process.distributed.variables import rank_variables
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
@@ -43,6 +43,10 @@ def install(
     def adapt_torch(_torch: object) -> None:
         from greedw_daemon.rank_process.distributed import backend, channel, guards  # noqa: PLC0415
 
+        if settings.world_size > 1 and not settings.is_cpu_only:
+            from greedw_daemon.rank_process.distributed import device_indices  # noqa: PLC0415
+
+            device_indices.map_device_indices(settings.rank, settings.world_size)
         sums = channel.SumChannel(settings, before_collective, after_collective)
         backend.replace_backends(sums, guards.TrainingGuard(sums, libraries))
         if is_fastest:
@@ -51,7 +55,7 @@ def install(
             ddp_hook.install(sums)
 
     _replace_launcher(settings, accelerate_defaults)
-    own_option = f"--local-rank={local_rank(settings)}"
+    own_option = f"--local-rank={settings.rank}"
     sys.argv[:] = [own_option if word == LOCAL_RANK_OPTION else word for word in sys.argv]
     is_fastest = settings.is_fastest and settings.world_size > 1
     kind = RunKind.RANKS | RunKind.FASTEST_RANKS if is_fastest else RunKind.RANKS
@@ -99,9 +103,7 @@ def _replace_agent(settings: RankSettings, api: Any) -> None:
         os.environ.update(rank_variables(settings))
         if not isinstance(entry, str):
             return {settings.rank: entry(*arguments)}
-        words = [
-            str(word).replace("${local_rank}", str(local_rank(settings))) for word in arguments
-        ]
+        words = [str(word).replace("${local_rank}", str(settings.rank)) for word in arguments]
         if status := subprocess.call([entry, *words]):  # noqa: S603
             # The launcher's traceback would displace the script's from the rank's last output.
             sys.exit(128 - status if status < 0 else status)

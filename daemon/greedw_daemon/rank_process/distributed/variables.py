@@ -1,22 +1,10 @@
 """The environment variables of a rank's command.
 
-Scripts use ``LOCAL_RANK`` both to choose one process per disk and as the index of their GPU. The
-ranks share one disk, so a rank without a GPU gets the variables of a single machine. A rank with a
-GPU sees only that one, at index 0, so it gets the variables of a machine of its own. For such
-ranks, ``frameworks`` corrects the choice of one process per disk, and the shared disk checks it.
+The ranks share one disk, so they get the variables of a single machine. Scripts also use
+``LOCAL_RANK`` as the index of their GPU, which ``device_indices`` maps to the rank's own.
 """
 
 from greedw_daemon.ranks.protocol import RankSettings
-
-
-def local_size(settings: RankSettings) -> int:
-    """Return the number of ranks that appear to run on this rank's machine."""
-    return settings.world_size if settings.is_cpu_only else 1
-
-
-def local_rank(settings: RankSettings) -> int:
-    """Return the rank's number among those that appear to run on its machine."""
-    return settings.rank % local_size(settings)
 
 
 def rank_variables(settings: RankSettings) -> dict[str, str]:
@@ -25,14 +13,12 @@ def rank_variables(settings: RankSettings) -> dict[str, str]:
     ``frameworks`` configures Accelerate and Lightning, because their settings depend on the
     script's arguments and on the devices that its PyTorch finds.
     """
-    size = local_size(settings)
+    sizes = "WORLD_SIZE", "ROLE_WORLD_SIZE", "LOCAL_WORLD_SIZE"
     return {
-        **dict.fromkeys(("RANK", "ROLE_RANK"), str(settings.rank)),
-        **dict.fromkeys(("WORLD_SIZE", "ROLE_WORLD_SIZE"), str(settings.world_size)),
-        "LOCAL_RANK": str(local_rank(settings)),
-        "LOCAL_WORLD_SIZE": str(size),
-        "GROUP_RANK": str(settings.rank // size),
-        "GROUP_WORLD_SIZE": str(settings.world_size // size),
+        **dict.fromkeys(("RANK", "ROLE_RANK", "LOCAL_RANK"), str(settings.rank)),
+        **dict.fromkeys(sizes, str(settings.world_size)),
+        "GROUP_RANK": "0",
+        "GROUP_WORLD_SIZE": "1",
         "ROLE_NAME": "default",
         "MASTER_ADDR": "127.0.0.1",  # scripts read the address, but nothing listens on it
         "MASTER_PORT": "29500",

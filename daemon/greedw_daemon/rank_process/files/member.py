@@ -19,7 +19,6 @@ from typing import Final
 
 import msgspec
 
-from greedw_daemon.rank_process.distributed.variables import local_rank
 from greedw_daemon.rank_process.files import process_records, records
 from greedw_daemon.rank_process.files.access import PRIVATE
 from greedw_daemon.rank_process.files.environment import kill_command
@@ -30,7 +29,7 @@ from greedw_daemon.rank_process.files.mirror import Mirror
 from greedw_daemon.rank_process.files.mirror_locks import MirrorLocks
 from greedw_daemon.rank_process.files.paths import original, printable, socket_path
 from greedw_daemon.rank_process.files.process_records import Location, receive_frame, send_frame
-from greedw_daemon.rank_process.files.repeated_work import FILES_MIN, ONCE_HINT
+from greedw_daemon.rank_process.files.repeated_work import FILES_MIN
 from greedw_daemon.rank_process.files.transfers import Origin
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.protocol import RankSettings
@@ -62,7 +61,6 @@ class _Member:
         self._mirror = Mirror(scratch, self._origin)
         self._locks = MirrorLocks(self._mirror, self._origin)
         self._home = HomeComparison(self._origin, self._mirror.collectives)
-        self._may_warn_of_work = not local_rank(settings)
         self._locator = Locator(self._mirror, self._command.shared, self._command.home)
         self._reported: set[bool] = set()
         """The kinds of withheld paths that have been reported, by whether they are private."""
@@ -147,18 +145,13 @@ class _Member:
         return answer
 
     def _repeated_work(self) -> str:
-        """Return the error for repeated work, or warn once of work that may have been repeated."""
+        """Return the error for repeated work, or an empty text."""
         reply = self._origin.call(records.CompareWork(b"/"))
-        path = os.fsdecode(reply.data)
-        if reply.is_repeated_work:
+        if path := os.fsdecode(reply.data):
             return (
                 f"it has repeated work of rank 0 with another result, so {path} is a mixture of "
                 "the files of both"
             )
-        if path and self._may_warn_of_work:
-            self._may_warn_of_work = False
-            text = f"warning: several ranks have filled {path}; {ONCE_HINT}"
-            self._daemon.notify(printable(text))
         return ""
 
     def _acquire(self, request: process_records.AcquireLock) -> Location:

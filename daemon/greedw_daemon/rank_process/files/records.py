@@ -131,9 +131,9 @@ class CheckRead(_Request, frozen=True):
 
 
 class CompareWork(_Request, frozen=True):
-    """Asks for a directory that the rank and rank 0 have filled before the last collective.
+    """Asks for a directory in which the rank has repeated work before the last collective.
 
-    The reply has its path as ``data``, and ``is_repeated_work``.
+    The reply has its path as ``data``.
     """
 
 
@@ -292,7 +292,6 @@ class OriginReply(Record, frozen=True):
     is_withheld: bool = False
     is_aside: bool = False
     is_current: bool = False
-    is_repeated_work: bool = False
     time_ns: int = 0
     errno: int = 0
     problem: bytes = b""

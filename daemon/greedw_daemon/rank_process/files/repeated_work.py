@@ -1,9 +1,9 @@
 """Detects work that a script means to run once per disk, but that several ranks have run.
 
-Every rank with ``LOCAL_RANK`` 0 runs ``if local_rank == 0: prepare()``, and every rank runs all
-lines of a shell script. Equal results are harmless, and different contents of one file are a
-conflict on the shared disk. This module covers the remaining case: ranks fill a directory with
-different files, as in a random split.
+Every rank runs all lines of a shell script, and any work that a script does not limit to one rank.
+Equal results are harmless, and different contents of one file are a conflict on the shared disk.
+This module covers the remaining case: ranks fill a directory with different files, as in a random
+split.
 
 Such work contains no collective. After each collective, the origin therefore compares the files
 that a rank has delivered since the previous one with those that rank 0 has written in the same
@@ -16,7 +16,6 @@ repeat some files. The rules are therefore:
 - The run ends if such files are copies of those of rank 0. A script that skips existing files
   repeats none.
 - The run ends if the rank has added many files to a directory, and repeated even more there.
-- Many added files with fewer repetitions cause a warning.
 """
 
 import os
@@ -31,8 +30,7 @@ from greedw_daemon.rank_process.files.paths import digest_of
 
 ONCE_HINT: Final = (
     "if the files are meant to be written once, delete the mixed directories, and test RANK or "
-    "torch.distributed.get_rank(). Several ranks can have LOCAL_RANK 0, and each runs the whole "
-    "of a shell script"
+    "torch.distributed.get_rank(). Each rank runs the whole of a shell script"
 )
 
 FILES_MIN: Final = 3
@@ -51,16 +49,8 @@ WrittenFiles = Mapping[str, set[str]]
 """The names of files by their directory on the user's machine."""
 
 
-class MixedDirectory(NamedTuple):
-    """A directory that two ranks have filled with different files."""
-
-    path: str
-    is_repeated_work: bool
-    """If not, the ranks may also have divided their work."""
-
-
-def find_mixed_directory(own: WrittenFiles, first: WrittenFiles) -> MixedDirectory | None:
-    """Compare a rank's files with those of rank 0."""
+def find_mixed_directory(own: WrittenFiles, first: WrittenFiles) -> str | None:
+    """Return a directory in which a rank has repeated work of rank 0 with another result."""
     common = sorted(own.keys() & first.keys())
     added = {path: own[path] - first[path] for path in common}
     repeated = {path: len(own[path]) - len(added[path]) for path in common}
@@ -68,16 +58,11 @@ def find_mixed_directory(own: WrittenFiles, first: WrittenFiles) -> MixedDirecto
     if 2 * sum(repeated.values()) >= sum(map(len, added.values())):
         for path in common:
             if not omitted.isdisjoint(added[path]):
-                return MixedDirectory(path, is_repeated_work=True)
-    found = (
-        MixedDirectory(path, repeated[path] > len(added[path]))
-        for path in common
-        if min(len(added[path]), len(first[path])) >= _MANY_FILES
-    )
-    return max(found, key=lambda one: one.is_repeated_work, default=None)
+                return path
+    return next((path for path in common if repeated[path] > len(added[path]) >= _MANY_FILES), None)
 
 
-def find_misplaced_copies(own: WrittenFiles, first: WrittenFiles) -> MixedDirectory | None:
+def find_misplaced_copies(own: WrittenFiles, first: WrittenFiles) -> str | None:
     """Find files that two ranks have sorted into different directories."""
     common = sorted(own.keys() & first.keys())
     places = {name: path for path in common for name in first[path] - own[path]}
@@ -87,7 +72,7 @@ def find_misplaced_copies(own: WrittenFiles, first: WrittenFiles) -> MixedDirect
         digests = [{_digest(one, name) for one in (path, places[name])} for path, name in sample]
         # Files with one content for all names, such as markers, are no evidence.
         if all(len(pair) == 1 for pair in digests) and len(set[bytes]().union(*digests)) > 1:
-            return MixedDirectory(sample[0][0], is_repeated_work=True)
+            return sample[0][0]
     return None
 
 
@@ -120,7 +105,7 @@ class RepeatedWork:
         directory, name = os.path.split(path)
         self._intervals[rank].files[directory].add(name)
 
-    def compare(self, rank: int, count_entries: Callable[[str], int]) -> MixedDirectory | None:
+    def compare(self, rank: int, count_entries: Callable[[str], int]) -> str | None:
         """Compare a rank's files with those of rank 0, after the collective that follows them."""
         if (interval := self._intervals.pop(rank, None)) is None:
             return None

@@ -142,9 +142,7 @@ class OriginServer:
         if isinstance(request, records.CompareHome):
             return compare_home(path, request, rank, self._order)
         mixed = self._work.compare(rank, lambda path: len(self._listings.get(path, ())))
-        if mixed is None:
-            return OriginReply()
-        return OriginReply(data=os.fsencode(mixed.path), is_repeated_work=mixed.is_repeated_work)
+        return OriginReply(data=os.fsencode(mixed or ""))
 
     def _read_problem(self, rank: int, path: str, request: records.CheckRead) -> str:
         outputs, ended = self._outputs, request.collectives

@@ -1,0 +1,171 @@
+"""Makes every device index select the rank's own GPU.
+
+Scripts use ``LOCAL_RANK`` both to choose one process per disk and as the index of their GPU. The
+ranks share one disk, so their local ranks must differ, but each sees only one GPU, at index 0.
+PyTorch's functions therefore get 0 in place of any index. A function that is missing here fails
+with "invalid device ordinal", so it cannot change a result.
+
+The script's own code also sees the device count and the current device of a machine with one GPU
+per rank, because it may derive its local rank from them. Libraries see the true values.
+
+A ``TorchFunctionMode`` would need no list of functions. But it slows every operation, and applies
+neither to other threads nor to a recomputation in the backward pass.
+"""
+
+# ruff: noqa: ANN401, SLF001
+
+import inspect
+import re
+from collections.abc import Callable
+from functools import wraps
+from importlib import import_module
+from typing import Any, Final, cast
+
+from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.import_hooks import after_import
+
+torch: Any = import_module("torch")
+
+_INDEX: Final = re.compile(r"(?<=:)\d+$")
+_FURTHER_FACTORIES: Final = (
+    "empty_like", "full_like", "normal", "ones_like", "rand_like", "randint_like", "randn_like",
+    "zeros_like",
+)  # fmt: skip
+_FACTORY_METHODS: Final = ("new_empty", "new_full", "new_ones", "new_tensor", "new_zeros")
+
+
+def map_device_indices(rank: int, world_size: int) -> None:
+    """Change PyTorch, and the libraries that compare a given index with a tensor's device."""
+    _map_factories()
+    _map_tensor_methods()
+    _map_generators()
+    for module in torch.cuda, torch.xpu, torch.accelerator:
+        _map_device_module(module)
+        _imitate_one_machine(module, rank, world_size)
+    _map_parameters(torch.UntypedStorage, "to", "device")
+    _map_parameters(torch.serialization, "default_restore_location", "location")
+    _map_parameters(torch.jit, "load", "map_location")
+    ddp = torch.nn.parallel.DistributedDataParallel
+    _map_parameters(ddp, "__init__", "device_ids", "output_device")
+    after_import("torch.distributed.fsdp", _map_fsdp)
+    after_import("safetensors.torch", _map_safetensors)
+    after_import("transformers.modeling_utils", _map_pretrained_models)
+
+
+def _own_device(value: Any) -> Any:
+    """Return a device argument with index 0. A negative index means no device."""
+    if isinstance(value, str):
+        return _INDEX.sub("0", value)
+    if type(value) is int:
+        return min(value, 0)
+    if isinstance(value, torch.device):
+        return torch.device(value.type, 0) if value.index else value
+    if isinstance(value, list | tuple):
+        return [_own_device(one) for one in cast("list[object]", value)]
+    if isinstance(value, dict):
+        return {key: _own_device(one) for key, one in cast("dict[str, object]", value).items()}
+    return value
+
+
+def _with_own_device(function: Callable[..., Any], name: str, position: int | None = None) -> Any:
+    """Return a function that maps one argument, which may also be given at a position."""
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if name in kwargs:
+            kwargs[name] = _own_device(kwargs[name])
+        elif position is not None and position < len(args):
+            args = (*args[:position], _own_device(args[position]), *args[position + 1 :])
+        return function(*args, **kwargs)
+
+    return call
+
+
+def _map_parameters(owner: Any, attribute: str, *names: str) -> None:
+    """Map those of the named parameters that a Python function has."""
+    function = getattr(owner, attribute)
+    if not inspect.isfunction(inspect.unwrap(function)) or not inspect.isfunction(function):
+        return
+    for position, name in enumerate(inspect.signature(function).parameters):
+        if name in names:
+            function = _with_own_device(function, name, position)
+            setattr(owner, attribute, function)
+
+
+def _map_factories() -> None:
+    defaults = import_module("torch.utils._device")
+    # This call also caches the original functions, which a default device must recognize.
+    factories = defaults._device_constructors()
+    names = [one.__name__ for one in factories if vars(torch).get(one.__name__) is one]
+    for name in {*names, *_FURTHER_FACTORIES}:
+        mapped = _with_own_device(getattr(torch, name), "device")
+        mapped.__module__, mapped.__qualname__ = "torch", name  # for pickle
+        torch.jit._builtins._register_builtin(mapped, f"aten::{name}")
+        setattr(torch, name, mapped)
+    _map_parameters(defaults.DeviceContext, "__init__", "device")
+
+
+def _map_tensor_methods() -> None:
+    for name in _FACTORY_METHODS:
+        setattr(torch.Tensor, name, _with_own_device(getattr(torch.Tensor, name), "device"))
+    for name in "to", "cuda", "xpu":
+        mapped = _with_own_device(getattr(torch.Tensor, name), "device", 1)
+        setattr(torch.Tensor, name, mapped)
+        torch.nn.parameter.UninitializedTensorMixin._allowed_methods.append(mapped)
+
+
+def _map_generators() -> None:
+    """Replace the class, which is immutable, by one that creates and recognizes its instances."""
+    original = torch.Generator
+    create = _with_own_device(original, "device", 0)
+
+    def construct(_class: type, *args: object, **kwargs: object) -> object:
+        return create(*args, **kwargs)
+
+    def is_instance(_class: type, value: object) -> bool:
+        return isinstance(value, original)
+
+    methods = {"__call__": construct, "__instancecheck__": is_instance}
+    metaclass: Any = type("GeneratorType", (original.__class__,), methods)
+    torch.Generator = metaclass("Generator", (original,), {"__module__": "torch"})
+
+
+def _map_device_module(module: Any) -> None:
+    for name, value in tuple(vars(module).items()):
+        if name in {"device", "device_index", "Stream"}:
+            _map_parameters(value, "__new__" if name == "Stream" else "__init__", "device")
+        elif not name.startswith("_") and inspect.isfunction(value):
+            _map_parameters(module, name, "device", "device_index")
+
+
+def _imitate_one_machine(module: Any, rank: int, world_size: int) -> None:
+    count_devices = module.device_count
+
+    def for_own_code(function: Callable[[], int], imitated: int) -> Callable[[], int]:
+        @wraps(function)
+        def call() -> int:
+            actual = function()
+            frame: Any = inspect.currentframe()
+            is_own = is_own_module(frame.f_back.f_globals.get("__name__"))
+            return imitated if is_own and count_devices() else actual
+
+        return call
+
+    values = {"device_count": world_size, "current_device": rank, "current_device_index": rank}
+    for name, value in values.items():
+        if hasattr(module, name):
+            setattr(module, name, for_own_code(getattr(module, name), value))
+
+
+def _map_fsdp(module: Any) -> None:
+    _map_parameters(module.FullyShardedDataParallel, "__init__", "device_id")
+
+
+def _map_safetensors(module: Any) -> None:
+    _map_parameters(module, "load_file", "device")
+
+
+def _map_pretrained_models(module: Any) -> None:
+    """Accelerate refuses a quantized model whose ``device_map`` names another device."""
+    load = module.PreTrainedModel.from_pretrained.__func__
+    module.PreTrainedModel.from_pretrained = classmethod(_with_own_device(load, "device_map"))
