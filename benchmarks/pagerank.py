@@ -21,7 +21,7 @@ import networkx
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_daemon.checkpoints.ranks import Ranking, ranking_of
+from greedw_daemon.checkpoints.pagerank_scores import Ranking, ranking_of
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_p2p.data.graphs.graph import Graph, load_graph

@@ -160,11 +160,11 @@ SNAPSHOT_IN_MEMORY_BYTES_MAX: Final = 64 * MIB
 """Largest snapshot that is kept in memory. Larger ones are files in the state directory, so that a
 machine that only replicates a large model needs no memory for it."""
 
-RANKS: Final = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
+MATRIX_RANKS: Final = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
 """The ranks to which gradient matrices may be compressed."""
 
-TIMED_RANK: Final = 16
+TIMED_MATRIX_RANK: Final = 16
 """The rank at which a member times the compression."""
 
-RANK_MAX: Final = RANKS[-1]
+MATRIX_RANK_MAX: Final = MATRIX_RANKS[-1]
 """Twice this many products of 8-bit magnitudes have an exact sum in float32."""

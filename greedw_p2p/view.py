@@ -155,22 +155,24 @@ class Edge(Record, frozen=True, order=True):
     parent: NodeIdField
 
 
-Rank = Annotated[int, msgspec.Meta(ge=0, lt=MESSAGE_ITEMS_MAX)]
+Position = Annotated[int, msgspec.Meta(ge=0, lt=MESSAGE_ITEMS_MAX)]
 """A node's index in the sorted nodes of a view or a plan."""
 
 
 class Tree(Record, frozen=True):
-    """A rooted spanning tree, stored as the parent of each rank; the root is its own parent.
+    """A rooted spanning tree, stored as the parent of each position; the root is its own parent.
 
-    Ranks index the nodes of the tree's view or plan. Methods that return node ids take those nodes
-    as an argument.
+    Positions index the nodes of the tree's view or plan. Methods that return node ids take those
+    nodes as an argument.
     """
 
-    parents: tuple[Rank, ...]
+    parents: tuple[Position, ...]
 
     def root_of(self, nodes: Sequence[NodeId]) -> NodeId:
         """Return the root."""
-        return next(nodes[rank] for rank, parent in enumerate(self.parents) if rank == parent)
+        return next(
+            nodes[position] for position, parent in enumerate(self.parents) if position == parent
+        )
 
     def edges_of(self, nodes: Sequence[NodeId]) -> tuple[Edge, ...]:
         """Return an edge for each node, sorted by node."""
@@ -179,15 +181,17 @@ class Tree(Record, frozen=True):
 
     def parent_of(self, nodes: Sequence[NodeId], node: NodeId) -> NodeId | None:
         """Return the parent of ``node``, None for the root."""
-        rank = nodes.index(node)
-        parent = self.parents[rank]
-        return None if parent == rank else nodes[parent]
+        position = nodes.index(node)
+        parent = self.parents[position]
+        return None if parent == position else nodes[parent]
 
     def children_of(self, nodes: Sequence[NodeId], node: NodeId) -> tuple[NodeId, ...]:
         """Return the children in the order in which their partial sums are added."""
-        node_rank = nodes.index(node)
+        node_position = nodes.index(node)
         pairs = enumerate(self.parents)
-        return tuple(nodes[rank] for rank, parent in pairs if parent == node_rank != rank)
+        return tuple(
+            nodes[position] for position, parent in pairs if parent == node_position != position
+        )
 
 
 class Stripe(Record, frozen=True):

@@ -6,13 +6,13 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.ids import Counter
-from greedw_p2p.limits import MEMBERS_MAX, RANK_MAX
+from greedw_p2p.limits import MATRIX_RANK_MAX, MEMBERS_MAX
 from greedw_p2p.record import Record
 
 MICRO_BATCH_MAX: Final = 65_536
 LOCAL_STEPS_MAX: Final = 1_000_000
 
-Rank = Annotated[int, msgspec.Meta(ge=0, le=RANK_MAX)]
+MatrixRank = Annotated[int, msgspec.Meta(ge=0, le=MATRIX_RANK_MAX)]
 MicroBatchSize = Annotated[int, msgspec.Meta(ge=1, le=MICRO_BATCH_MAX)]
 
 
@@ -131,5 +131,5 @@ class ExecutionMode(Record, frozen=True):
     is_fastest: bool = False
     """Whether the user has given ``--fastest``, which allows the result to differ slightly."""
 
-    rank: Rank = 0
+    rank: MatrixRank = 0
     """The rank to which gradient matrices are compressed; 0 if they are sent whole."""

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.ids import NO_CONTENT, ContentDigestField, Counter
-from greedw_p2p.limits import RANKS
+from greedw_p2p.limits import MATRIX_RANKS
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import METRICS_MAX
 
@@ -183,8 +183,8 @@ class ProgramFindings(Record, frozen=True):
     untouched_bytes: Counter = 0
     """The estimated float32 bytes of the embedding rows that a step does not use."""
 
-    compressed_bytes: Annotated[tuple[Size, ...], msgspec.Meta(max_length=len(RANKS))] = ()
-    """The float32 size of the compressed gradient at the first ``RANKS``, as far as they help."""
+    compressed_bytes: Annotated[tuple[Size, ...], msgspec.Meta(max_length=len(MATRIX_RANKS))] = ()
+    """The float32 size of the compressed gradient at the first ``MATRIX_RANKS`` that help."""
 
 
 class ProgramSettings(Record, frozen=True):

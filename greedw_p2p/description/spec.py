@@ -20,7 +20,7 @@ from greedw_p2p.description.tasks import (
 )
 from greedw_p2p.description.text_settings import TextSettings
 from greedw_p2p.ids import ContentDigestField, Counter, JobId, JobIdField, NodeIdField
-from greedw_p2p.limits import MEMBERS_MAX, RANKS, TEXT_CHARS_MAX
+from greedw_p2p.limits import MATRIX_RANKS, MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.record import Record
 
 EPOCHS_MAX: Final = 1_000_000
@@ -119,7 +119,7 @@ class JobSpec(Record, frozen=True):
     def compressed_bytes(self) -> dict[int, int]:
         """The float32 size of the gradient at each rank to which it can be compressed."""
         findings = None if self.program is None else self.program.findings
-        return dict(zip(RANKS, findings.compressed_bytes, strict=False)) if findings else {}
+        return dict(zip(MATRIX_RANKS, findings.compressed_bytes, strict=False)) if findings else {}
 
     @property
     def state_bytes(self) -> int:

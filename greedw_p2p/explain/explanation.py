@@ -51,19 +51,19 @@ def explain(snapshot: ClusterSnapshot, member: str | None) -> ExplanationStatus:
     snapshot = without_standby(snapshot)
     view = snapshot.view
     check_connected(snapshot, view)
-    only_rank = None if member_id is None else view.members.index(member_id)
+    only_position = None if member_id is None else view.members.index(member_id)
     sources = _BandwidthSources(snapshot)
     return ExplanationStatus(
         entry=view.entry,
-        node=None if only_rank is None else snapshot.name(only_rank),
+        node=None if only_position is None else snapshot.name(only_position),
         members=len(view.members),
         nbytes=snapshot.nbytes,
         is_idle=snapshot.is_idle,
         style=view.workload.style,
         plan=plan_status(snapshot, view),
-        hops=sources.hops(only_rank),
-        loads=sources.loads(only_rank),
-        places=() if only_rank is None else _placements(snapshot, only_rank),
+        hops=sources.hops(only_position),
+        loads=sources.loads(only_position),
+        places=() if only_position is None else _placements(snapshot, only_position),
         alternatives=_alternatives(snapshot),
     )
 
@@ -75,9 +75,9 @@ def peer_bandwidths(
     sources, members = _BandwidthSources(snapshot), snapshot.view.members
     me = members.index(member)
     return {
-        node: (sources.pair(me, rank)[1], sources.pair(rank, me)[1])
-        for rank, node in enumerate(members)
-        if rank != me
+        node: (sources.pair(me, position)[1], sources.pair(position, me)[1])
+        for position, node in enumerate(members)
+        if position != me
     }
 
 
@@ -106,7 +106,7 @@ def _placements(snapshot: ClusterSnapshot, node: int) -> tuple[AlternativeStatus
     for load in link_loads(snapshot.stripes, snapshot.network):
         if load.part in _NODE_LINKS:
             busy[load.source] = max(busy[load.source], load.busy_ns)
-    parents = sorted(range(len(busy)), key=lambda rank: (busy[rank], rank))
+    parents = sorted(range(len(busy)), key=lambda position: (busy[position], position))
     moves = placements(snapshot.stripes, node, parents, snapshot.network, snapshot.view.workload)
     has_children = any(
         node in (up for n, up in enumerate(tree.parents) if n != up)
@@ -156,18 +156,18 @@ class _BandwidthSources:
         self._total_weight = sum(stripe.weight for stripe in snapshot.stripes)
         self._cut_cells = self._newest_cut_cells()
 
-    def hops(self, only_rank: int | None) -> tuple[HopStatus, ...]:
-        """Return the plan's transfers, restricted to those of rank ``only_rank`` if it is given."""
+    def hops(self, only_position: int | None) -> tuple[HopStatus, ...]:
+        """Return the plan's transfers, restricted to those of ``only_position`` if it is given."""
         return tuple(
             self._hop(hop)
             for hop in hops_of(self._snapshot.stripes)
-            if only_rank is None or only_rank in (hop.sender, hop.receiver)
+            if only_position is None or only_position in (hop.sender, hop.receiver)
         )
 
-    def loads(self, only_rank: int | None) -> tuple[LoadStatus, ...]:
-        """Return the bandwidth and planned load of every node, or of rank ``only_rank``."""
-        ranks = range(len(self._network)) if only_rank is None else (only_rank,)
-        return tuple(self._load(node) for node in ranks)
+    def loads(self, only_position: int | None) -> tuple[LoadStatus, ...]:
+        """Return the bandwidth and planned load of every node, or of position ``only_position``."""
+        positions = range(len(self._network)) if only_position is None else (only_position,)
+        return tuple(self._load(node) for node in positions)
 
     def _hop(self, hop: Hop) -> HopStatus:
         view = self._snapshot.view
@@ -248,10 +248,10 @@ class _BandwidthSources:
     def _newest_cut_cells(self) -> dict[tuple[int, int, int], LinkCell]:
         """Return the newest cell for each (sender site, receiver site, cost) across a cut."""
         view, site_of = self._snapshot.view, self._network.cuts.site_of
-        rank = {node: place for place, node in enumerate(view.members)}
+        position = {node: place for place, node in enumerate(view.members)}
         newest: dict[tuple[int, int, int], tuple[int, LinkCell]] = {}
         for cell, entry_index in zip(view.links, view.link_updated_at, strict=True):
-            one, other = site_of[rank[cell.peer]], site_of[rank[cell.writer]]
+            one, other = site_of[position[cell.peer]], site_of[position[cell.writer]]
             if one != other and cell.cost != CODE_UNKNOWN:
                 key = one, other, cost_ns_per_mib(cell.cost)
                 if key not in newest or newest[key][0] < entry_index:

@@ -29,9 +29,9 @@ class LinkLoad:
     """The load on one network resource under a plan.
 
     For a pair (the link between two nodes), ``source`` and ``target`` are the sender's and
-    receiver's ranks; for a cut (the shared link between two sites), the two site numbers; for an
-    uplink or downlink, both are the node's rank. The resource carries ``parts / total`` of the
-    payload at ``cost_ns`` per MiB, so it is busy for ``busy_ns`` per MiB of payload.
+    receiver's positions; for a cut (the shared link between two sites), the two site numbers; for
+    an uplink or downlink, both are the node's position. The resource carries ``parts / total`` of
+    the payload at ``cost_ns`` per MiB, so it is busy for ``busy_ns`` per MiB of payload.
     """
 
     busy_ns: int
@@ -45,7 +45,7 @@ class LinkLoad:
 
 @dataclass(frozen=True, slots=True)
 class Hop:
-    """The traffic from one rank to another; ``parts`` is the stripe weight that it carries.
+    """The traffic from one position to another; ``parts`` is the stripe weight that it carries.
 
     ``stripes`` lists the indices of the stripes that use this link direction.
     """

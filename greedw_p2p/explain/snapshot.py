@@ -75,9 +75,9 @@ class ClusterSnapshot:
         """Return the stripes that would be in effect if ``view`` replaced the snapshot's view."""
         return self.stripes if self.keeps_plan(view) else view.stripes
 
-    def name(self, rank: int) -> str:
-        """Return a member's name by rank."""
-        return self.names[self.view.members[rank]]
+    def name(self, position: int) -> str:
+        """Return a member's name by position."""
+        return self.names[self.view.members[position]]
 
     def find(self, name_or_id: str) -> NodeId:
         """Return the member with the given name or id.
@@ -199,5 +199,5 @@ def _stripe_status(stripe: Stripe, total: int, names: list[str]) -> StripeStatus
         {names[n]: names[parent] for n, parent in enumerate(tree.parents) if n != parent}
         for tree in (stripe.up, stripe.down)
     )
-    root = next(rank for rank, parent in enumerate(stripe.up.parents) if rank == parent)
+    root = next(position for position, parent in enumerate(stripe.up.parents) if position == parent)
     return StripeStatus(100 * stripe.weight / total, names[root], up, down)

@@ -73,8 +73,8 @@ def placements(
 
     Args:
         stripes: the current plan.
-        node: the rank of the node to move.
-        parents: the ranks of the candidate parents, best first.
+        node: the position of the node to move.
+        parents: the positions of the candidate parents, best first.
         network: the link costs.
         traffic: the payload of a round.
     """
@@ -240,10 +240,10 @@ def _with_node_costs(
     are slow independently of the node, and links between sites, are unchanged.
     """
     network = network_of(view)
-    rank = {node: place for place, node in enumerate(view.members)}
+    position = {node: place for place, node in enumerate(view.members)}
     upload, download = list(network.upload), list(network.download)
     for node, cost in node_costs.items():
-        upload[rank[node]] = download[rank[node]] = cost
+        upload[position[node]] = download[position[node]] = cost
     cells = {
         (c.writer, c.peer): (c, e) for c, e in zip(view.links, view.link_updated_at, strict=True)
     }
@@ -254,7 +254,7 @@ def _with_node_costs(
             or not (key[0] in node_costs or key[1] in node_costs)
         ):
             continue
-        sender, receiver = rank[cell.peer], rank[cell.writer]
+        sender, receiver = position[cell.peer], position[cell.writer]
         if not _is_link_limited(network, sender, receiver, cost_ns_per_mib(cell.cost)):
             cost = max(upload[sender], download[receiver])
             cells[key] = msgspec.structs.replace(cell, cost=code_of_cost(cost)), entry

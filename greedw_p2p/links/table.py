@@ -10,7 +10,7 @@ LinkKey: TypeAlias = tuple[NodeId, NodeId]
 """The (writer, peer) pair that identifies a cell."""
 
 
-def _rank(cell: LinkCell) -> tuple[int, ...]:
+def _precedence(cell: LinkCell) -> tuple[int, ...]:
     """Return the sort key that orders the cells of one link.
 
     Two daemons that run on copies of one state directory can publish different cells with the same
@@ -30,7 +30,7 @@ def _rank(cell: LinkCell) -> tuple[int, ...]:
 
 def _is_newer(cell: LinkCell, known: LinkCell | None) -> bool:
     # Usually the same object, because views take their cells from the table.
-    return known is not cell and (known is None or _rank(cell) > _rank(known))
+    return known is not cell and (known is None or _precedence(cell) > _precedence(known))
 
 
 class LinkTable:
@@ -55,7 +55,9 @@ class LinkTable:
                 writer = cell.writer
                 cells_by_peer = self._cells_by_writer.setdefault(writer, {})
             existing = cells_by_peer.get(cell.peer)
-            if existing is not None and (existing is cell or _rank(cell) <= _rank(existing)):
+            if existing is not None and (
+                existing is cell or _precedence(cell) <= _precedence(existing)
+            ):
                 continue
             cells_by_peer[cell.peer] = changed[cell.writer, cell.peer] = cell
         if changed:

@@ -242,8 +242,12 @@ class SuccessionBallot:
         A state from an older lineage is used only if no respondent has one from this lineage.
         """
         offers = [
-            ((_lineage_age(promise), -promise.base.index, rank), promise.member.node, promise.base)
-            for rank, promise in enumerate(self._in_member_order())
+            (
+                (_lineage_age(promise), -promise.base.index, position),
+                promise.member.node,
+                promise.base,
+            )
+            for position, promise in enumerate(self._in_member_order())
             if promise.base is not None and _lineage_age(promise) >= 0
         ]
         return min(offers, key=lambda offer: offer[0])[1:] if offers else (None, None)
@@ -253,9 +257,9 @@ class SuccessionBallot:
         order: list[NodeId] = []
         for config in self.required:
             order += [node for node in config.nodes if node not in order]
-        rank = {node: number for number, node in enumerate(order)}
+        position = {node: number for number, node in enumerate(order)}
         last = len(order)
-        nodes = sorted(self.promises, key=lambda node: (rank.get(node, last), node))
+        nodes = sorted(self.promises, key=lambda node: (position.get(node, last), node))
         return [self.promises[node] for node in nodes]
 
     def _members(self, holder: NodeId | None) -> Config:

@@ -19,10 +19,10 @@ UPDATES_PER_MESSAGE = 32
 
 def supersedes(new: GossipUpdate, old: GossipUpdate) -> bool:
     """Return whether ``new`` replaces ``old``, an update about the same node."""
-    return _rank(new) > _rank(old)
+    return _precedence(new) > _precedence(old)
 
 
-def _rank(update: GossipUpdate) -> tuple[int, int, int, int]:
+def _precedence(update: GossipUpdate) -> tuple[int, int, int, int]:
     final = update.liveness if update.liveness is Liveness.LEFT else 0
     return (update.member.incarnation, final, update.version, update.liveness)
 

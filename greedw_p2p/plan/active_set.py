@@ -156,9 +156,9 @@ class ActiveSet:
         def derive() -> tuple[ActiveSet, ...]:
             subsets: list[ActiveSet] = []
             like_devices = _like_devices(self.nodes, workload.rounding_signatures)
-            candidates = list(dict.fromkeys((*like_devices, *_candidate_ranks(self.network))))
-            for ranks in candidates[: SEARCH_WORK_MAX // len(self.nodes) ** 2]:
-                nodes = tuple(self.nodes[rank] for rank in ranks)
+            candidates = list(dict.fromkeys((*like_devices, *_candidate_positions(self.network))))
+            for positions in candidates[: SEARCH_WORK_MAX // len(self.nodes) ** 2]:
+                nodes = tuple(self.nodes[position] for position in positions)
                 network = Network.of(nodes, links.cells, links.updated_at)
                 tree = build_tree(network)
                 subsets.append(self.with_stripes(even_stripes([(tree, tree)]), network, workload))
@@ -206,17 +206,17 @@ def active_view(view: View) -> View:
 def _like_devices(
     nodes: Sequence[NodeId], rounding_signatures: RoundingSignatures | None
 ) -> list[tuple[int, ...]]:
-    """Return the ranks of each group of at least half the nodes with equal rounding signatures."""
+    """Return the positions of each group of at least half the nodes with equal rounding."""
     signatures = {} if rounding_signatures is None else rounding_signatures.by_node()
     groups = (
-        tuple(rank for rank, node in enumerate(nodes) if signatures.get(node) == value)
+        tuple(position for position, node in enumerate(nodes) if signatures.get(node) == value)
         for value in sorted(set(signatures.values()))
     )
-    return [ranks for ranks in groups if 2 * len(ranks) >= len(nodes)]
+    return [positions for positions in groups if 2 * len(positions) >= len(nodes)]
 
 
-def _candidate_ranks(network: Network) -> Iterator[tuple[int, ...]]:
-    """Yield candidate subsets as tuples of ranks.
+def _candidate_positions(network: Network) -> Iterator[tuple[int, ...]]:
+    """Yield candidate subsets as tuples of positions.
 
     A subset omits the members with the slowest links, omits the farthest members, or is a single
     site.
@@ -229,8 +229,8 @@ def _candidate_ranks(network: Network) -> Iterator[tuple[int, ...]]:
 
 
 def _without_highest(values: Sequence[int]) -> list[tuple[int, ...]]:
-    """Return the ranks below each gap in the sorted values, if they are at least half of all."""
-    order = sorted(range(len(values)), key=lambda rank: (values[rank], rank))
+    """Return the positions below each gap in the sorted values, if they are at least half."""
+    order = sorted(range(len(values)), key=lambda position: (values[position], position))
     return [
         tuple(sorted(order[:kept_count]))
         for kept_count, (last, first_dropped) in enumerate(pairwise(order), start=1)

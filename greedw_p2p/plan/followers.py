@@ -112,8 +112,11 @@ def _fastest_quorum(
     """
     voters, tie_breaker = {member.node for member in config.voters}, config.tie_breaker.node
     own_votes = int(holder in voters)
-    rank = network.nodes.index(holder)
-    upload, ends = network.upload[rank], (network.nodes, network.download, network.slow_rows[rank])
+    position = network.nodes.index(holder)
+    upload, ends = (
+        network.upload[position],
+        (network.nodes, network.download, network.slow_rows[position]),
+    )
     cost = {
         node: max(upload, download, slow)
         for node, download, slow in zip(*ends, strict=True)

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_p2p.limits import RANKS, TIMED_RANK
+from greedw_p2p.limits import MATRIX_RANKS, TIMED_MATRIX_RANK
 from greedw_p2p.plan.mode_records import ModeOptions, StepTime
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
 
@@ -22,12 +22,12 @@ _ASSUMED_STEP_DIVISOR: Final = 5
 """A compression that was not timed is assumed to take a fifth of a step."""
 
 
-def permitted_ranks(options: ModeOptions) -> list[tuple[int, int]]:
+def permitted_matrix_ranks(options: ModeOptions) -> list[tuple[int, int]]:
     """Return each rank that keeps the loss with its float32 bytes, from the lowest rank on."""
     steps = min(options.steps, STEPS_PER_COMPRESSION * COMPRESSION_MAX)
     return [
         (rank, nbytes)
-        for rank, nbytes in zip(RANKS, options.compressed_bytes, strict=False)
+        for rank, nbytes in zip(MATRIX_RANKS, options.compressed_bytes, strict=False)
         if STEPS_PER_COMPRESSION * options.dense_bytes <= steps * nbytes
     ]
 
@@ -37,7 +37,10 @@ def with_compression(time: StepTime, rank: int) -> StepTime:
     if not rank or not time.step_us:
         return time
     timed_us = time.compression_us or time.step_us // _ASSUMED_STEP_DIVISOR
-    added_us, limit_us = timed_us * (rank + TIMED_RANK) // (2 * TIMED_RANK), TIME_NS_MAX // 1_000
+    added_us, limit_us = (
+        timed_us * (rank + TIMED_MATRIX_RANK) // (2 * TIMED_MATRIX_RANK),
+        TIME_NS_MAX // 1_000,
+    )
     return replace(
         time,
         step_us=min(time.step_us + added_us, limit_us),

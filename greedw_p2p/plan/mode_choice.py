@@ -19,7 +19,7 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.active_set import ActiveSet
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.fold import next_view
-from greedw_p2p.plan.matrix_rank import permitted_ranks, with_compression
+from greedw_p2p.plan.matrix_rank import permitted_matrix_ranks, with_compression
 from greedw_p2p.plan.mode import MARGIN_PERCENT, RemainingWork, estimate_modes, is_faster
 from greedw_p2p.plan.mode_records import ChosenMode, ModeCandidate, ModeName, ModeOptions, StepTime
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
@@ -176,7 +176,7 @@ class _Estimator:
     def _low_rank(self, workload: Workload, *, is_int8: bool) -> Iterator[ModeCandidate]:
         """Yield the highest permitted rank that is not clearly slower than the lowest, if any."""
         options, affordable = self.options, list[ModeCandidate]()
-        for rank, floats in permitted_ranks(options):
+        for rank, floats in permitted_matrix_ranks(options):
             nbytes = floats * options.int8_bytes // options.dense_bytes if is_int8 else floats
             found = self._exact(self.first_view(replace(workload, nbytes=nbytes), rank))[1]
             if affordable and is_faster(affordable[0].progress_ns, found.progress_ns):

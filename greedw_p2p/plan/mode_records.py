@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 
 from greedw_p2p.ids import Counter, NodeIdField
-from greedw_p2p.limits import MEMBERS_MAX, RANK_MAX, RANKS
+from greedw_p2p.limits import MATRIX_RANK_MAX, MATRIX_RANKS, MEMBERS_MAX
 from greedw_p2p.record import Record
 
 
@@ -27,7 +27,8 @@ class StepTime(Record, frozen=True):
         solo_us: the time in single-node mode, which copies no gradient and computes no digest; 0 if
             it was not measured.
         load_us: the time to load the program and the data, which one machine needs too.
-        compression_us: the time of low-rank compression at ``TIMED_RANK``; 0 if it is unknown.
+        compression_us: the time of low-rank compression at ``TIMED_MATRIX_RANK``; 0 if it is
+        unknown.
     """
 
     step_us: Counter = 0
@@ -60,7 +61,9 @@ class ModeOptions(Record, frozen=True):
     round_steps_max: Counter = 0
     rounds_min: Counter = 0
     dense_bytes: Counter = 0
-    compressed_bytes: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=len(RANKS))] = ()
+    compressed_bytes: Annotated[
+        tuple[Counter, ...], msgspec.Meta(max_length=len(MATRIX_RANKS))
+    ] = ()
 
 
 class ModeCandidate(Record, frozen=True):
@@ -86,7 +89,7 @@ class ModeCandidate(Record, frozen=True):
     overlap_steps: Counter = 0
     samples_permille: Counter = 1_000
     fallback_noise: Counter = 0
-    rank: Annotated[int, msgspec.Meta(ge=0, le=RANK_MAX)] = 0
+    rank: Annotated[int, msgspec.Meta(ge=0, le=MATRIX_RANK_MAX)] = 0
     splits_batches: bool = False
 
 

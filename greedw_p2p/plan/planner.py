@@ -24,8 +24,8 @@ from greedw_p2p.view import Stripe, View
 AVOIDED_NS_PER_MIB: Final = 1 << 48
 """Cost of an avoided edge during the tree search; it exceeds every real link cost."""
 
-_Ranks: TypeAlias = frozenset[tuple[int, int]]
-"""Pairs of node ranks, each in both directions."""
+_Positions: TypeAlias = frozenset[tuple[int, int]]
+"""Pairs of node positions, each in both directions."""
 
 
 def make_plan(
@@ -57,7 +57,7 @@ def make_plan(
     nodes = tuple(sorted(participants))
     assert nodes, "a plan needs participants"
     network, agreed_stripes = _agreed_topology(view, nodes)
-    avoided = _rank_pairs(nodes, avoid)
+    avoided = _position_pairs(nodes, avoid)
     if star and root is not None:
         stripes = star_stripes(network, nodes.index(root), avoided)
     elif agreed_stripes and not _uses_any(agreed_stripes, avoided):
@@ -152,7 +152,9 @@ def transfer_parameters_of(
     )
 
 
-def star_stripes(network: Network, root: int, avoided: _Ranks = frozenset()) -> tuple[Stripe, ...]:
+def star_stripes(
+    network: Network, root: int, avoided: _Positions = frozenset()
+) -> tuple[Stripe, ...]:
     """Return one stripe in which all nodes send directly to the root, as far as they can."""
     return _single_stripe(_shallowest_tree(network, root, avoided))
 
@@ -162,14 +164,14 @@ def _single_stripe(parents: tuple[int, ...]) -> tuple[Stripe, ...]:
     return even_stripes([(parents, parents)])
 
 
-def _rank_pairs(nodes: Sequence[NodeId], pairs: Iterable[tuple[NodeId, NodeId]]) -> _Ranks:
-    """Convert pairs of nodes to pairs of ranks, each in both directions."""
-    rank = {node: index for index, node in enumerate(nodes)}
-    known = [(rank[a], rank[b]) for a, b in pairs if a in rank and b in rank]
+def _position_pairs(nodes: Sequence[NodeId], pairs: Iterable[tuple[NodeId, NodeId]]) -> _Positions:
+    """Convert pairs of nodes to pairs of positions, each in both directions."""
+    position = {node: index for index, node in enumerate(nodes)}
+    known = [(position[a], position[b]) for a, b in pairs if a in position and b in position]
     return frozenset(known) | frozenset((b, a) for a, b in known)
 
 
-def _uses_any(stripes: Iterable[Stripe], avoided: _Ranks) -> bool:
+def _uses_any(stripes: Iterable[Stripe], avoided: _Positions) -> bool:
     return bool(avoided) and any(
         uses_any_pair(tree.parents, avoided)
         for stripe in stripes
@@ -177,7 +179,7 @@ def _uses_any(stripes: Iterable[Stripe], avoided: _Ranks) -> bool:
     )
 
 
-def _shallowest_tree(network: Network, root: int, avoided: _Ranks) -> tuple[int, ...]:
+def _shallowest_tree(network: Network, root: int, avoided: _Positions) -> tuple[int, ...]:
     """Return the shallowest tree without avoided pairs and, if possible, unreachable ones.
 
     The avoided pairs take precedence because they are current, while the view may be stale.
@@ -187,7 +189,7 @@ def _shallowest_tree(network: Network, root: int, avoided: _Ranks) -> tuple[int,
     return breadth_first_tree(len(network), root, avoided) if uses_any_pair(tree, blocked) else tree
 
 
-def _greedy_tree(network: Network, avoided: _Ranks) -> tuple[int, ...]:
+def _greedy_tree(network: Network, avoided: _Positions) -> tuple[int, ...]:
     """Return a greedy tree for an attempt that cannot use the view's stripes."""
     if not avoided:
         return build_tree(network)

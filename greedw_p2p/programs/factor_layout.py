@@ -3,7 +3,7 @@
 import math
 from collections.abc import Sequence
 
-from greedw_p2p.limits import RANKS
+from greedw_p2p.limits import MATRIX_RANKS
 from greedw_p2p.programs.flat_layout import ArrayLocation, FlatLayout
 from greedw_p2p.reduction.layout import ELEMENT_BYTES
 
@@ -32,6 +32,6 @@ def factor_layout(flat: FlatLayout, rank: int) -> FlatLayout:
 
 
 def compressed_sizes(flat: FlatLayout) -> tuple[int, ...]:
-    """Return the float32 bytes at each of the first ``RANKS`` that at least halve the gradient."""
-    sizes = (factor_layout(flat, rank).elements for rank in RANKS)
+    """Return the float32 bytes at the first ``MATRIX_RANKS`` that at least halve the gradient."""
+    sizes = (factor_layout(flat, rank).elements for rank in MATRIX_RANKS)
     return tuple(ELEMENT_BYTES * size for size in sizes if 2 * size <= flat.elements)

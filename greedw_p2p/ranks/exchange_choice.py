@@ -1,6 +1,6 @@
 """Chooses how the ranks of ``--fastest`` exchange their gradients.
 
-The limit that keeps the loss is that of jobs (``plan/rank_choice.py``). It depends on the
+The limit that keeps the loss is that of jobs (``plan/matrix_rank.py``). It depends on the
 training's length, which a script's own loop does not reveal. The steps so far are a lower bound, so
 the choice is repeated whenever they have doubled.
 """

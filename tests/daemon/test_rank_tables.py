@@ -6,7 +6,7 @@ import io
 import numpy as np
 import pytest
 
-from greedw_daemon.checkpoints.ranks import Ranking
+from greedw_daemon.checkpoints.pagerank_scores import Ranking
 
 FORMULAS = ("=1+1", "+1", "-x", "@x", "\tx", "\rx", " =1", "'=1", '"=1"', "\uff1d1", '=A1&",x"')
 ORDINARY = ("a=b", "Zoë 東京", 'say "hi", you', "a;b", "two\n=lines", "a\t=b", "'tis", "")

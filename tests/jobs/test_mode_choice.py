@@ -15,7 +15,7 @@ from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.jobs.local_sgd.trajectory import Trajectory
-from greedw_p2p.limits import RANKS
+from greedw_p2p.limits import MATRIX_RANKS
 from greedw_p2p.log.job_mode import choose_job_mode, with_mode
 from greedw_p2p.log.workload import workload_after
 from greedw_p2p.plan.fold import next_view
@@ -217,7 +217,9 @@ def test_auto_splits_the_batches_of_any_model_and_quantizes_only_with_fastest(ki
 
 
 def test_auto_without_fastest_does_not_compress_a_model_that_cannot_use_local_sgd():
-    findings = ProgramFindings(averaging_obstacle="why", compressed_bytes=(2**14,) * len(RANKS))
+    findings = ProgramFindings(
+        averaging_obstacle="why", compressed_bytes=(2**14,) * len(MATRIX_RANKS)
+    )
     info = DataSetInfo(NO_CONTENT, 64_000, 10, payload_bytes=2**21, findings=findings)
     plain = request_of(fastest=False, local_steps=0, **PROGRAM).spec(JobId("job-1"), info)
     mode = with_mode(plain, choose(plain, 30)).mode

@@ -13,7 +13,7 @@ from greedw_cli.models.export import Names, check_output, names_of
 from greedw_cli.status_details import JobDetails
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.checkpoints.export import export
-from greedw_daemon.checkpoints.ranks import ranking_of
+from greedw_daemon.checkpoints.pagerank_scores import ranking_of
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_daemon.control.job_calls import SubmitPageRank
 from greedw_daemon.jobs.job_request import PageRankRequest

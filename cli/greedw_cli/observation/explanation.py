@@ -81,7 +81,7 @@ def summary(explanation: ExplanationStatus) -> list[str]:
         lines.insert(
             0,
             _tree_position(explanation.node, plan)
-            + _bandwidth_rank(explanation.loads[0], explanation.members),
+            + _bandwidth_position(explanation.loads[0], explanation.members),
         )
     return [*lines, bottleneck_text(plan.limit), lower_bound_text(plan, explanation.members)]
 
@@ -111,8 +111,8 @@ def _tree_position(node: str, plan: PlanStatus) -> str:
     )
 
 
-def _bandwidth_rank(load: LoadStatus, members: int) -> str:
-    """Describe a node's bandwidth and its rank among the members."""
+def _bandwidth_position(load: LoadStatus, members: int) -> str:
+    """Describe a node's bandwidth and its position among the members."""
     up, down = formatting.bandwidth(load.up.mbit), formatting.bandwidth(load.down.mbit)
     rates = f" Bandwidth: {up} up, {down} down"
     if load.place == 1 and members > 1:

@@ -11,7 +11,7 @@ import numpy as np
 
 from greedw_daemon.checkpoints.arrays import fits_header, named_arrays, save_safetensors
 from greedw_daemon.checkpoints.exported import DESCRIPTION_KEY, ModelDescription
-from greedw_daemon.checkpoints.ranks import ranking_of
+from greedw_daemon.checkpoints.pagerank_scores import ranking_of
 from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.description.kinds import is_pagerank

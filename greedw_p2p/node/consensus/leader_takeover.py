@@ -11,9 +11,9 @@ Rules (see "Leader takeover" in docs/protocol.md):
    that it reaches no quorum, or if it reports that it cannot compute while a job is running, as
    after the loss of its worker.
 2. Members replace a suspected proposer in config order, starting from the leader. Each waits two
-   round-trip times per rank, so that one finishes before the next starts. The wait for a reachable
-   proposer restarts with each ballot; otherwise two members that cannot compute would keep
-   preempting each other.
+   round-trip times per position, so that one finishes before the next starts. The wait for a
+   reachable proposer restarts with each ballot; otherwise two members that cannot compute would
+   keep preempting each other.
 3. Progress is a commit, a ``Start`` or ``Accept`` of a new ballot, or an increase of the progress
    counter in any member's heartbeats. If work is pending and there is no progress within a timeout,
    the proposer itself starts a higher ballot, followed by the others in the same order. The timeout
@@ -46,7 +46,7 @@ DEADLINE_TICKS = 9
 
 ROUNDS_PER_DEADLINE = 4
 DOUBLINGS_MAX = 4
-RANK_TICKS = 2
+POSITION_TICKS = 2
 """Delay between consecutive candidates if the proposer is stalled but not suspected."""
 
 UNABLE_TICKS = 2
@@ -194,9 +194,9 @@ class LeaderTakeover:
         suspicion = self._update_suspicion(current, entry.acceptor.promised)
         if suspicion is None:
             usual_us = self._timeout_us() * 3 // 2
-            step_us = RANK_TICKS * TICK_US
+            step_us = POSITION_TICKS * TICK_US
             return self._is_stalled(usual_us) and self._is_stalled(
-                usual_us + step_us * self._rank(current)
+                usual_us + step_us * self._position(current)
             )
         due_us = suspicion.since_us + suspicion.wait_us
         last_active_us = self._last_active_us.get(current.node, 0)
@@ -289,10 +289,10 @@ class LeaderTakeover:
             return None
         known, ballot = self._suspicion, None if lost else promised
         if known is None or (known.proposer, known.ballot) != (current, ballot):
-            rank, step_us = self._rank(current), self._step_us()
+            position, step_us = self._position(current), self._step_us()
             wait_us = 0 if lost else UNABLE_TICKS * TICK_US + step_us
-            if rank:
-                wait_us += rank * step_us + self._context.rng.randrange(step_us)
+            if position:
+                wait_us += position * step_us + self._context.rng.randrange(step_us)
             known = self._suspicion = _Suspicion(current, ballot, self._context.now_us, wait_us)
         return known
 
@@ -320,18 +320,18 @@ class LeaderTakeover:
         # round.
         return ledger.running_job is None or heartbeat.capable or heartbeat.committed < ledger.index
 
-    def _rank(self, current: MemberId) -> int:
-        """Return this node's rank among the candidates to replace the current proposer.
+    def _position(self, current: MemberId) -> int:
+        """Return this node's position among the candidates to replace the current proposer.
 
         Candidates are ranked in config order, starting from the leader. While a job is running,
-        members that cannot compute rank last, because all they can do is name another leader.
+        members that cannot compute come last, because all they can do is name another leader.
         """
         context, ledger = self._context, self._ledger()
         ids = ledger.config.ids
         start = ledger.config.nodes.index(ledger.leader)
         places = [
-            (self._cannot_compute(member), rank)
-            for rank, member in enumerate((*ids[start:], *ids[:start]))
+            (self._cannot_compute(member), position)
+            for position, member in enumerate((*ids[start:], *ids[:start]))
             if member == context.id
             or (
                 member != current
@@ -351,7 +351,7 @@ class LeaderTakeover:
         return peer is None or peer.heartbeat is None or not peer.heartbeat.capable
 
     def _step_us(self) -> int:
-        """Return the delay per rank: two round-trip times to the most distant measured member."""
+        """Return the delay per position: two round-trip times to the farthest measured member."""
         context, config = self._context, self._ledger().config
         cells = [context.links.get(writer=context.me.node, peer=node) for node in config.nodes]
         longest_us = max(

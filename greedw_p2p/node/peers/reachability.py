@@ -186,11 +186,11 @@ def nearest_first(links: LinkTable, me: NodeId, members: Iterable[MemberId]) -> 
     determines the order.
     """
 
-    def rank(member: MemberId) -> tuple[bool, int, bool, int, MemberId]:
+    def preference(member: MemberId) -> tuple[bool, int, bool, int, MemberId]:
         cell = links.get(writer=me, peer=member.node)
         if cell is None:
             return True, CODE_UNKNOWN, True, CODE_UNKNOWN, member
         no_cost, no_latency = cell.cost == CODE_UNKNOWN, cell.latency == CODE_UNKNOWN
         return no_cost, cell.cost, no_latency, cell.latency, member
 
-    return sorted(members, key=rank)
+    return sorted(members, key=preference)

@@ -222,10 +222,10 @@ class Recovery:
         is_settled = named <= present or context.is_member
         min_wait_us = SETTLE_TICKS * TICK_US if is_settled else RECOVER_AFTER_US
         nodes = configs[0].nodes
-        rank = nodes.index(context.me.node) if context.me.node in nodes else len(nodes)
+        position = nodes.index(context.me.node) if context.me.node in nodes else len(nodes)
         return (
             max(min_wait_us, WAIT_ROUND_TRIPS_MIN * round_trip_us(context))
-            + rank * STAGGER_TICKS * TICK_US
+            + position * STAGGER_TICKS * TICK_US
         )
 
     def _begin(self) -> None:

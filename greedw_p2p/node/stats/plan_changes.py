@@ -87,9 +87,11 @@ def plan_change_reason(before: View, after: View, name_of: NameOf) -> str:
 def _describe_lost_link(before: View, after: View, name_of: NameOf) -> str:
     """Describe a link of the old plan that became unreachable, or return "" if none did."""
     unreachable = network_of(after).unreachable
-    rank = {node: place for place, node in enumerate(after.members)}
+    position = {node: place for place, node in enumerate(after.members)}
     lost = [
-        pair for pair in sorted(_pairs_in_use(before)) if unreachable[rank[pair[0]], rank[pair[1]]]
+        pair
+        for pair in sorted(_pairs_in_use(before))
+        if unreachable[position[pair[0]], position[pair[1]]]
     ]
     if not lost:
         return ""

@@ -44,11 +44,14 @@ def broadcast_ns(
     if not receivers:
         return 0
     site_of = network.cuts.site_of
-    per_site = Counter(site_of[rank] for rank in receivers)
+    per_site = Counter(site_of[position] for position in receivers)
     ns_per_mib = max(
         len(receivers) * network.upload[root],
-        *(max(network.download[rank], network.slow_rows[root][rank]) for rank in receivers),
+        *(
+            max(network.download[position], network.slow_rows[root][position])
+            for position in receivers
+        ),
         *(count * network.cuts.costs[site_of[root]][site] for site, count in per_site.items()),
     )
-    round_trip_us = max(network.hop_rows[root][rank] for rank in receivers)
+    round_trip_us = max(network.hop_rows[root][position] for position in receivers)
     return ns_per_mib * rounding_signatures.parameter_bytes // MIB + 1_000 * round_trip_us

@@ -27,7 +27,7 @@ ratios are measurement noise."""
 
 
 class Pairs(NamedTuple):
-    """Measured costs of directed node pairs, as parallel arrays; nodes are given by rank.
+    """Measured costs of directed node pairs, as parallel arrays; nodes are given by position.
 
     ``ns_per_mib`` is the cost from ``source`` to ``target``, and ``updated_at`` is the index of the
     entry that set the cost. ``is_bottleneck`` marks costs that a link check has measured on an
@@ -47,7 +47,7 @@ NO_PAIRS: Final = Pairs(_EMPTY, _EMPTY, _EMPTY, _EMPTY, _EMPTY.astype(np.bool_))
 
 @dataclass(frozen=True, eq=False)
 class Cuts:
-    """The site of each node, by rank, and the cost of the cut between each two sites.
+    """The site of each node, by position, and the cost of the cut between each two sites.
 
     ``costs`` are in ns per MiB, from the row's site to the column's; 0 if the cut is not known to
     be slow.
@@ -108,7 +108,7 @@ def find_cuts(pairs: Pairs, upload: Sequence[int], download: Sequence[int]) -> t
 
 
 def components(adjacency: Mask) -> list[int]:
-    """Return each node's connected component, numbered in order of their lowest ranks."""
+    """Return each node's connected component, numbered in order of their lowest positions."""
     count = len(adjacency)
     site_of = [-1] * count
     sites = 0

@@ -51,7 +51,7 @@ Rows: TypeAlias = Sequence[Sequence[int]]
 
 @dataclass(frozen=True, eq=False)
 class Network:
-    """Integer link costs among a set of nodes, indexed by rank (position in id order).
+    """Integer link costs among a set of nodes, indexed by position in id order.
 
     ``upload`` and ``download`` are the costs of a node's total outgoing and incoming traffic, in ns
     per MiB. ``cost`` is the higher of the two, for trees that carry the same load in both
@@ -196,7 +196,7 @@ def cache_network(view: View, network: Network) -> None:
 
 
 class _LinkArrays:
-    """The link cells among a set of nodes, as arrays indexed by rank."""
+    """The link cells among a set of nodes, as arrays indexed by position."""
 
     def __init__(
         self,
@@ -204,11 +204,11 @@ class _LinkArrays:
         links: tuple[LinkCell, ...],
         link_updated_at: Sequence[int],
     ) -> None:
-        rank = {node: index for index, node in enumerate(ranked)}
+        position = {node: index for index, node in enumerate(ranked)}
         self._count = len(ranked)
         # Build one array per field for speed: there may be 40,000 cells.
-        source = np.array([rank.get(cell.peer, -1) for cell in links], dtype=np.int64)
-        target = np.array([rank.get(cell.writer, -1) for cell in links], dtype=np.int64)
+        source = np.array([position.get(cell.peer, -1) for cell in links], dtype=np.int64)
+        target = np.array([position.get(cell.writer, -1) for cell in links], dtype=np.int64)
         pairs = np.flatnonzero((source >= 0) & (target >= 0) & (source != target))
         source, target = source[pairs], target[pairs]
         is_unreachable = np.array([cell.is_unreachable for cell in links], dtype=np.bool_)[pairs]
@@ -225,9 +225,9 @@ class _LinkArrays:
         latency = np.array([cell.latency for cell in links], dtype=np.int64)[pairs]
         self._latencies = source, target, latency
         self._node_cells = [
-            (rank[cell.writer], cell)
+            (position[cell.writer], cell)
             for cell in links
-            if cell.writer == cell.peer and cell.writer in rank
+            if cell.writer == cell.peer and cell.writer in position
         ]
 
     def capacities(self) -> tuple[tuple[int, ...], tuple[int, ...]]:

@@ -1,6 +1,6 @@
 """Operations on rooted trees, used to build, evaluate and re-root them.
 
-A tree is a tuple of parents, indexed by rank (position in id order). The root is its own parent.
+A tree is a tuple of parents, indexed by position in id order. The root is its own parent.
 """
 
 from collections.abc import Container, Sequence
@@ -98,7 +98,7 @@ def depth_in_hops(parents: Parents) -> int:
 
 
 def centre_of(parents: Parents, hop_us: Rows) -> int:
-    """Return the node with the lowest eccentricity; ties go to the lower rank."""
+    """Return the node with the lowest eccentricity; ties go to the lower position."""
     eccentricity = eccentricities(parents, hop_us)
     return eccentricity.index(min(eccentricity))
 
@@ -125,7 +125,7 @@ def uses_any_pair(parents: Parents, pairs: Container[tuple[int, int]]) -> bool:
 def breadth_first_tree(count: int, root: int, avoided: Container[tuple[int, int]]) -> Parents:
     """Return a breadth-first tree from ``root`` that avoids the given pairs if possible.
 
-    ``avoided`` lists both directions of each pair. A node's parent is the lowest rank among its
+    ``avoided`` lists both directions of each pair. A node's parent is the lowest position among its
     permitted neighbors nearest to the root. A node that cannot be reached is attached to the root
     anyway, because a plan must span its participants.
     """

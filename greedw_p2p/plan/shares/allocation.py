@@ -192,17 +192,19 @@ def split(
     larger. The excess is split among the other nodes by the same rule.
     """
     shares = [0] * len(timings)
-    ranks = [rank for rank, timing in enumerate(timings) if timing != PAUSED]
-    max_share = max(-(-units * max_share_percent // 100), -(-units // len(ranks)))
+    positions = [position for position, timing in enumerate(timings) if timing != PAUSED]
+    max_share = max(-(-units * max_share_percent // 100), -(-units // len(positions)))
     while True:
-        found = _split(tuple(timings[rank] for rank in ranks), units)
-        full = {rank for rank, share in zip(ranks, found, strict=True) if share > max_share}
-        for rank, share in zip(ranks, found, strict=True):
-            shares[rank] = min(share, max_share)
+        found = _split(tuple(timings[position] for position in positions), units)
+        full = {
+            position for position, share in zip(positions, found, strict=True) if share > max_share
+        }
+        for position, share in zip(positions, found, strict=True):
+            shares[position] = min(share, max_share)
         if not full:
             return shares
         units -= max_share * len(full)
-        ranks = [rank for rank in ranks if rank not in full]
+        positions = [position for position in positions if position not in full]
 
 
 @lru_cache(SPLIT_CACHE_SIZE)

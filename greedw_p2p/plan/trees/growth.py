@@ -154,8 +154,8 @@ def attach_all_reference(  # noqa: PLR0915 - one loop, which must be compiled as
     This function runs as plain Python for small networks and is the source of the compiled version.
     ``steps`` is the symmetric matrix of hop times plus penalties. For each unattached node, ``key``
     holds its depth under its best parent, and ``parents`` holds that parent (ties go to the lowest
-    rank). If the parent has since run out of slots, the key is only a lower bound, and a new parent
-    is searched only when that bound is low enough for the node to be attached next.
+    position). If the parent has since run out of slots, the key is only a lower bound, and a new
+    parent is searched only when that bound is low enough for the node to be attached next.
     """
     count = len(caps)
     parents = [root] * count

@@ -40,7 +40,7 @@ def repair_tree(parents: Parents, network: Network, caps: Sequence[int], budget:
     repair = _Repair(parents, network, caps, budget)
     while repair.improve():
         pass
-    root = next(rank for rank, parent in enumerate(parents) if rank == parent)
+    root = next(position for position, parent in enumerate(parents) if position == parent)
     return parents_from(repair.adjacent, root)
 
 

@@ -32,7 +32,7 @@ node, because a stripe with half of the gradient leaves idle gaps at the nodes t
 def nearest_neighbor_order(network: Network) -> list[int]:
     """Return the nodes in nearest-neighbor order, avoiding slow pairs if possible.
 
-    The order starts at rank 0, and ties go to the lower rank.
+    The order starts at position 0, and ties go to the lower position.
     """
     steps = network.hop_us + np.where(network.slow_pair > 0, SLOW_PAIR_PENALTY_US, 0)
     steps += np.where(network.unreachable, UNREACHABLE_PENALTY_US, 0)

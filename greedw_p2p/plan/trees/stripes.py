@@ -93,7 +93,7 @@ def _with_common_root(up: Parents, down: Parents, network: Network) -> tuple[Par
 def allocate_degrees(
     costs: Sequence[int], cuts: Cuts, count: int, joined_sites: Sequence[JoinedSites]
 ) -> list[int]:
-    """Return each node's total degree over all trees; ties go to the lower rank.
+    """Return each node's total degree over all trees; ties go to the lower position.
 
     Args:
         costs: each node's cost per tree edge, in ns per MiB.

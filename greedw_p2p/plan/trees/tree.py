@@ -48,7 +48,7 @@ def build_tree(network: Network) -> Parents:
 
 
 def optimal_degrees(costs: Sequence[int]) -> list[int]:
-    """Return the tree degrees that minimize max(degree x cost); ties go to the lower rank."""
+    """Return the tree degrees that minimize max(degree x cost); ties go to the lower position."""
     degree = [1] * len(costs)
     heap = [(2 * cost, index) for index, cost in enumerate(costs)]
     heapify(heap)

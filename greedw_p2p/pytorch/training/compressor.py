@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from greedw_p2p.limits import TIMED_RANK
+from greedw_p2p.limits import TIMED_MATRIX_RANK
 from greedw_p2p.programs.factor_layout import matrix_shape
 from greedw_p2p.programs.flat_layout import ArrayLocation
 from greedw_p2p.pytorch.state.share_sums import write_scaled
@@ -100,12 +100,12 @@ class Compressor:
 
 
 def compression_pass(locations: Sequence[ArrayLocation], device: object) -> Callable[[], None]:
-    """Return a function that does a round's compression work at ``TIMED_RANK``, for timing."""
-    compressor = Compressor(locations, TIMED_RANK, device)
+    """Return a function that does a round's compression at ``TIMED_MATRIX_RANK``, for timing."""
+    compressor = Compressor(locations, TIMED_MATRIX_RANK, device)
     shapes = {
         number: shape
         for number, location in enumerate(locations)
-        if (shape := matrix_shape(location, TIMED_RANK))
+        if (shape := matrix_shape(location, TIMED_MATRIX_RANK))
     }
 
     def run() -> None:
@@ -113,7 +113,7 @@ def compression_pass(locations: Sequence[ArrayLocation], device: object) -> Call
         compressor.begin(1)
         for number, shape in shapes.items():
             total = torch.ones(shape, dtype=torch.float32, device=device)
-            out = gradients[number] = total.new_empty(sum(shape), TIMED_RANK)
+            out = gradients[number] = total.new_empty(sum(shape), TIMED_MATRIX_RANK)
             compressor.write(number, total, 1.0, out)
         compressor.expand(gradients)
         # An optimizer may need as much memory again for temporaries.

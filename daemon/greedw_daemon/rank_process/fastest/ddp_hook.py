@@ -16,7 +16,7 @@ from typing import Any, Final
 from greedw_daemon.rank_process.distributed.channel import SumChannel, then, torch
 from greedw_daemon.rank_process.distributed.collectives import Collective
 from greedw_daemon.rank_process.fastest.compression import BucketCompressor, compressed_values
-from greedw_p2p.limits import RANKS
+from greedw_p2p.limits import MATRIX_RANKS
 from greedw_p2p.ranks.exchange_choice import REVIEW_PASSES, Exchange, StepCosts, choose_exchange
 
 _LATENCY_PROBES: Final = 3
@@ -124,7 +124,9 @@ class _ModelExchange:
             collective.all_reduce(times, "max")
 
         self._channel.submit(agree, [times]).wait()
-        values = {r: sum(compressed_values(one, r) for one in self._trained) for r in (0, *RANKS)}
+        values = {
+            r: sum(compressed_values(one, r) for one in self._trained) for r in (0, *MATRIX_RANKS)
+        }
         return StepCosts(int(times[0]), -int(times[1]), values)
 
 

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from greedw_p2p.limits import RANKS
+from greedw_p2p.limits import MATRIX_RANKS
 from greedw_p2p.plan.mode_choice import choose_mode
 from tests.plan.test_mode_choice import EXACT, HOME, SOLO, WORKLOAD, cluster_of, times_of
 
@@ -10,7 +10,7 @@ OPTIONS = replace(
     EXACT,
     int8_bytes=500_000,
     dense_bytes=2_000_000,
-    compressed_bytes=tuple(8_000 * rank for rank in RANKS),
+    compressed_bytes=tuple(8_000 * rank for rank in MATRIX_RANKS),
 )
 
 
