@@ -101,7 +101,7 @@ paged:
 	$(PYTHON) -m pytest tests/scripts/paged_optimizers.py
 
 tutorial:
-	$(PYTHON) -m pytest -s tests/shell/three_commands.py
+	$(PYTHON) -m pytest -s tests/shell/bare_machines.py
 
 services:
 	$(PYTHON) -m pytest -s tests/shell/user_services.py

@@ -137,13 +137,13 @@ def test_upgrade_installs_the_local_build_on_a_host(machines: Machines) -> None:
 
 @pytest.mark.slow
 def test_tutorial_works_as_written(machines: Machines) -> None:
-    """A built-in model replaces the script, which ``three_commands.py`` installs and runs."""
+    """A built-in model replaces the script, which ``bare_machines.py`` installs and runs."""
     for line in documented_commands("docs/tutorial.md"):
-        typed = re.sub("^greedw run --together .*", LONG_JOB, line)
+        typed = re.sub("^greedw run --together train.py .*", LONG_JOB, line)
         if re.match("ssh |greedw (?!run)", typed):
             code, shown = machines["attic"].type(typed, {CONFIRM: "y\n"})
             sys.stdout.write(f"$ {typed}\n{shown}")
             assert code == 0
-    for machine in machines.values():
-        assert machine.run("greedw status").returncode == Exit.NOT_RUNNING
+    for name in "attic", "desk":
+        assert machines[name].run("greedw status").returncode == Exit.NOT_RUNNING
     assert not list(machines["shed"].files.parent.glob("*/injected"))

@@ -1,9 +1,9 @@
-"""The README and the tutorial, typed line by line on three bare machines.
+"""The README and the tutorial, typed line by line on two bare machines.
 
 The test takes minutes and 5 GB of disk, so pytest collects it only by name, as root and with
 PyTorch, transformers and accelerate installed::
 
-    pytest -s tests/shell/three_commands.py
+    pytest -s tests/shell/bare_machines.py
 """
 
 import contextlib
@@ -26,7 +26,8 @@ from greedw_daemon.system.cpu_group import CpuGroup
 from greedw_p2p.errors import Exit
 from tests.support.ssh_hosts import ROOT, Machine, documented_commands, ssh_machines
 
-NAMES: Final = ("attic", "desk", "shed")
+NAMES: Final = ("attic", "desk")
+REFUSED: Final = "greedw run plain_loop.py"
 STEP_S: Final = 900.0
 NO_CTRL_C: Final = ("env", "--ignore-signal=INT")
 """Ctrl-C must end the typed command, but not the processes that enter the machine."""
@@ -62,7 +63,8 @@ def type_line(machine: Machine, line: str) -> str:
     script = f'. ~/.shell; cd "$PWD"; {typed} && export -p > ~/.shell'
     code, shown = machine.type(script, answers, timeout_s=STEP_S)
     sys.stdout.write(f"$ {line}\n{shown}[{time.monotonic() - started_s:.0f} s]\n")
-    assert code == (Exit.INTERRUPTED if is_interrupted else Exit.DONE)
+    expected = Exit.FAILED if line == REFUSED else Exit.DONE
+    assert code == (Exit.INTERRUPTED if is_interrupted else expected)
     return shown
 
 
@@ -78,9 +80,9 @@ def groups() -> Iterator[dict[str, CpuGroup]]:
 
 
 @pytest.mark.timeout(4 * STEP_S)
-def test_script_trains_on_three_bare_machines(tmp_path: Path, groups: dict[str, CpuGroup]) -> None:
-    # desk and shed are like Debian without the package python3-venv.
-    missing = {"attic": [], "desk": ["ensurepip"], "shed": ["ensurepip"]}
+def test_script_trains_on_two_bare_machines(tmp_path: Path, groups: dict[str, CpuGroup]) -> None:
+    # desk is like Debian without the package python3-venv.
+    missing = {"attic": [], "desk": ["ensurepip"]}
     machines = [
         Machine(name, missing_modules=missing[name], prefix=[*NO_CTRL_C, *group.command_prefix()])
         for name, group in groups.items()
@@ -105,7 +107,9 @@ def test_script_trains_on_three_bare_machines(tmp_path: Path, groups: dict[str, 
             > 0.5
         )
         assert (attic.files / "nouns" / "model" / "model.safetensors").exists()
-        assert "2 of 3 members" in shown["greedw status"]
+        assert "greedw.train(model, loader, optimizer" in shown[REFUSED]
+        assert "Machines: attic and desk" in shown["greedw run --together loop.py"]
+        assert "1 of 2 members" in shown["greedw status"]
         computed = re.findall(r"(\w+): [1-9][\d,]* \w+ \(", shown["greedw jobs audit"])
         assert set(computed) == set(NAMES)
     for name in (*NAMES, "wheels"):
