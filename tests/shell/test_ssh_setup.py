@@ -140,10 +140,11 @@ def test_tutorial_works_as_written(machines: Machines) -> None:
     """A built-in model replaces the script, which ``bare_machines.py`` installs and runs."""
     for line in documented_commands("docs/tutorial.md"):
         typed = re.sub("^greedw run --together train.py .*", LONG_JOB, line)
+        typed = re.sub(" desk$", " desk shed", typed)  # shed has an unusual home directory
         if re.match("ssh |greedw (?!run)", typed):
             code, shown = machines["attic"].type(typed, {CONFIRM: "y\n"})
             sys.stdout.write(f"$ {typed}\n{shown}")
             assert code == 0
-    for name in "attic", "desk":
-        assert machines[name].run("greedw status").returncode == Exit.NOT_RUNNING
+    for machine in machines.values():
+        assert machine.run("greedw status").returncode == Exit.NOT_RUNNING
     assert not list(machines["shed"].files.parent.glob("*/injected"))
