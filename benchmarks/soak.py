@@ -160,7 +160,7 @@ def run(minutes: float, every_s: float) -> list[ResourceSample]:
     variables = {
         "GREEDW_PROGRAMS": "members",
         "GREEDW_THREADS": "1",
-        "BENCHMARK_GPU": f"{STEP_S},0",
+        "BENCHMARK_VISIBLE_DEVICES": f"{STEP_S},0",
     }
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(list(NAMES), environment=variables))

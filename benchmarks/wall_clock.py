@@ -4,6 +4,7 @@
     python benchmarks/wall_clock.py --contenders powersgd,diloco --peer-python PYTHON
     python benchmarks/wall_clock.py --rows lora --contenders python,fastest --length 0.1
     python benchmarks/wall_clock.py --rows fast4,one_slow8,slow4
+    python benchmarks/wall_clock.py --rows placed2,placed4 --jobs 1
     python benchmarks/wall_clock.py --report --details
     python benchmarks/wall_clock.py --rows lm --contenders fastest --jobs 1 --bursts
 
@@ -19,6 +20,11 @@ Two more tables explain the cells of greedw. One counts the daemons' events afte
 steps. Its rules hold if no member has fetched the state, the trees have changed at most twice, and
 the leader and the mode never. It also compares the closing line's estimate with the time of
 ``python``. The other table divides the command's time into its parts.
+
+Rows with ranks have a table of samples per second, relative to torchrun with one process per
+device: from the end of the first step to the end of the last, and for the whole command. It is the
+only table of placed2 and placed4. Their contender ``ranks-placed`` uses the placement that greedw
+has recommended in the stored cell of ``ranks``, and trains on the same samples in fewer steps.
 """
 
 import argparse
@@ -36,7 +42,8 @@ from contest.bursts import bursts
 from contest.cells import Results, cell_text
 from contest.diagnosis import diagnosis_tables
 from contest.measurement import Measurement
-from contest.rows import CONTENDERS, MODELS, ROWS, RUN_OPTIONS
+from contest.rows import CONTENDERS, MODELS, PLACED, ROWS, RUN_OPTIONS, PlacedRow, Row
+from contest.throughput import throughput_table
 from greedw_p2p.errors import DaemonError
 from network.bed import check_requirements, prepare_process
 from network.parallel import run_tasks
@@ -98,6 +105,17 @@ def selection(options: argparse.Namespace) -> list[Measurement]:
     return list(chosen.values())
 
 
+def stages(measurements: Sequence[Measurement], jobs: int) -> list[tuple[list[Measurement], int]]:
+    """Return the groups of cells that run in sequence, each with its number of cells at a time."""
+    scale_models = [each for each in measurements if each.row.workload.is_scale_model]
+    return [
+        ([each for each in scale_models if each.contender != PLACED], jobs),
+        # These cells need the recommendations of the first group.
+        ([each for each in scale_models if each.contender == PLACED], jobs),
+        ([each for each in measurements if each not in scale_models], 1),
+    ]
+
+
 def take(measurement: Measurement, first_slot: int, slot: int) -> None:
     """Measure a cell, and exit with 1 if its command has failed."""
     cell = measurement.take(first_slot + slot)
@@ -111,15 +129,19 @@ def measure(options: argparse.Namespace) -> list[str]:
     prepare_process()
     prepare(measurements)
     options.results.path.mkdir(parents=True, exist_ok=True)
-    for is_scale_model, jobs in ((True, options.jobs), (False, 1)):
-        tasks = {
-            str(each.directory): partial(take, each, options.slot)
-            for each in measurements
-            if each.row.workload.is_scale_model == is_scale_model
-        }
+    for stage, jobs in stages(measurements, options.jobs):
+        tasks = {str(each.directory): partial(take, each, options.slot) for each in stage}
         with bursts(options.seed) if options.bursts else contextlib.nullcontext():
             failures += run_tasks(tasks, jobs)
     return failures
+
+
+def tables(results: Results, rows: Sequence[Row]) -> str:
+    """Return the tables of the stored cells."""
+    # The summary and the diagnosis assume that all commands have the same global batch.
+    fixed = [row for row in rows if not isinstance(row, PlacedRow)]
+    texts = results.summary(fixed), throughput_table(results, rows)
+    return "\n".join(filter(None, [*texts, *diagnosis_tables(results, fixed)]))
 
 
 def names(known: Collection[str]) -> Callable[[str], list[str]]:
@@ -176,8 +198,7 @@ def main() -> int:
         failures = [] if options.report else measure(options)
     except (DaemonError, OSError) as error:
         return failed(error)
-    sys.stdout.write(options.results.summary(options.rows))
-    sys.stdout.writelines(f"\n{each}" for each in diagnosis_tables(options.results, options.rows))
+    sys.stdout.write(tables(options.results, options.rows))
     if options.details:
         sys.stdout.write("\n" + options.results.details(options.rows))
     sys.stderr.writelines(f"failed: see {directory}\n" for directory in failures)

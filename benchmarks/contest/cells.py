@@ -64,6 +64,13 @@ class Cell(msgspec.Struct):
     estimate_s: float | None = None
     """The time of the best machine alone, as printed in greedw's closing line."""
 
+    batches_per_step: int = 1
+    placement: tuple[int, ...] = ()
+    """The number of ranks on each machine; empty in a row without ranks."""
+
+    recommended: dict[str, int] = {}
+    """The placement that greedw recommended at the end of the run, by the machines' names."""
+
     @property
     def loss(self) -> float | None:
         """The final held-out loss, if any."""
@@ -107,6 +114,12 @@ class Cell(msgspec.Struct):
             self.notes.append(line.rstrip())
             if found := _ESTIMATE.search(line):
                 self.estimate_s = float(found[1])
+
+    def read_status(self, status: dict[str, Any]) -> None:
+        """Record the output of ``greedw jobs --json``."""
+        self.status = status
+        if status.get("runs") and (ranks := status["runs"][-1].get("ranks")):
+            self.recommended = dict(ranks["recommended"])
 
     def projected_s(self, steps: int, python_step_s: float) -> float | None:
         """Return the projected total if the first half of the steps is slower than under python."""

@@ -8,14 +8,15 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from contest.cells import Cell, Results
 from contest.contention import LoadMeter, Pass, parse_passes
 from contest.counts import Counts, count_events, warm_up_end_s
-from contest.rows import MODELS, PEERS, RUN_OPTIONS, Row
+from contest.placement import check_passes, with_recommended_placement
+from contest.rows import GPU_VARIABLE, MODELS, PEERS, PLACED, Row
 from greedw_p2p.errors import DaemonError
 from network.bed import Bed
 from network.cluster import BedCluster, CommandError
@@ -61,14 +62,24 @@ class Measurement:
             shutil.rmtree(self.directory, ignore_errors=True)
             self.directory.mkdir()
             try:
+                placed = self._placed()
                 bed = Bed(self.row.topology(), delay_s=self.row.delay_s, slot=slot)
-                self._run(stack.enter_context(bed), cell, lock.close)
+                placed._run(stack.enter_context(bed), cell, lock.close)  # noqa: SLF001 - a copy
             except (CommandError, DaemonError) as error:
                 cell.outcome, cell.error = "failed", str(error)
             self.results.save(self.row, self.contender, cell)
         return cell
 
+    def _placed(self) -> "Measurement":
+        """Return the measurement with its placement, which may depend on an earlier cell."""
+        if self.contender != PLACED:
+            return self
+        return replace(self, row=with_recommended_placement(self.results, self.row))
+
     def _run(self, bed: Bed, cell: Cell, on_started: Callable[[], None]) -> None:
+        if self.row.has_ranks:
+            cell.placement = self.row.placement
+            cell.batches_per_step = self.row.batches_per_step
         script = self.row.script(self.contender)
         if self.contender == "python":
             command = [*bed.command_prefix(0), sys.executable, *script]
@@ -82,9 +93,10 @@ class Measurement:
                     daemon.prefix += self._prefix(machine)
                     daemon.log_path = self.directory / daemon.log_path.name
                 cluster.form(LINKS_S)
-                command = cluster.command_line(0, "run", *RUN_OPTIONS[self.contender], *script)
+                options = self.row.run_options(self.contender)
+                command = cluster.command_line(0, "run", *options, *script)
                 started_s = self._time(bed, [command], cell, on_started)
-                cell.status = cluster.answer(0, "jobs")
+                cell.read_status(cluster.answer(0, "jobs"))
                 for path in cluster.daemons[0].state_dir.glob("metrics/*.jsonl"):
                     shutil.copy(path, self.directory / f"metrics-{path.name}")
                 cell.counts = self._counts(cell, started_s)
@@ -108,7 +120,7 @@ class Measurement:
         if self.row.is_emulated:
             gpu = self.row.gpu(machine, self.directory / f"passes-{machine}.txt")
             copies = ",".join(map(str, self.row.copies()))
-            emulation = f"BENCHMARK_GPU={gpu}", f"BENCHMARK_COPIES={copies}"
+            emulation = f"{GPU_VARIABLE}={gpu}", f"BENCHMARK_COPIES={copies}"
             # A worker's writes are private, except those to a cache.
             return ["env", *VARIABLES, *emulation, f"TORCH_HOME={self.directory}"]
         cores = sorted(os.sched_getaffinity(0))
@@ -161,7 +173,7 @@ class Measurement:
 
     def _has_ended(self, cell: Cell, codes: Sequence[int | None], python_step_s: float) -> bool:
         """Return whether the measurement is over, and then set the cell's outcome."""
-        steps, longest_step_s = self.row.workload.steps, python_step_s
+        steps, longest_step_s = self.row.steps, python_step_s * self.row.batches_per_step
         may_project = self.row.may_project and self.contender in PEERS
         if not self.row.may_project:
             # A ring sends each float32 gradient up to twice over the slowest link.
@@ -172,8 +184,11 @@ class Measurement:
             if not cell.held_out or cell.held_out[-1].step != steps:
                 raise CommandError(f"the script printed no held-out loss after step {steps}")
             batches = round(sum(each.batches for each in self._passes()))
-            if self.row.is_emulated and batches < steps:
-                raise CommandError(f"the emulated GPUs computed only {batches} of {steps} batches")
+            needed = steps * self.row.batches_per_step
+            if self.row.is_emulated and batches < needed:
+                raise CommandError(f"the emulated GPUs computed only {batches} of {needed} batches")
+            if self.row.has_ranks:
+                check_passes(self.row, [self._passes(str(n)) for n in range(len(self.row.speeds))])
             cell.outcome = "finished"
         elif may_project and (total_s := cell.projected_s(steps, python_step_s)):
             cell.outcome, cell.total_s = "projected", total_s
@@ -187,6 +202,6 @@ class Measurement:
         python = self.results.load(self.row, "python")
         return python.step_s if python and python.loss else self.row.workload.step_s
 
-    def _passes(self) -> list[Pass]:
-        logs = self.directory.glob("passes-*.txt")
+    def _passes(self, machine: str = "*") -> list[Pass]:
+        logs = self.directory.glob(f"passes-{machine}.txt")
         return parse_passes("".join(log.read_text(encoding="ascii") for log in logs))

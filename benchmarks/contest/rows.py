@@ -4,11 +4,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar, Final, Self
 
+from network.cluster import node_name
 from network.topology import Node, Topology, load
 
 MODELS: Final = Path(__file__).parent.parent / "models"
 DISTRIBUTED_SCRIPT: Final = "distributed_training.py"
-EMULATION: Final = ("emulated_gpu.py", "emulated_copies.py")
+EMULATION: Final = ("emulated_gpu.py", "emulated_copies.py", "emulated_turns.py")
+GPU_VARIABLE: Final = "BENCHMARK_VISIBLE_DEVICES"
 UNEMULATED, QUICK = "minilm", "quick"
 GPU_SPEEDS: Final = (1.0, 1.0, 0.5, 0.5)
 FIXED_FRACTION: Final = 0.05
@@ -20,6 +22,9 @@ QUICK_SLEEP_S: Final = 32 * 0.004
 COPY_BYTES_PER_S: Final = 10e9
 """The assumed speed of a real GPU's copies to and from its host: PCIe 3.0 with 16 lanes."""
 
+PLACED: Final = "ranks-placed"
+"""The contender with the placement that greedw has recommended in the cell of ``ranks``."""
+
 CONTENDERS: Final = {
     "python": "`python`",
     "greedw": "`greedw run`",
@@ -30,6 +35,7 @@ CONTENDERS: Final = {
     "diloco": "torchft DiLoCo",
     "ranks": "`greedw run --ranks all`",
     "ranks-fastest": "`greedw run --ranks all --fastest`",
+    PLACED: "`greedw run --ranks` as recommended",
 }
 EXACT_PEERS: Final = ("ddp", "ddp-equal")
 """The peers that compute the gradients of ``python``."""
@@ -40,8 +46,9 @@ RUN_OPTIONS: Final = {
     "fastest": ("--fastest",),
     "ranks": ("--ranks", "all"),
     "ranks-fastest": ("--ranks", "all", "--fastest"),
+    PLACED: ("--ranks",),
 }
-"""The options of the contenders that use ``greedw run``."""
+"""The options of the contenders that use ``greedw run``. ``Row.run_options`` adds a placement."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +94,7 @@ class Row:
     """Whether a slow peer is stopped early, which leaves its loss unknown."""
 
     machine_speeds: tuple[float, ...] = GPU_SPEEDS
+    chosen_placement: tuple[int, ...] = ()
 
     contenders: ClassVar[tuple[str, ...]] = ("python", "greedw", "fastest", *PEERS)
     """The columns of the row's table. The first is the baseline."""
@@ -110,6 +118,26 @@ class Row:
         return self.machine_speeds
 
     @property
+    def has_ranks(self) -> bool:
+        """Whether the row compares ``greedw run --ranks`` with torchrun."""
+        return "ranks" in self.contenders
+
+    @property
+    def placement(self) -> tuple[int, ...]:
+        """The number of ranks on each machine."""
+        return self.chosen_placement or (1,) * len(self.speeds)
+
+    @property
+    def batches_per_step(self) -> int:
+        """The global batch, as a multiple of the workload's batch."""
+        return 1
+
+    @property
+    def steps(self) -> int:
+        """The number of steps that the script takes."""
+        return self.workload.steps
+
+    @property
     def mbit(self) -> float:
         """The bandwidth that gives the real ratio of a gradient's transfer time to a step's."""
         work = self.workload
@@ -122,21 +150,29 @@ class Row:
         nodes = (Node(self.mbit, self.mbit, site=sites[n % 2]) for n in range(len(self.speeds)))
         return Topology(self.name, "", tuple(nodes))
 
+    def run_options(self, contender: str) -> tuple[str, ...]:
+        """Return a contender's options of ``greedw run``."""
+        if contender != PLACED:
+            return RUN_OPTIONS[contender]
+        pairs = (f"{node_name(at)}={ranks}" for at, ranks in enumerate(self.placement) if ranks)
+        return *RUN_OPTIONS[contender], ",".join(pairs)
+
     def script(self, contender: str) -> list[str]:
         """Return a contender's script in ``MODELS`` and its arguments."""
         work = self.workload
         options = (
-            f"--steps={work.steps}",
+            f"--steps={self.steps}",
             f"--seed={self.seed}",
             f"--checkpoints={work.checkpoints}",
         )
         if contender in PEERS or contender.startswith("ranks"):
             method = contender if contender in PEERS and contender not in EXACT_PEERS else "ddp"
-            speeds = [1.0] * len(self.speeds) if contender == "ddp-equal" else self.speeds
+            has_equal_batches = contender == "ddp-equal" or self.has_ranks
+            speeds = [1.0] * sum(self.placement) if has_equal_batches else self.speeds
             return [
                 DISTRIBUTED_SCRIPT, method, work.name, *options,
                 f"--powersgd-rank={self.powersgd_rank}", f"--local-steps={self.diloco_steps}",
-                "--speeds", *map(str, speeds),
+                f"--batches-per-step={self.batches_per_step}", "--speeds", *map(str, speeds),
             ]  # fmt: skip
         if work.is_scale_model:
             return ["scale_models.py", work.name, *options]
@@ -208,6 +244,40 @@ class RanksRow(Row):
         return 0.0, 0.0
 
 
+@dataclass(frozen=True, slots=True)
+class PlacedRow(Row):
+    """A DDP script on unequal GPUs, in which each rank computes a whole batch of the workload."""
+
+    may_project: bool = False
+    contenders = ("ddp-equal", "ranks", PLACED)
+
+    @property
+    def title(self) -> str:
+        """The row's name in tables."""
+        speeds = ":".join(f"{speed / min(self.speeds):g}" for speed in self.speeds)
+        return f"{self.workload.title}, speeds {speeds}"
+
+    @property
+    def batches_per_step(self) -> int:
+        """The global batch, as a multiple of the workload's batch."""
+        return sum(self.placement)
+
+    @property
+    def steps(self) -> int:
+        """The number of steps for the samples of one rank per device.
+
+        With equal steps instead, more ranks would spread their start-up over more samples.
+        """
+        return max(round(self.workload.steps * len(self.speeds) / self.batches_per_step), 1)
+
+    def copies(self) -> tuple[float, float]:
+        """Return no time, because a copy of LoRA's gradient takes about 0.1 % of a pass.
+
+        Its emulation needs a communication hook, with which greedw sends one bucket at a time.
+        """
+        return 0.0, 0.0
+
+
 _MINILM: Final = Workload(
     UNEMULATED, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066, checkpoints=3
 )
@@ -219,7 +289,10 @@ _LM: Final = Workload("lm", "language model", 300, 1.5, 944_000, 4.0, 124_000_00
 _CNN: Final = Workload("cnn", "CNN", 400, 1.05, 688_874, 0.2, 25_600_000)
 _QUICK: Final = Workload(QUICK, "short steps on two machines", 300, 0.185, 44_218, 0.185, 44_218)
 _RANKS_LM: Final = replace(_LM, step_s=1.0)
-"""The links of rows with ranks are not scaled, so a longer step would change their ratio."""
+"""The links of a ``RanksRow`` are not scaled, so a longer step would change their ratio."""
+
+_PLACED_LORA: Final = replace(_LORA, steps=18, checkpoints=1)
+"""A single checkpoint divides the steps of every placement."""
 
 ROWS: Final = {
     row.name: row
@@ -252,5 +325,7 @@ ROWS: Final = {
         RanksRow("fast4", _RANKS_LM, 1000),
         RanksRow("one_slow8", _RANKS_LM, 50, network="one_slow8"),
         RanksRow("slow4", _RANKS_LM, 30),
+        PlacedRow("placed2", _PLACED_LORA, 1000, machine_speeds=(1.0, 0.5)),
+        PlacedRow("placed4", _PLACED_LORA, 1000),
     )
 }

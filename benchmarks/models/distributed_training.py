@@ -2,6 +2,7 @@
 
 The initial weights, batches, optimizer, schedule, evaluations and checkpoints are the script's.
 Each rank computes a part of every batch in proportion to its ``--speeds``, and of each evaluation.
+``--batches-per-step`` multiplies the global batch of a scale model.
 """
 
 import argparse
@@ -44,8 +45,11 @@ def main() -> None:
     for flag in ("--steps", "--seed", "--checkpoints", "--powersgd-rank", "--local-steps"):
         parser.add_argument(flag, type=int, required=True)
     parser.add_argument("--speeds", type=float, nargs="+", required=True)
+    parser.add_argument("--batches-per-step", type=int, default=1)
     options = parser.parse_args()
-    training = _build(options.workload, options.steps, options.seed, options.checkpoints)
+    training = _build(
+        options.workload, options.steps, options.seed, options.checkpoints, options.batches_per_step
+    )
     dist.init_process_group("gloo")
     rank, size = dist.get_rank(), dist.get_world_size()
     if size != len(options.speeds):
@@ -63,11 +67,13 @@ def main() -> None:
     dist.destroy_process_group()
 
 
-def _build(workload: str, steps: int, seed: int, checkpoints: int) -> SimpleNamespace:
+def _build(
+    workload: str, steps: int, seed: int, checkpoints: int, batches_per_step: int
+) -> SimpleNamespace:
     if workload not in {"minilm", "quick"}:
         import scale_models  # noqa: PLC0415
 
-        return scale_models.build(workload, steps, seed, checkpoints)
+        return scale_models.build(workload, steps, seed, checkpoints, batches_per_step)
     script = importlib.import_module(f"{workload}_trainer")
     # With these variables, Trainer would draw other batches than under python.
     hidden = {name: os.environ.pop(name) for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}

@@ -1,7 +1,9 @@
 """A model whose training passes take as long as they would on an emulated GPU.
 
-The variable ``BENCHMARK_GPU`` holds the fixed seconds of a pass, the further seconds for a whole
-batch and optionally a log file, as in ``0.03,0.57``. Without it, nothing is delayed.
+The variable ``BENCHMARK_VISIBLE_DEVICES`` holds the fixed seconds of a pass, the further seconds
+for a whole batch and optionally a log file, as in ``0.03,0.57``. Without it, nothing is delayed.
+greedw treats a name with this suffix as specific to a machine; otherwise, all ranks would get the
+value of rank 0. Ranks with the same log share a GPU, and take turns on it (emulated_turns.py).
 
 A pass sleeps until deadlines, so its real CPU time does not add to the emulated time. The
 deadlines are on a clock that stands still during the thread's copies (emulated_copies.py).
@@ -13,10 +15,11 @@ import time
 from functools import partial
 
 import emulated_copies
+import emulated_turns
 import torch
 from torch import nn
 
-GPU = os.environ.get("BENCHMARK_GPU", "")
+GPU = os.environ.get("BENCHMARK_VISIBLE_DEVICES", "")
 FORWARD = 1 / 3
 
 if emulated_copies.BYTE_S:
@@ -34,6 +37,9 @@ class EmulatedSequential(nn.Sequential):
         fixed_s, batch_s, *log = GPU.split(",", 2)
         start_s, waited_s, batches = now_s(), run_queue_s(), len(hidden) / self.batch
         pass_s = float(fixed_s) + float(batch_s) * batches
+        if log and torch.distributed.is_initialized():
+            start_s += emulated_turns.reserve(f"{log[0]}.turn", time.monotonic(), pass_s)
+            sleep_until(start_s)
         outputs = []
         for layer in self:
             hidden = layer(hidden)

@@ -190,11 +190,12 @@ def loss(model, batch):
     return cross_entropy(model(inputs).flatten(0, -2), targets.flatten())
 
 
-def build(name, steps, seed=1, checkpoints=CHECKPOINTS):
-    """Return the parts of a training. Its loader has one batch for each step."""
+def build(name, steps, seed=1, checkpoints=CHECKPOINTS, batches_per_step=1):
+    """Return the parts of a training. Its loader has one global batch for each step."""
     torch.manual_seed(seed)
     model, optimizer, inputs, targets = WORKLOADS[name]()
-    samples, count = steps * model.batch, len(inputs) - HELD_OUT
+    global_batch = batches_per_step * model.batch
+    samples, count = steps * global_batch, len(inputs) - HELD_OUT
     order = (
         HELD_OUT + torch.cat([torch.randperm(count) for _ in range(0, samples, count)])[:samples]
     )
@@ -202,7 +203,7 @@ def build(name, steps, seed=1, checkpoints=CHECKPOINTS):
     held_out = (each[:HELD_OUT].split(EVALUATION_BATCH) for each in (inputs, targets))
     return SimpleNamespace(
         model=model,
-        loader=DataLoader(TensorDataset(inputs[order], targets[order]), model.batch),
+        loader=DataLoader(TensorDataset(inputs[order], targets[order]), global_batch),
         optimizer=optimizer,
         scheduler=torch.optim.lr_scheduler.LambdaLR(
             optimizer,

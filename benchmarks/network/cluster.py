@@ -30,13 +30,18 @@ class CommandError(Exception):
     """A greedw command failed. The message includes its output."""
 
 
+def node_name(number: int) -> str:
+    """Return a node's name in the cluster."""
+    return f"node-{number}"
+
+
 class BedCluster:
     """One daemon per node, with state directories that are removed with the network."""
 
     def __init__(self, bed: Bed, *, encrypts: bool = False) -> None:
         """Prepare the daemons. By default they use plain TCP, like the other programs."""
         self._bed = bed
-        names = [f"node-{number}" for number in range(bed.node_count)]
+        names = [node_name(number) for number in range(bed.node_count)]
         directory = bed.scratch / "daemons"
         directory.mkdir(exist_ok=True)
         self._cluster = LocalCluster(names, directory=directory)
