@@ -72,7 +72,7 @@ def test_ranks_have_the_local_ranks_of_one_machine(run, device, launcher):
 
 @pytest.mark.parametrize("options", [(), ("--without-barrier",)])
 def test_random_split_on_each_rank_ends_the_run(run, options):
-    done = run("gpu", "local_rank_split.py", "--local-rank=0", *options)
+    done = run("gpu", "local_rank_split.py", "--local-rank", 0, *options)
 
     assert done.code != 0
     text = " ".join(done.err.split())
@@ -82,7 +82,7 @@ def test_random_split_on_each_rank_ends_the_run(run, options):
 
 
 def test_seeded_split_and_divided_work_continue(run):
-    done = run("gpu", "local_rank_split.py", "--local-rank=0", "--seed", 5)
+    done = run("gpu", "local_rank_split.py", "--local-rank", 0, "--seed", 5)
 
     assert done.code == 0, done
     assert recorded("split") == [[[30, 10], [rank, 2, 0, 1]] for rank in range(2)]
