@@ -115,16 +115,20 @@ def _access_hint(error: BaseException) -> str:
     )
 
 
+def base_interpreter(python: str) -> str:
+    """Return the interpreter that a job environment extends, or else ``python`` itself."""
+    base_file = Path(python).parent.parent / BASE_FILE
+    return os.fsdecode(base_file.read_bytes()) if base_file.is_file() else python
+
+
 def install_command(requirements: Sequence[str], python: str = sys.executable) -> str:
     """Return the shell command that installs packages for an interpreter.
 
     Environments created by uv have no pip. Also, when uv or pipx reinstalls a tool, it removes
     packages that were not added with its own command.
     """
+    python = base_interpreter(python)  # a job environment is only a cache
     prefix = Path(python).parent.parent
-    if (prefix / BASE_FILE).is_file():  # a job environment is only a cache
-        python = os.fsdecode((prefix / BASE_FILE).read_bytes())
-        prefix = Path(python).parent.parent
     try:
         settings = (prefix / "pyvenv.cfg").read_text(errors="replace")
     except OSError:  # no virtual environment

@@ -46,6 +46,7 @@ from greedw_daemon.network.identity_alarm import IdentityAlarm
 from greedw_daemon.network.mesh import Mesh
 from greedw_daemon.node_driver import NodeDriver
 from greedw_daemon.pending_requests import Requests
+from greedw_daemon.programs.environments.interpreters import upgrade_obstacle
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.programs.secondary_files import SecondaryProgramFiles
 from greedw_daemon.ranks.hosting.service import RankService
@@ -196,7 +197,12 @@ class NodeRuntime:
         self._evictor = Evictor(exclusions, self.mesh, self._send_content, lost, self._alarm)
         self._sampler = TrafficSampler(self.data_plane.flows, self.post)
         self.recorder = self.data_plane.recorder
-        upgrader = Upgrader(self._send_content, self._restart_after, kinds=self._running_job_kinds)
+        upgrader = Upgrader(
+            self._send_content,
+            self._restart_after,
+            kinds=self._running_job_kinds,
+            obstacle=self._upgrade_obstacle,
+        )
         self.exchange = PeerExchange(
             self.recorder,
             self._send_content,
@@ -445,6 +451,9 @@ class NodeRuntime:
             if self._node.leave_stuck_us(monotonic_us()) > stuck_s * 1e6:
                 return
             on_wait()
+
+    async def _upgrade_obstacle(self, build: str) -> str:
+        return await upgrade_obstacle(self._jobs.other_interpreters(), build)
 
     def _running_job_kinds(self) -> tuple[str, ...]:
         ledger = self._node.ledger

@@ -91,6 +91,7 @@ WIRE_FORMAT = {
     "resume": ({"job": "a", "epochs": 2}, "job resumed_from round checkpoint_written warnings"),
     "allreduce": ({"payload_bytes": 4, "rounds": 1, "plan": "ring"}, "job nodes"),
     "credentials": ({"digest": "0" * 32, "values": {"HF_TOKEN": "YQ=="}}, ""),
+    "interpreter": ({"digest": "0" * 32, "python": "L3B5"}, ""),
     "upload": ({"digest": "0" * 32, "nbytes": 1, "position": 0, "body": b"\xff"}, "missing"),
 }
 """Each call's arguments, and keys of its reply."""
@@ -109,6 +110,7 @@ def test_call_keeps_its_wire_format(name):
     ("name", "arguments", "key"),
     [
         ("invite", {"uses": True}, "uses"),
+        ("interpreter", {"digest": "0" * 32, "python": "cHk="}, "python"),
         ("trace", {"rounds": 0}, "rounds"),
         ("recover", {"confirmed": "no"}, "confirmed"),
         ("script_release", {"job": "../a", "step": 1}, "job"),

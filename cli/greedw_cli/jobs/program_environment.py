@@ -11,9 +11,10 @@ from greedw_cli.waiting import reporting_wait
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.job_calls import SetInterpreter
 from greedw_daemon.programs.environments.client import DIRECTORY, BuildRequest, build_environment
-from greedw_p2p.errors import DaemonError, DataSetError
-from greedw_p2p.program_errors import format_names, install_command
+from greedw_p2p.errors import DaemonError, DataSetError, Exit
+from greedw_p2p.program_errors import base_interpreter, format_names, install_command
 from greedw_p2p.shipping.declared_requirements import read_declaration
 from greedw_p2p.shipping.distributions import Inventory
 
@@ -67,3 +68,17 @@ def interpreter_for(program: Path, state_dir: Path) -> str:
     except DataSetError as error:
         print_stderr(f"warning: the packages of {declaration.source} are not installed: {error}")
         return base
+
+
+def send_interpreter(client: ControlClient, digest: str, python: str) -> None:
+    """Have this machine's workers run an uploaded program with an interpreter."""
+    base = os.path.abspath(base_interpreter(python))  # a job environment may be evicted
+    try:
+        client.send(SetInterpreter(digest, os.fsencode(base)))
+    except DaemonError as error:
+        if error.exit_code != Exit.INCOMPATIBLE:
+            raise
+        print_stderr(
+            "warning: greedwd is older than this command, and trains in its own environment. "
+            "Install this version there, and run: greedw upgrade"
+        )

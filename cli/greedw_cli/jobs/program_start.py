@@ -1,6 +1,7 @@
 """Pack a program's files, arguments and variables, and upload them to the local daemon."""
 
 import os
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -11,7 +12,7 @@ import typer
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.credentials import export_credentials
-from greedw_cli.jobs.program_environment import interpreter_for
+from greedw_cli.jobs.program_environment import interpreter_for, send_interpreter
 from greedw_cli.jobs.program_reads import find_uses
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control.client import ControlClient
@@ -240,6 +241,7 @@ def upload_program(client: ControlClient, program: PackedProgram) -> dict[str, s
             for body in _read_ranges(program.layout, manifest, missing):
                 client.send(Upload(digest, len(packed), len(packed) + progress.done_bytes, body))
                 progress.add(len(body))
+    send_interpreter(client, digest, program.python or sys.executable)
     if credentials := program.launch.credentials:
         client.send(ProvideCredentials(digest, credentials))
     return {"kind": PROGRAM, "program": digest, "program_name": program.bundle.main}

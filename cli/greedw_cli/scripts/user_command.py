@@ -43,8 +43,8 @@ class UserCommand:
         if _PYTHON.fullmatch(os.path.basename(first)):
             if os.sep in first and not _is_beside(first, interpreter):
                 raise ValueError(
-                    f"scripts run with {interpreter}, not with {first}. Omit it, or make it the "
-                    "daemon's python setting"
+                    f"scripts run with {interpreter}, not with {first}. Omit it, use that "
+                    "environment's greedw command, or make it the python setting"
                 )
             arguments = rest
         elif first.startswith("-"):
@@ -109,8 +109,8 @@ def _python_script(name: str, interpreter: str) -> str:
         own = os.fsdecode(shebang[1])
         if path != name and os.path.isabs(own) and not _is_beside(own, interpreter):
             print_stderr(
-                f"note: {name} is installed for {own}, but runs with {interpreter}, the daemon's "
-                "python setting. That environment needs its package too"
+                f"note: {name} is installed for {own}, but runs with {interpreter}. "
+                "That environment needs its package too"
             )
         return path
     is_program = head.startswith(b"#!") or b"\0" in head or path.endswith(".sh")

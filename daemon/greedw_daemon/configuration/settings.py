@@ -336,7 +336,8 @@ class Settings:
         Setting(
             _python,
             "Python interpreter for programs; its environment must contain the same version of "
-            "greedw (default: the interpreter that runs greedwd)",
+            "greedw (default: that of the submitting command on its machine, otherwise that of "
+            "greedwd)",
             "FILE",
         ),
     ]

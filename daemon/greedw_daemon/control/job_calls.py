@@ -116,6 +116,19 @@ class ProvideCredentials(Call[EmptyReply], frozen=True):
     values: dict[str, bytes]
 
 
+class SetInterpreter(Call[EmptyReply], frozen=True):
+    """Choose the interpreter with which this machine runs an uploaded program."""
+
+    NAME = "interpreter"
+
+    digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    python: bytes
+
+    def __post_init__(self) -> None:
+        if not self.python.startswith(b"/") or b"\0" in self.python:
+            raise ValueError("python must be an absolute path")
+
+
 class UpdatePendingJob(Call[PendingStatus], frozen=True):
     """Begin or keep the pending job of a script that computes its own steps."""
 

@@ -1,4 +1,14 @@
-"""The Python environment in which this node runs one job's program."""
+"""The Python environment in which this node runs one job's program.
+
+The base interpreter is the first of:
+
+1. the ``python`` setting;
+2. that of the command, if the program was submitted on this machine;
+3. the daemon's.
+
+The command's environment may have been deleted, have another greedw, or be hidden from a system
+service. The node then loads the program as any other member does, and warns the user.
+"""
 
 import asyncio
 import contextlib
@@ -10,20 +20,23 @@ from typing import Final
 from greedw_daemon.cluster.state_dir import machine_directory
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.programs.environments.client import DIRECTORY, BuildRequest, build_environment
+from greedw_daemon.programs.environments.interpreters import interpreter_problem, is_own_interpreter
 from greedw_daemon.programs.files import ENVIRONMENT_LINK
 from greedw_daemon.system.log_setup import get_logger
+from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import JobId
 from greedw_p2p.node.events import InstallProgress
 from greedw_p2p.shipping.packages import INSTALL_HINT
 
 _PERMISSION_HINT: Final = "Or let greedw install packages, by running there: greedw up --packages"
+_INSTALL_ADVICE: Final = "install it"
 
 log = get_logger()
 
 
 class JobEnvironment:
-    """Installs a program's packages if the machine's owner allows it.
+    """Chooses a program's interpreter, and installs packages if the machine's owner allows it.
 
     A failed installation does not refuse the job, because the base environment may still run the
     program. Its cause is added to the job's refusal, or else to this machine's warning.
@@ -36,6 +49,12 @@ class JobEnvironment:
 
         self._may_install = False
         self._failure = ""
+        self._fallback = ""
+        """The reason for not using the command's interpreter, worded like ``warning``."""
+
+        self.base = context.worker_resources.python
+        """The base interpreter; None for the daemon's."""
+
         self.resources = context.worker_resources
         """The resources of the job's workers, including their interpreter."""
 
@@ -47,15 +66,34 @@ class JobEnvironment:
 
     @property
     def warning(self) -> str:
-        """The failure of the installation, worded to follow the machine's name; usually empty."""
-        return self._failure and f"could not install the job's packages: {self._failure}"
+        """The environment's faults, worded to follow the machine's name; usually empty."""
+        failure = self._failure and f"could not install the job's packages: {self._failure}"
+        return ", and ".join(filter(None, (self._fallback, failure)))
 
     async def provide(self, directory: Path) -> bool:
-        """Install the packages of an unpacked program; return whether the interpreter changed."""
-        context = self._context
-        is_first_call, self._is_decided = not self._is_decided, True
-        if not is_first_call or not context.installs_packages():
+        """Prepare an unpacked program's environment; return whether the interpreter changed."""
+        if self._is_decided:
             return False
+        self._is_decided = True
+        before = self.resources
+        self.base = self.base or await self._command_interpreter(directory)
+        self.resources = replace(before, python=self.base)
+        if self._context.installs_packages():
+            await self._install(directory)
+        return self.resources != before
+
+    async def _command_interpreter(self, directory: Path) -> str | None:
+        python = await self._context.programs.interpreter_for(directory)
+        if not python or await asyncio.to_thread(is_own_interpreter, python):
+            return None
+        if problem := await interpreter_problem(python, installation_of_process().running):
+            text = f"uses the daemon's environment instead of {python}, which {problem}"
+            self._fallback = text.encode(errors="backslashreplace").decode()
+            return None
+        return python
+
+    async def _install(self, directory: Path) -> None:
+        context = self._context
         self._may_install = True
         cache = machine_directory(context.state_dir) / DIRECTORY
         free_bytes = context.data_limits().free_bytes
@@ -71,7 +109,6 @@ class JobEnvironment:
         await asyncio.to_thread(_link_interpreter, directory.parent / ENVIRONMENT_LINK, python)
         if python:
             self.resources = replace(self.resources, python=python)
-        return bool(python)
 
     async def with_missing_packages(self, error: DataSetError, directory: Path) -> DataSetError:
         """Add the missing packages to an error that has kept a worker from checking them."""
@@ -89,6 +126,9 @@ class JobEnvironment:
         """Add the state of the installation to the reason for refusing the job."""
         if self._failure:
             return DataSetError(f"it {self.warning}. Without them: {error}", hint=error.hint)
+        if self._fallback:  # the error's hint may advise changing the daemon's environment
+            hint = "" if _INSTALL_ADVICE in error.hint else error.hint
+            return DataSetError(f"{error}\nThe worker {self._fallback}", hint=hint)
         if INSTALL_HINT in error.hint and not self._may_install:
             self.awaits_permission = True
             return DataSetError(str(error), hint=f"{error.hint}\n{_PERMISSION_HINT}")
@@ -96,7 +136,7 @@ class JobEnvironment:
 
     def report_refusal(self, reason: str) -> None:
         """Notify all members if packages are the cause, since the job may run without this node."""
-        if self._failure or self.awaits_permission:
+        if self.warning or self.awaits_permission:
             self._context.post(InstallProgress(self._job, "", reason))
 
     def _report(self, activity: str) -> None:

@@ -486,6 +486,11 @@ class JobTable:
         active_job = self._jobs.get(job)
         return "" if active_job is None else active_job.device
 
+    def other_interpreters(self) -> dict[JobId, str]:
+        """Return the base interpreters of the loaded programs, except the daemon's own."""
+        programs = (job for job in self._jobs.values() if job.spec and job.spec.kind == PROGRAM)
+        return {job.id: job.environment.base for job in programs if job.environment.base}
+
     def rounding_signature_of(self, job: JobId) -> int:
         """Return a job's ``ActiveJob.rounding_signature``; 0 if it has no worker."""
         active_job = self._jobs.get(job)

@@ -93,6 +93,11 @@ class ProgramDistributor:
         except DataSetError as error:
             raise DaemonError(str(error), hint=error.hint, exit_code=Exit.INCOMPATIBLE) from error
 
+    async def record_interpreter(self, digest: ContentDigest, python: bytes) -> None:
+        """Choose the interpreter of an uploaded program's local workers; raises DataSetError."""
+        async with self._write_lock:
+            await asyncio.to_thread(self._files.record_interpreter, digest, python)
+
     @contextmanager
     def submitting(self, request: JobRequest) -> Generator[None]:
         """Pin an uploaded program and its data while their submission waits for earlier ones."""
@@ -153,6 +158,11 @@ class ProgramDistributor:
     async def credentials_for(self, main: str) -> dict[str, bytes]:
         """Return the credentials of the program with this main file; raises DataSetError."""
         return await self.credentials.obtain(self._files.digest_at(main), FETCH_TIMEOUT_S)
+
+    async def interpreter_for(self, directory: Path) -> str:
+        """Return the recorded interpreter of the program in a directory; raises DataSetError."""
+        digest = self._files.digest_at(str(directory))
+        return await asyncio.to_thread(self._files.interpreter_of, digest)
 
     def directory_of(self, main: str) -> Path:
         """Return the working directory of the program with this main file."""

@@ -4,6 +4,7 @@ Each program is an entry of the file store::
 
     programs/<digest>/packed      the bundle (its files, serialized), as sent between members
                       own         marks a program that was uploaded on this machine
+                      interpreter the path of the Python with which it was last submitted here
                       files/      the working directory: the unpacked bundle, and a copy of its data
                       python      a link to the interpreter of its job environment, if it has one
                       models/     one file per job, which export needs besides a checkpoint
@@ -38,6 +39,7 @@ from greedw_p2p.shipping.manifest import MANIFEST_FILE
 DIRECTORY: Final = "programs"
 ENVIRONMENT_LINK: Final = "python"
 _LOCAL_MARKER: Final = "own"
+_INTERPRETER: Final = "interpreter"
 _FILES: Final = "files"
 
 _BLOCK_BYTES: Final = 4096
@@ -95,6 +97,21 @@ class ProgramFiles:
     def is_local(self, digest: ContentDigest) -> bool:
         """Return whether a program was uploaded on this machine."""
         return self._path(digest, _LOCAL_MARKER).exists()
+
+    def interpreter_of(self, digest: ContentDigest) -> str:
+        """Return the interpreter with which a program was submitted here; empty if it was not."""
+        try:
+            return os.fsdecode(read_file(self._path(digest, _INTERPRETER)) or b"")
+        except StateDirError as error:
+            raise DataSetError(str(error)) from error
+
+    def record_interpreter(self, digest: ContentDigest, python: bytes) -> None:
+        """Store a local command's interpreter durably; raises DataSetError.
+
+        The path is not part of the bundle or the job, so no peer can choose it.
+        """
+        if self.is_local(digest):
+            self._store.put(program_entry(digest), _INTERPRETER, python, is_record=True)
 
     def credential_names(self, digest: ContentDigest) -> tuple[str, ...]:
         """Return a program's credential variables. Loading it reports a missing or damaged one."""

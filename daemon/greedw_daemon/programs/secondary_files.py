@@ -19,3 +19,7 @@ class SecondaryProgramFiles(ProgramFiles):
     def check_digest(self, digest: ContentDigest) -> None:
         """Check that the primary node may run a program; raises DataSetError."""
         self._primary.check_digest(digest)
+
+    def interpreter_of(self, digest: ContentDigest) -> str:
+        """Return the interpreter with which a program was submitted on the primary node."""
+        return self._primary.interpreter_of(digest)

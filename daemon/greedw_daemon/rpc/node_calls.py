@@ -20,6 +20,7 @@ from greedw_daemon.control.diagnostic_calls import (
 from greedw_daemon.control.job_calls import (
     AllReduceReply,
     ProvideCredentials,
+    SetInterpreter,
     SubmitAllReduce,
     SubmitPageRank,
     SubmitResume,
@@ -57,6 +58,7 @@ class NodeCalls:
             SubmitAllReduce.handled_by(self._all_reduce),
             Upload.handled_by(self._upload),
             ProvideCredentials.handled_by(self._provide_credentials),
+            SetInterpreter.handled_by(self._set_interpreter),
             GetMeasurements.handled_by(self._measurements),
             calls.GetOutput.handled_by(self._output),
             ExplainPlan.handled_by(self._explain),
@@ -100,6 +102,11 @@ class NodeCalls:
     async def _provide_credentials(self, call: ProvideCredentials) -> EmptyReply:
         digest = ContentDigest(bytes.fromhex(call.digest))
         await self._require_runtime().programs.credentials.provide(digest, call.values)
+        return EmptyReply()
+
+    async def _set_interpreter(self, call: SetInterpreter) -> EmptyReply:
+        digest = ContentDigest(bytes.fromhex(call.digest))
+        await self._require_runtime().programs.record_interpreter(digest, call.python)
         return EmptyReply()
 
     async def _measurements(self, call: GetMeasurements) -> MeasurementsReply:

@@ -63,17 +63,20 @@ class Upgrader:
         *,
         kinds: Callable[[], tuple[str, ...]] = tuple,
         start: "Callable[[tuple[str, ...]], Awaitable[str]] | None" = None,
+        obstacle: "Callable[[str], Awaitable[str]] | None" = None,
         response_s: float = RESPONSE_S,
     ) -> None:
         """Set up the upgrader; ``restart`` ends this node's incarnation after a given entry.
 
         ``kinds`` returns the kinds of the running jobs. ``start`` runs a trial of the installed
-        build, which also prepares that build for those job kinds.
+        build, which also prepares that build for those job kinds. ``obstacle`` returns why a running
+        job could not continue with a build.
         """
         self._send = send
         self._restart = restart
         self._start = start_installed if start is None else start
         self._kinds = kinds
+        self._obstacle = obstacle
         self._response_s = response_s
         self._request_number = 0
         self._pending_trials: dict[tuple[MemberId, int], asyncio.Future[Trial]] = {}
@@ -111,6 +114,14 @@ class Upgrader:
         }
 
     async def local_trial(self) -> Trial:
+        """Test the installed build, and the environments of this machine's jobs."""
+        trial = await self._shared_trial()
+        if trial.failure or trial.installed == trial.running or self._obstacle is None:
+            return trial
+        failure = await self._obstacle(trial.installed)
+        return Trial(trial.running, trial.installed, failure[:TEXT_CHARS_MAX])
+
+    async def _shared_trial(self) -> Trial:
         """Run a trial of the build installed on this machine, or join the one in progress."""
         if self._trial is None or self._trial.done():
             self._trial = asyncio.get_running_loop().create_task(self._run_trial(), name="trial")
@@ -125,7 +136,7 @@ class Upgrader:
                 self._tasks.start(self._follow(), "follow the others")
 
     async def _follow(self) -> None:
-        trial = await self.local_trial()
+        trial = await self._shared_trial()
         if not trial.failure and trial.installed != trial.running:
             log.info("restarting as the others have", installed=trial.installed)
             self._restart(EntryIndex(0))

@@ -70,10 +70,16 @@ def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[byt
     return process
 
 
+def keeps_interpreter(directory: RunDirectory, record: RunRecord) -> bool:
+    """Return whether a restarted script has its earlier interpreter, and not this command's."""
+    is_own = directory.state_dir.stat().st_uid == os.geteuid()
+    has_trained = bool(record.job or record.resume_step or record.own_points)
+    return has_trained and is_own and os.path.exists(record.interpreter)
+
+
 def _interpreter(directory: RunDirectory, record: RunRecord) -> str:
     """Return the script's interpreter. A restart ignores later edits of its declared packages."""
-    is_own = directory.state_dir.stat().st_uid == os.geteuid()
-    if record.job and is_own and os.path.exists(record.interpreter):
+    if keeps_interpreter(directory, record):
         return os.fsdecode(record.interpreter)
     script = Path(os.fsdecode(record.directory), UserCommand.of(record).file or "__main__.py")
     return interpreter_for(script, directory.state_dir)

@@ -1,6 +1,7 @@
 """``greedw resume``: continue a job from a checkpoint, or a run with its script."""
 
 import json
+import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -23,7 +24,9 @@ from greedw_cli.jobs.jobs import (
     submit,
     submit_and_follow,
 )
+from greedw_cli.jobs.program_environment import send_interpreter
 from greedw_cli.scripts.command.attachment import Attachment
+from greedw_cli.scripts.command.background import keeps_interpreter
 from greedw_cli.scripts.own_restart import restart_alone
 from greedw_cli.status_details import NodeDetails
 from greedw_daemon.checkpoints.store import CheckpointStore
@@ -147,7 +150,7 @@ def resume(
         RunDirectory.named(chosen_state_dir(context, state_dir), run.id) if run.is_local else None
     )
     if directory is not None and not directory.is_running():
-        require_credentials(directory.read())
+        _prepare_restart(client, directory)
     response = _continue_training(client, known, run, directory, request, may_queue=not no_queue)
     attachment = None if directory is None else Attachment.restart(directory, response.job)
     if attachment is None:
@@ -164,6 +167,14 @@ def resume(
         elif as_json:
             print_json({"schema": SCHEMA, "job": known.job_of(after), "run": after})
     raise typer.Exit(code)
+
+
+def _prepare_restart(client: ControlClient, directory: RunDirectory) -> None:
+    """Check the credentials, and give the workers the environment that the script will have."""
+    record = directory.read()
+    require_credentials(record)
+    if record.program and not keeps_interpreter(directory, record):
+        send_interpreter(client, record.program, sys.executable)
 
 
 def _newest_run(known: NodeDetails, state_dir: Path) -> RunStatus | None:

@@ -117,8 +117,13 @@ def interpreter_error(python: str, problem: str) -> DataSetError:
     """Return the error for an interpreter that cannot run programs, with an install hint."""
     return DataSetError(
         f"{python}, the interpreter for programs ({_SETTING}), {problem}",
-        hint=f"install the daemon's greedw there: {install_command([_requirement()], python)}",
+        hint=f"install the daemon's greedw there: {greedw_install_command(python)}",
     )
+
+
+def greedw_install_command(python: str) -> str:
+    """Return the shell command that installs the daemon's greedw for an interpreter."""
+    return install_command([_requirement()], python)
 
 
 def _requirement() -> str:
