@@ -224,3 +224,15 @@ def test_configuration_in_a_parent_directory_is_ignored(member, index):
     index.add("tokens", "1")
     (member.directory / "uv.toml").write_text("another user's file")
     assert versions(member.build("tokens==1"), "tokens") == ["1"]
+
+
+def test_requests_share_a_compiled_environment_despite_impossible_versions(member, index):
+    index.add("trainer", "1")
+    index.add("tokens", "1")
+    python = member.build("trainer==2", "tokens==1", indirect=["absent==1"])
+    (environment,) = member.environments()
+    packages = cache.site_directory_of(environment)
+    assert len(list(packages.rglob("*.pyc"))) == len(list(packages.rglob("*.py"))) >= 2
+    assert member.build("tokens==1", indirect=["absent==1", "trainer==2"]) == python
+    with pytest.raises(DataSetError, match="absent"):
+        member.build("absent==1")

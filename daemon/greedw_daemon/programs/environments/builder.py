@@ -5,6 +5,9 @@ an older Python, it takes the newest older version, and the job's user gets a wa
 takes a newer one: a public package with a high version must not replace a private one of the same
 name. PyTorch and greedw stay as they are. So do their dependencies, unless the program declares one
 or another package needs a different version.
+
+An environment serves every request that it meets. It lists the versions that were impossible, so
+that a later request for one of them does not build the same environment again.
 """
 
 import hashlib
@@ -12,7 +15,7 @@ import os
 import select
 import shutil
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -39,6 +42,7 @@ from greedw_p2p.shipping.packages import (
 )
 from greedw_p2p.sizes import format_size
 
+_UNMET_FILE: Final = "unmet.txt"
 _POLL_S: Final = 0.1
 _WRITE_BYTES_PER_S_MAX: Final = 8192 * MIB
 """uv does not announce sizes, so the free space is checked before this rate could exhaust it."""
@@ -67,7 +71,7 @@ class _Build:
         # Without PyTorch in the base, an environment's build depends on the GPU.
         build = () if "torch" in self._base.versions else {torch_backend(self._base)} - {"", "auto"}
         versions = sorted(self._base.versions.items())
-        self._base_key = _key(sys.executable, sys.version, *versions, *build)
+        self._base_key = _key(sys.prefix, sys.version, *versions, *build)
         self._key = f"{self._base_key}-{_key(*self._best, '', *self._constraints)}"
 
     def provide(self) -> Path | None:
@@ -85,6 +89,8 @@ class _Build:
                     environment, self._base, self._cache.downloads, lock, self._wait
                 )
                 installer.install(self._choices, self._constraints)
+                unmet = "\n".join(sorted(self._unmet(environment)))
+                (environment / _UNMET_FILE).write_text(unmet, encoding="utf-8")
             return environment
 
     def _declared(self, text: str) -> Requirement:
@@ -96,12 +102,28 @@ class _Build:
         """Return the environment that was built for the same request, or another that suits it."""
         for environment in self._cache.complete():
             if environment.name == self._key or (
-                environment.name.startswith(self._base_key)
-                and _suits(environment, self._best, self._constraints)
+                environment.name.startswith(self._base_key) and self._suits(environment)
             ):
                 self._cache.mark_used(environment)
                 return environment
         return None
+
+    def _suits(self, environment: Path) -> bool:
+        """Return whether an environment has every requested version that is not impossible."""
+        try:
+            impossible = (environment / _UNMET_FILE).read_text("utf-8").splitlines()
+        except FileNotFoundError:  # another build is deleting it
+            return False
+        if not self._unmet(environment).issubset(impossible):
+            return False
+        required = [choice.candidates[-1] for choice in self._choices if not choice.is_optional]
+        return not _inventory_of(environment).unsatisfied(required)
+
+    def _unmet(self, environment: Path) -> set[str]:
+        """Return the requirements that an environment lacks, or has added in another version."""
+        added = Inventory([str(site_directory_of(environment))]).versions
+        constraints = [one for one in self._constraints if name_of(one) in added]
+        return set(map(str, _inventory_of(environment).unsatisfied([*self._best, *constraints])))
 
     def _wait(self, activity: str) -> None:
         """Report an activity and pause. End the build if it is canceled or the disk is too full."""
@@ -134,19 +156,8 @@ def _candidates(pin: Requirement) -> tuple[Requirement, ...]:
     return pin, Requirement(pin.name + older)
 
 
-def _suits(
-    environment: Path, best: Sequence[Requirement], constraints: Sequence[Requirement]
-) -> bool:
-    """Return whether an environment has the requested versions of all packages that it added."""
-    added = Inventory([str(site_directory_of(environment))]).versions
-    exact = (*best, *constraints)
-    return not Inventory([str(site_directory_of(environment)), *sys.path]).unsatisfied(
-        best
-    ) and all(
-        one.specifier.contains(added[name_of(one)], prereleases=True)
-        for one in exact
-        if name_of(one) in added
-    )
+def _inventory_of(environment: Path) -> Inventory:
+    return Inventory([str(site_directory_of(environment)), *sys.path])
 
 
 def _key(*values: object) -> str:

@@ -92,6 +92,17 @@ class Installer:
         for placeholder in placeholders:
             if (placeholder / _PLACEHOLDER).exists():
                 shutil.rmtree(placeholder)
+        self._compile_bytecode()
+
+    def _compile_bytecode(self) -> None:
+        """Compile on all cores, since a worker's imports would use one and may not keep the result.
+
+        uv's own option would repeat this for each attempt. The exit status is ignored, because
+        packages contain templates and other files that are not valid Python.
+        """
+        python, packages = python_of(self._environment), site_directory_of(self._environment)
+        command = [str(python), "-P", "-S", "-m", "compileall", "-qq", "-j0", str(packages)]
+        self._run(command, self._environment / "compileall.log", lambda _: "compiling bytecode")
 
     def _add(self, choice: Choice, chosen: list[Requirement]) -> _UvError | None:
         """Install the first possible candidate and add it to ``chosen``, or return an error."""
@@ -168,6 +179,11 @@ class Installer:
             *([f"--torch-backend={self._backend}"] if self._backend else []),
         ]
         log = self._environment / "uv.log"
+        if code := self._run(command, log, _activity):
+            raise _UvError(log.read_text("utf-8", "replace"), code)
+
+    def _run(self, command: Sequence[str], log: Path, describe: Callable[[str], str]) -> int:
+        """Run a command and return its exit code. ``describe`` gives its output's activity."""
         with (
             log.open("wb") as output,
             subprocess.Popen(  # noqa: S603 - no argument comes from a job
@@ -182,11 +198,10 @@ class Installer:
         ):
             try:
                 while process.poll() is None:
-                    self._wait(_activity(log.read_text("utf-8", "replace")))
+                    self._wait(describe(log.read_text("utf-8", "replace")))
             finally:
                 _kill_with_children(process)
-        if process.returncode:
-            raise _UvError(log.read_text("utf-8", "replace"), process.returncode)
+        return process.returncode
 
 
 def _kill_with_children(process: subprocess.Popen[bytes]) -> None:
