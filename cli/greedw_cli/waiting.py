@@ -14,7 +14,7 @@ from greedw_daemon.control.call import Call
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.scheduling.installations import DEVICE_WAIT, INSTALLING
+from greedw_p2p.node.scheduling.installations import DEVICE_WAIT, INSTALLING, names_activity
 from greedw_p2p.node.status import JobStage
 
 REPORT_AFTER_S: Final = 3.0
@@ -119,7 +119,7 @@ class WaitingClient(ControlClient):
             if any(marker in reason for marker in (_DATA_TRANSFER_MARKER, INSTALLING, DEVICE_WAIT)):
                 self._progress_s = time.monotonic()
                 return reason
-        return self._wait_reason
+        return next(filter(names_activity, reasons), self._wait_reason)
 
     def _keeps_waiting(self) -> bool:
         """Return whether a submission has made progress; transfers and installations time out."""

@@ -162,7 +162,7 @@ class JobExecutor:
         extra_units = self._spec.held_out if self._spec and stage is Stage.SCORING else 0
         queue.watchdog.on_message(
             reports_progress=stage is Stage.COMPUTING,
-            is_loading=stage in {Stage.LOADING, Stage.WAITING},
+            is_loading=stage in {Stage.LOADING, Stage.IMPORTING, Stage.CHECKING, Stage.WAITING},
             extra_units=extra_units,
         )
         if not queue.has_worker:

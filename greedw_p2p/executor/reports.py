@@ -20,6 +20,8 @@ class Stage(StrEnum):
     """A worker's current stage in a job."""
 
     LOADING = "loading"
+    IMPORTING = "importing"
+    CHECKING = "checking"
     COMPILING = "compiling"
     READY = "ready"
     COMPUTING = "computing"

@@ -239,6 +239,10 @@ class Node:
         is_replicating = submission.queue_requests.is_replicating(job)
         return is_replicating or bool(submission.describe_progress(job))
 
+    def describe_loading(self, job: JobId) -> str:
+        """Describe the nodes' activities for a job, which need not be in the log yet."""
+        return self._submission.describe_loading(job)
+
     def rank_facts(self) -> ClusterFacts:
         """Return the knowledge that runs with ranks need."""
         facts = cluster_facts(self._context)

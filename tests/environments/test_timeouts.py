@@ -13,8 +13,10 @@ from greedw_cli import waiting
 from greedw_daemon.control.job_calls import SubmitTraining
 from greedw_daemon.control.server import ControlServer
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.loading_reporter import LoadingReporter
 from greedw_daemon.pending_requests import Requests
 from greedw_p2p.errors import DaemonError
+from greedw_p2p.executor.reports import Stage
 from greedw_p2p.node.events import InstallProgress, Leave
 from tests.node.scheduling.test_slow_loading import SECOND_US, formed
 from tests.support.statuses import job_with
@@ -36,6 +38,31 @@ def test_job_waits_minutes_for_an_installing_member_and_all_members_show_it():
     assert (status.state, status.reason) == ("running", "")
 
 
+@pytest.mark.slow
+def test_loading_step_names_its_machine_and_extends_no_timeout():
+    cluster = formed(100_000, 100_000, 100_000, load_s=300)
+    job, late = cluster.submit(1, epochs=1_000), cluster.hosts[2]
+    origin, name = cluster.hosts[1].node, late.node.status(0).name
+    environment = SimpleNamespace(activity="")
+    reporter = LoadingReporter(job, environment, late.deliver)
+
+    def reason(*, is_loading=True):
+        reporter.tick(SECOND_US, is_loading=is_loading)
+        cluster.run_for(SECOND_US)
+        return origin.jobs(cluster.agenda.now_us)[0].reason
+
+    environment.activity = "unpacking"
+    late.deliver(InstallProgress(job, environment.activity))
+    assert reason() == f"installing packages on {name}: unpacking"
+    environment.activity = ""
+    reporter.on_stage(Stage.IMPORTING)
+    assert reason() == f"importing packages and running the set-up on {name}"
+    reporter.on_stage(Stage.CHECKING)
+    assert reason() == f"checking the model and the data on {name}"
+    assert not origin.is_being_submitted(job)
+    assert reason(is_loading=False) == f"waiting for {name}"
+
+
 def test_daemons_timeout_restarts_with_each_sign_of_progress():
     progress = [True, True, True]
     request = Requests(lambda _: None).make(Leave, 0.01, lambda: bool(progress and progress.pop()))
@@ -45,9 +72,9 @@ def test_daemons_timeout_restarts_with_each_sign_of_progress():
 
 
 @pytest.mark.parametrize(
-    "reason", ["installing packages on b: unpacking", "waiting for b", "other jobs"]
+    "reason", ["installing packages on b: unpacking", "loading the job on b", "other jobs"]
 )
-def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, reason):
+def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, capsys, reason):
     monkeypatch.setattr(waiting, "REPORT_AFTER_S", 0.01)
     monkeypatch.setattr(waiting, "REPORT_INTERVAL_S", 0.01)
     monkeypatch.setattr(waiting, "_POLL_TIMEOUT_S", 60.0)
@@ -82,9 +109,10 @@ def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, r
         finally:
             await server.close()
 
-    if reason != "waiting for b":
+    if reason != "loading the job on b":
         assert uvloop.run(main()).job == "j"
     else:
         with pytest.raises(DaemonError, match="did not answer"):
             uvloop.run(main())
         assert len(timeouts) == 1
+        assert f"Waiting: {reason} ..." in capsys.readouterr().err

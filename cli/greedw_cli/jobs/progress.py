@@ -34,7 +34,7 @@ from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_membe
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.scheduling.installations import INSTALLING
+from greedw_p2p.node.scheduling.installations import names_activity
 from greedw_p2p.node.status import JobStage, MemberStatus, NodeState
 
 LINE_INTERVAL_S: Final = 10.0
@@ -160,11 +160,7 @@ class Reporter:
 def round_text(job: JobDetails, remaining_s: float | None) -> str:
     """Return a job's progress as one line of plain text."""
     if job.state is JobStage.PREPARING:
-        return (
-            job.reason
-            if INSTALLING in job.reason
-            else "loading data and compiling kernels on every member"
-        )
+        return job.reason if names_activity(job.reason) else "the members are preparing the job"
     if job.state is JobStage.QUEUED:
         return f"queued: {job.reason}"
     parts = [f"round {job.newest_round:,} of {job.rounds:,}"]
@@ -186,7 +182,7 @@ def round_text(job: JobDetails, remaining_s: float | None) -> str:
 def round_bar(job: JobDetails, remaining_s: float | None, width: int) -> RenderableType:
     """Return the progress line; the bar takes the columns that the text leaves free."""
     if job.state is JobStage.PREPARING:
-        return Text("  loading data and compiling kernels on every member ...", no_wrap=True)
+        return Text(f"  {round_text(job, None)} ...", no_wrap=True)
     if job.state is JobStage.QUEUED:
         return Text("  waiting for the jobs before it ...", no_wrap=True)
     prefix = f"  round {job.newest_round:,}/{job.rounds:,}"

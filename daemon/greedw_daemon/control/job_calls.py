@@ -25,9 +25,7 @@ _RequestT_co = TypeVar("_RequestT_co", bound=msgspec.Struct, covariant=True)
 class SubmissionCall(Call[ReplyT_co], Generic[_RequestT_co, ReplyT_co], frozen=True):
     """A submission. On the socket, the request's fields and ``queue`` form one object."""
 
-    WAIT_REASON = (
-        "every member is loading the data and compiling its kernels, which are then cached"
-    )
+    WAIT_REASON = "the members are preparing the job"
     SUBMITS_JOB = True
     CANCELS_ON_DISCONNECT = True
 

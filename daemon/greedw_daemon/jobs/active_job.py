@@ -27,6 +27,7 @@ from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.jobs.job_environment import JobEnvironment
 from greedw_daemon.jobs.job_snapshots import JobSnapshots
 from greedw_daemon.jobs.job_tracer import JobTracer
+from greedw_daemon.jobs.loading_reporter import LoadingReporter
 from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, fetch_snapshot, obtain_state
 from greedw_daemon.jobs.stealing_driver import StealingDriver
 from greedw_daemon.network.content import Content
@@ -41,7 +42,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
-from greedw_p2p.executor.reports import Report, Stage, StageReached
+from greedw_p2p.executor.reports import Report, StageReached
 from greedw_p2p.executor.requests import Request
 from greedw_p2p.ids import NO_STATE, ContentDigest, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo
@@ -49,7 +50,6 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, InstallState, LoadJob
 from greedw_p2p.node.events import (
     AttemptFinished,
-    InstallProgress,
     JobLoaded,
     ResultFetched,
     ResultNotFetched,
@@ -60,7 +60,7 @@ from greedw_p2p.node.events import (
     WorkerFailed,
     WorkerLost,
 )
-from greedw_p2p.node.scheduling.installations import DEVICE_WAIT
+from greedw_p2p.node.scheduling.installations import LoadingStep
 from greedw_p2p.reduction.content import block_digest, blocks_of, combine_digests
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, SoloLosses, StealingMessage
@@ -78,9 +78,6 @@ class ActiveJob:
     ) -> None:
         self.id = job
         self.spec: JobSpec | None = None
-        self.stage = "starting the worker"
-        """Human-readable stage of the job's preparation."""
-
         self.lacks_program = False
         """Whether the job's program is still missing, for example for lack of program permission,
         which the machine's owner can grant while the job runs."""
@@ -100,6 +97,7 @@ class ActiveJob:
 
         self.announcement: JobExpected | None = None
         self.environment = JobEnvironment(job, context)
+        self.loading = LoadingReporter(job, self.environment, context.post)
         self._load_request: LoadJob | None = None
         self._is_loading = False
         self._machine_warning = ""
@@ -151,6 +149,11 @@ class ActiveJob:
         """Counter that grows with worker reports and while a computation is not yet overdue."""
         return self._executor.progress
 
+    @property
+    def is_loading_announced(self) -> bool:
+        """Whether the steps of ``load_announced`` are in progress."""
+        return self._announced_task is not None and not self._announced_task.done()
+
     # -- start and stop ------------------------------------------------------------------------
 
     async def start(self, kind: str) -> Worker:
@@ -163,13 +166,15 @@ class ActiveJob:
         self._memory = self._memory or JobMemory()
         if self._worker is None or self._worker.has_ended:
             self._has_early_imports = self._has_program = False
+            self.loading.step = LoadingStep.STARTING
             self._worker = await self._start_worker(self._memory, kind)
+            self.loading.step = LoadingStep.LOADING
         return self._worker
 
     def load_announced(self, message: JobExpected, holder: NodeId) -> None:
         """Load the job as far as it is announced. Errors are left for ``load`` to report."""
         is_new, self.announcement = message != self.announcement, message
-        if is_new and (self._announced_task is None or self._announced_task.done()):
+        if is_new and not self.is_loading_announced:
             work = self._follow_announcements(holder)
             self._announced_task = self._tasks.start(work, f"load the announced job {self.id}")
 
@@ -319,10 +324,7 @@ class ActiveJob:
     def on_report(self, report: Report) -> None:
         """Handle a report from the worker."""
         if isinstance(report, StageReached):
-            self.stage = report.stage.value
-            if report.stage is Stage.WAITING:
-                self.stage = DEVICE_WAIT
-                self._context.post(InstallProgress(self.id, DEVICE_WAIT))
+            self.loading.on_stage(report.stage)
             if report.rounds_done:
                 self.solo_progress = report.rounds_done, report.loss
             if report.losses or report.step_values:
@@ -634,6 +636,7 @@ class ActiveJob:
         if request.state in {NO_STATE, own_state}:
             self.dispatch(ev.Loaded(request.state))
             return
+        self.loading.step = LoadingStep.DOWNLOADING
         try:
             snapshot, _ = await obtain_state(
                 self._context, self._cache, request.state, request.holder
@@ -682,7 +685,7 @@ class ActiveJob:
             worker.send(Preload(PROGRAM, credentials=tuple(values.items())))
 
     async def _provide_packages(self, directory: Path) -> None:
-        """Install a program's packages, and stop a worker that was started without them."""
+        """Prepare a program's environment, and stop a worker that was started in another one."""
         if await self.environment.provide(directory) and self._worker is not None:
             await self._worker.stop()
 
@@ -729,7 +732,6 @@ class ActiveJob:
     async def _restart_worker(self) -> None:
         """Start a replacement worker on the same shared memory."""
         assert self.spec is not None, "the job was open"
-        self.stage = "restarting the worker"
         self._worker = None
         try:
             self._worker = await self._start_worker(self._require_memory(), self.spec.kind)

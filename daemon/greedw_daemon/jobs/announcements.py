@@ -98,7 +98,9 @@ class AnnouncedJob:
             self._drop()
 
     def tick(self, elapsed_us: int) -> None:
-        """Stop the worker if its announcement has expired."""
+        """Report the job's loading, and stop the worker if its announcement has expired."""
+        if self._job is not None:
+            self._job.loading.tick(elapsed_us, is_loading=self._job.is_loading_announced)
         self._age_us += elapsed_us
         if self._age_us >= LIFETIME_US:
             self._drop()

@@ -61,7 +61,6 @@ from greedw_p2p.node.events import (
     StateNotInstalled,
     WorkerFailed,
 )
-from greedw_p2p.node.scheduling.installations import INSTALLING
 from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.snapshot import Snapshot
@@ -371,6 +370,8 @@ class JobTable:
         """Advance the timers that replace hung workers and expire unused snapshots."""
         for active_job in self._jobs.values():
             active_job.dispatch(TimePassed(elapsed_us))
+            is_loading = active_job.id in self._load_tasks or active_job.id in self._preparations
+            active_job.loading.tick(elapsed_us, is_loading=is_loading)
         self._cache.expire()
         self._announcer.tick(elapsed_us)
         self._announced.tick(elapsed_us)
@@ -670,7 +671,7 @@ def _announcement_of(spec: JobSpec) -> JobExpected:
 
 
 def _preparing_status(active_job: ActiveJob, kind: str) -> JobStatus:
-    spec, activity = active_job.spec, active_job.environment.activity
+    spec = active_job.spec
     return JobStatus(
         id=active_job.id,
         kind=kind,
@@ -685,5 +686,5 @@ def _preparing_status(active_job: ActiveJob, kind: str) -> JobStatus:
         accuracy=None,
         accuracy_round=0,
         digests={},
-        reason=f"{INSTALLING} on this machine: {activity}" if activity else active_job.stage,
+        reason=active_job.loading.describe(),
     )

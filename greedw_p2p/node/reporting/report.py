@@ -255,7 +255,7 @@ def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobS
     starting: list[JobStatus] = []
     for spec, missing in submission.preparing():
         wait_reason = f"waiting for {', '.join(missing)}" if missing else ""
-        reason = submission.describe_progress(spec.id) or wait_reason
+        reason = submission.describe_loading(spec.id) or wait_reason
         if refusers := submission.refusers(spec.id):
             reason = "; ".join(filter(None, (f"{', '.join(refusers)} cannot run it", reason)))
         queued = waiting.pop(spec.id, None)

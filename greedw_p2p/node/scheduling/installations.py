@@ -4,8 +4,11 @@ An installing node reports its activity to all members every second. The reports
 user and extend the timeout of a submission; the leader waits for such a node as for any member that
 is loading a program. A node that joins with an unsuitable device reports a failure in the same way,
 and a node whose worker waits for its turn on a GPU reports that as its activity.
+
+The same reports carry a node's ``LoadingStep``. It extends no timeout, because a worker may hang.
 """
 
+from enum import StrEnum
 from typing import Final
 
 from greedw_p2p.ids import JobId, MemberId
@@ -21,6 +24,25 @@ INSTALLING: Final = "installing packages"
 
 DEVICE_WAIT: Final = "a script is using the GPU"
 """The activity of a node whose worker waits for its turn, which is also part of a job's reason."""
+
+
+class LoadingStep(StrEnum):
+    """The activities of a node that is loading a job, other than installations and transfers."""
+
+    STARTING = "starting the worker"
+    LOADING = "loading the job"
+    IMPORTING = "importing packages and running the set-up"
+    CHECKING = "checking the model and the data"
+    COMPILING = "compiling kernels and timing a step"
+    DOWNLOADING = "downloading the job's state"
+
+
+_STEPS: Final = tuple(LoadingStep)
+
+
+def names_activity(reason: str) -> bool:
+    """Return whether a job's reason names an installation or a loading step."""
+    return any(f"{activity} on " in reason for activity in (INSTALLING, *_STEPS))
 
 
 class Installations:
@@ -59,16 +81,25 @@ class Installations:
 
     def describe_progress(self, job: JobId) -> str:
         """Describe the installations for a job; empty if there are none."""
+        return "; ".join(
+            f"{DEVICE_WAIT} of {names}; greedw jobs lists the runs"
+            if activity == DEVICE_WAIT
+            else f"{INSTALLING} on {names}: {activity}"
+            for activity, names in self._names_by_activity(job).items()
+            if activity not in _STEPS
+        )
+
+    def describe_steps(self, job: JobId) -> str:
+        """Describe the nodes' loading steps for a job; empty if there are none."""
+        names = self._names_by_activity(job)
+        return "; ".join(f"{step} on {names[step]}" for step in _STEPS if step in names)
+
+    def _names_by_activity(self, job: JobId) -> dict[str, str]:
         names: dict[str, list[str]] = {}
         for (of, member), (activity, _) in sorted(self._activities.items()):
             if of == job:
                 names.setdefault(activity, []).append(self._context.name_of(member.node))
-        return "; ".join(
-            f"{DEVICE_WAIT} of {join_names(sorted(group))}; greedw jobs lists the runs"
-            if activity == DEVICE_WAIT
-            else f"{INSTALLING} on {join_names(sorted(group))}: {activity}"
-            for activity, group in names.items()
-        )
+        return {activity: join_names(sorted(group)) for activity, group in names.items()}
 
     def warnings_of(self, job: JobId) -> tuple[str, ...]:
         """Return a warning for each node that lacks a job's packages or a suitable device."""

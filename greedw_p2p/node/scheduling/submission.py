@@ -259,6 +259,11 @@ class JobSubmission:
         texts = self.data.describe_progress(job), self.installations.describe_progress(job)
         return "; ".join(filter(None, texts))
 
+    def describe_loading(self, job: JobId) -> str:
+        """Describe the activities of all nodes that are loading a job; empty if none is known."""
+        texts = self.describe_progress(job), self.installations.describe_steps(job)
+        return "; ".join(filter(None, texts))
+
     def _forward_warning(self, message: JobPrepared) -> None:
         """Store a member's warning for the user, or forward it to the submitting node."""
         job, context = message.job, self._context

@@ -101,6 +101,8 @@ class RemotePendingJob:
         self._is_waiting = False
 
     def _describe_wait(self) -> str:
+        if self.status.activities:
+            return self.status.activities
         names = *self.status.loading, *([] if self.status.has_worker else [self.status.machine])
         return f"the script is being loaded on {formatting.listing(names)}" if names else ""
 

@@ -270,6 +270,7 @@ class PendingOrigin:
             refusal=answers.refusal(),
             warnings=answers.warnings(),
             loading=answers.loading(),
+            activities=services.node.describe_loading(update.job),
             forecast=job.forecast[1],
             has_worker=answers.own is not None,
             wants_state=is_due and answers.have_fetched(0 if job.state is None else job.state.step),

@@ -59,6 +59,7 @@ class PendingStatus(msgspec.Struct, frozen=True):
         forecast: None until enough members have loaded the job.
         wants_state: whether the members are due to get a newer state.
         has_started: whether the members have started the job, because the script seemed dead.
+        activities: the current steps of the machines that are loading the job.
     """
 
     machine: str = ""
@@ -72,3 +73,4 @@ class PendingStatus(msgspec.Struct, frozen=True):
     has_worker: bool = False
     wants_state: bool = False
     has_started: bool = False
+    activities: str = ""

@@ -134,6 +134,7 @@ class JobLoader:
         if request.modules:
             from greedw_daemon.worker.process.early_imports import EarlyImports  # noqa: PLC0415
 
+            self._report(StageReached(Stage.IMPORTING))
             self._early_imports = self._early_imports or EarlyImports()
             self._early_imports.add(request.modules, dict(request.variables))
         _preload_kernels(request.kind)
@@ -232,6 +233,7 @@ class JobLoader:
 
     def _load(self, path: str) -> None:
         """Import a program or run a script's set-up, unless that has been done."""
+        self._report(StageReached(Stage.IMPORTING))
         if Path(path).name == SCRIPT_FILE and not self._is_isolated:
             from greedw_daemon.worker.process.script_isolation import isolate_script  # noqa: PLC0415
 
@@ -241,6 +243,7 @@ class JobLoader:
             self._is_isolated = True
         with stoppable_children():
             self._programs.load(path)
+        self._report(StageReached(Stage.CHECKING))
 
     def _keep_alive(self, waited_s: float) -> None:
         """Keep the watchdog from counting a wait for the device as a stall."""
