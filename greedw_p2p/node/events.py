@@ -375,10 +375,12 @@ class SubmitJob(msgspec.Struct, frozen=True):
 
 
 class StopJob(msgspec.Struct, frozen=True):
-    """A user asks to stop a job after the round in progress, or to remove it from the queue."""
+    """A request to stop a job after the round in progress, or to remove it from the queue."""
 
     request: int
     job: JobId
+    cause: str = ""
+    """The reason for which greedw itself ends the job; empty for a user's request."""
 
 
 class EvictMember(msgspec.Struct, frozen=True):

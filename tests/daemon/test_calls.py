@@ -46,7 +46,7 @@ WIRE_FORMAT = {
     "recover": ({"confirmed": True}, "text"),
     "upgrade": ({"check": True, "leave_out": False}, "after target machines"),
     "jobs": ({}, "jobs"),
-    "stop": ({"job": "a"}, "job"),
+    "stop": ({"job": "a", "cause": "c"}, "job"),
     "printed": ({"job": "a", "after": 3}, "newest dropped lines ended"),
     "expect_job": ({"run": "a", "modules": ["m"], "variables": {"A": "/w=="}, "without": []}, ""),
     "open_rank_socket": ({}, ""),

@@ -231,7 +231,8 @@ def test_single_node_training_finishes_and_its_worker_exits(tmp_path: Path, star
     ) as busy:
         a.call("train", kind="mnist-2nn", queue=False)
     assert busy.value.exit_code == 5
-    assert a.call("stop", job=job)["job"] == job
+    assert a.call("stop", job=job, cause="a test")["job"] == job
+    assert a.call("jobs")["jobs"][-1]["reason"] == "stopped by greedw at a: a test"
     ended = a.call("jobs")["jobs"][-1]
     assert (ended["id"], ended["state"]) == (job, "stopped")
     wait_for(lambda: not a.workers())

@@ -113,7 +113,7 @@ class AllReduceBench:
             running = [job for job in self._jobs() if not job.state.has_ended]
             self.job = next((job.id for job in running if job.kind == ALLREDUCE), "")
         if self.job:
-            self._call(calls.Stop(self.job), STOP_TIMEOUT_S)
+            self._call(calls.Stop(self.job, "the benchmark has ended"), STOP_TIMEOUT_S)
 
     def _measure(self, nbytes: int, plan: PlanStyle, rounds: int) -> tuple[PlanResult, int]:
         """Run one job to completion and return its result and the number of participants."""

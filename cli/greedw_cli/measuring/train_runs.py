@@ -149,7 +149,7 @@ class TrainBench:
                     raise job_error(job, state.state, state.reason, state.round)
                 return rounds[: self._settings.rounds]
             if len(rounds) >= self._settings.rounds:
-                self._call(calls.Stop(job), STOP_TIMEOUT_S)
+                self._call(calls.Stop(job, "the benchmark has ended"), STOP_TIMEOUT_S)
                 return rounds[: self._settings.rounds]
             if now_s - last_progress_s > STALL_TIMEOUT_S:
                 raise DaemonError(f"no round of job {job} completed for {STALL_TIMEOUT_S:.0f} s")

@@ -161,7 +161,7 @@ class RemoteJob:
         """Stop the job. The script continues from its last state, which is ``step`` or later."""
         self.may_return = self._should_return = False
         with contextlib.suppress(DaemonError):  # the job has ended, or continues on the worker
-            self._client.send(calls.Stop(self._job))
+            self._client.send(calls.Stop(self._job, "the script continues on its own machine"))
         with contextlib.suppress(DaemonError):
             if (job := self._status()) is not None and job.state is JobStage.STOPPED:
                 self.return_step = job.steps_done
@@ -268,7 +268,7 @@ class RemoteJob:
                 contextlib.suppress(DaemonError),  # the job may have ended by itself
                 reporting_wait(lambda: "the job must finish its current round"),
             ):
-                self._client.send(calls.Stop(self._job))
+                self._client.send(calls.Stop(self._job, "the script no longer uses this job"))
                 return
             with contextlib.suppress(DaemonError):
                 if (job := self._status()) is None or job.state.has_ended:

@@ -303,7 +303,7 @@ class StopReply(msgspec.Struct, frozen=True):
     job: str
 
 
-class Stop(Call[StopReply], frozen=True):
+class Stop(Call[StopReply], frozen=True, omit_defaults=True):
     """Stop a job after the current round, or remove it from the queue."""
 
     NAME = "stop"
@@ -311,6 +311,8 @@ class Stop(Call[StopReply], frozen=True):
     SENDS_KEEPALIVES = True
 
     job: str = ""
+    cause: str = ""
+    """The reason for which greedw itself ends the job; empty for a user's request."""
 
 
 class OutputPage(msgspec.Struct, frozen=True):

@@ -266,11 +266,11 @@ class JobSubmitter:
         """Return the output of a job's program on this machine after line number ``after``."""
         return self._jobs.output_after(JobId(job), after)
 
-    async def stop(self, job: str) -> None:
+    async def stop(self, job: str, cause: str) -> None:
         """Stop a job after the current round, or before it starts or leaves the queue.
 
         If this member takes part in the job, the call returns once the job's final checkpoint is on
-        the local disk.
+        the local disk. ``cause`` is as in ``StopJob``.
 
         Raises:
             DaemonError: there is no such job, the leader does not answer, or the final checkpoint
@@ -280,7 +280,7 @@ class JobSubmitter:
         if await self._jobs.stop_preparing(job_id):
             return
         if not self._last_checkpoint.status(job_id).pending:
-            await self._requests.make(partial(events.StopJob, job=job_id))
+            await self._requests.make(partial(events.StopJob, job=job_id, cause=cause))
         if error := (await self._last_checkpoint.wait(job_id, started_us)).error:
             raise DaemonError(
                 f"job {job} has ended, but its last checkpoint is not on this machine: {error}",
@@ -344,18 +344,19 @@ class JobSubmitter:
                 raise
             # The leader may already have the job. The node stops the worker once the job is known
             # to have ended.
-            self._requests.post_without_reply(partial(events.StopJob, job=spec.id))
+            self._abandon(spec.id, "its submission was canceled")
             raise
         except DaemonError as error:
-            self._requests.post_without_reply(
-                partial(events.StopJob, job=spec.id)
-            )  # the job may still be committed
+            self._abandon(spec.id, "its submission has failed")  # the job may still be committed
             await self._jobs.discard(spec.id)
             if error.exit_code == Exit.INCOMPATIBLE:
                 # The message already says what to do. Drop the hint about the cluster's state,
                 # which is irrelevant.
                 raise DaemonError(str(error), exit_code=Exit.INCOMPATIBLE) from error
             raise
+
+    def _abandon(self, job: JobId, cause: str) -> None:
+        self._requests.post_without_reply(partial(events.StopJob, job=job, cause=cause))
 
     @contextlib.asynccontextmanager
     async def _take_turn(self, *, may_queue: bool) -> AsyncGenerator[None]:

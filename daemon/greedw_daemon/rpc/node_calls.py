@@ -156,7 +156,7 @@ class NodeCalls:
         return TraceReply(traces)
 
     async def _stop(self, call: calls.Stop) -> calls.StopReply:
-        await self._require_runtime().submissions.stop(call.job)
+        await self._require_runtime().submissions.stop(call.job, call.cause)
         return calls.StopReply(call.job)
 
     async def _clean(self, call: calls.Clean) -> calls.CleanReply:

@@ -18,7 +18,7 @@ from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import UNSUITABLE_DEVICE
 from greedw_p2p.ids import JobId, MemberId
-from greedw_p2p.limits import MEMBERS_MAX, TICK_US
+from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX, TICK_US
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.log.history import JOB_HISTORY_MAX
 from greedw_p2p.log.job_queue import JobQueue
@@ -129,6 +129,8 @@ class JobSubmission:
     def stop(self, event: StopJob, stall_reason: str) -> None:
         """Accept a request to stop a job; reject it if the cluster is stalled."""
         reason = f"stopped by a user at {self._context.my_name}"
+        if event.cause:
+            reason = f"stopped by greedw at {self._context.my_name}: {event.cause}"[:TEXT_CHARS_MAX]
         if self.queue_requests.is_pending(event.job) and not self._is_queued(event.job):
             self.queue_requests.withdraw(event.job, RequestFault.FAILED, reason)
             self._context.out.emit(Reply(event.request, "", event.job))

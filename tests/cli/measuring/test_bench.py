@@ -229,7 +229,7 @@ def test_interruption_stops_the_running_job(daemon: FakeDaemon) -> None:
     with pytest.raises(KeyboardInterrupt):
         interrupted.run([400], [PlanStyle.AUTO], ROUNDS)
     interrupted.stop()
-    assert daemon.calls[-1] == ("stop", {"job": "allreduce-1"})
+    assert daemon.calls[-1] == ("stop", {"job": "allreduce-1", "cause": "the benchmark has ended"})
 
 
 def test_interruption_during_job_start_finds_and_stops_the_job(daemon: FakeDaemon) -> None:
@@ -243,7 +243,7 @@ def test_interruption_during_job_start_finds_and_stops_the_job(daemon: FakeDaemo
     with pytest.raises(KeyboardInterrupt):
         interrupted.run([400], [PlanStyle.AUTO], ROUNDS)
     interrupted.stop()
-    assert daemon.calls[-1] == ("stop", {"job": "allreduce-1"})
+    assert daemon.calls[-1] == ("stop", {"job": "allreduce-1", "cause": "the benchmark has ended"})
 
 
 def test_stop_does_nothing_without_a_running_job(daemon: FakeDaemon) -> None:

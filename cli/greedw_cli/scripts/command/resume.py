@@ -206,7 +206,7 @@ def _continue_training(
             exit_code=Exit.REFUSED,
         )
     if job is not None and not job.state.has_ended:  # it has passed results that are lost
-        client.send(calls.Stop(job.id))
+        client.send(calls.Stop(job.id, "the script needs results that are lost"))
     try:
         return submit(client, SubmitResume(replace(request, run=run.id), may_queue))
     except DaemonError as error:

@@ -102,7 +102,7 @@ class PreemptibleJob(RemoteJob):
     def _stop(self, step: int) -> int | None:
         """Stop the job. Return the first step from ``step`` on with a state; None if it is open."""
         with contextlib.suppress(DaemonError):  # the job may have ended by itself
-            self._client.send(calls.Stop(self._job))
+            self._client.send(calls.Stop(self._job, "the Slurm job is ending"))
         if (job := self._status()) is None or not job.state.has_ended:
             return None
         return next(filter(self.settings.keeps, range(step, job.steps_done)), job.steps_done)

@@ -141,7 +141,7 @@ class PendingOrigin:
         self._drop(name)
         if self._services.is_active(name):
             with suppress(DaemonError):  # it has ended by itself
-                await self._services.submissions.stop(name)
+                await self._services.submissions.stop(name, "the script no longer uses this job")
 
     def first_step_of(self, name: JobId) -> int | None:
         """Return the step after which a job has started, if it has; raises DaemonError."""
