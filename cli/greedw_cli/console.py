@@ -8,9 +8,11 @@ import codecs
 import io
 import json
 import os
+import stat
 import sys
 import traceback
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -28,6 +30,13 @@ if TYPE_CHECKING:
 
 _WIDTH_WITHOUT_TERMINAL: Final = 200
 """Width in columns for a pipe or a file, large enough that no table is truncated."""
+
+FRESH_LINE: Final = b"\0greedw: fresh line\0"
+"""Asks the recorder of a run's output to end an unfinished line, such as a progress bar. Only the
+recorder sees the output of all the run's processes and streams."""
+
+RECORDED_PIPE_MODE: Final = stat.S_IFIFO | stat.S_ISVTX | 0o600
+"""The mode of a recorder's pipe. Unlike a variable, it does not apply to redirected output."""
 
 _ENCODING_ERROR_HANDLER: Final = "greedw-legible"
 
@@ -149,12 +158,23 @@ def print_json(fields: dict[str, Any]) -> None:
 
 def print_stderr(text: str) -> None:
     """Write a human-readable line to stderr, which keeps stdout machine-readable."""
+    _start_line()
     sys.stderr.write(escape_controls(text) + "\n")
     sys.stderr.flush()
 
 
+def _start_line() -> None:
+    if sys.stderr is not sys.__stderr__:  # a live display places the line itself
+        return
+    with suppress(OSError):
+        if os.fstat(2).st_mode == RECORDED_PIPE_MODE:
+            sys.stderr.flush()
+            os.write(2, FRESH_LINE)
+
+
 def report_error(message: str, hint: str = "") -> None:
     """Write an error message to stderr, followed by the hint on how to fix it."""
+    _start_line()
     console = make_console(stderr=True)
     # Escaped here because Text would drop some control characters, and join the words around them.
     console.print(Text.assemble(("error: ", "bold red"), escape_controls(message)), soft_wrap=True)

@@ -93,7 +93,7 @@ def test_program_runs_where_it_is_allowed_and_matches_a_single_process_bit_for_b
     refused = greedw(*command)
     assert refused.code == 6, refused
     assert "greedw up --programs" in refused.err
-    assert "Files sent with the job: tiny.py (" in refused.err
+    assert "Files sent with the job: tiny.py; " in refused.err
     for daemon in (b, c):
         assert not (daemon.state_dir / "programs").exists()
         allowed = greedw("join", "--programs", "--state-dir", daemon.state_dir)

@@ -173,8 +173,8 @@ class PackedProgram:
             bundle = Bundle(SCRIPT_FILE, {**bundle.files, SCRIPT_FILE: self.script})
         return pack(bundle)
 
-    def summary(self, packed: bytes) -> str:
-        """Return one line with the files and their total size, given the result of ``pack``."""
+    def summary(self) -> str:
+        """Return one line with the files and their total size before compression."""
         sizes = {name: len(content) for name, content in self.bundle.files.items()}
         sizes |= self.data.sizes
         shown: dict[str, int] = {}
@@ -189,8 +189,9 @@ class PackedProgram:
         main, *others = shown or ["none"]
         largest = set(sorted(others, key=lambda item: -shown[item])[: _NAMED_MAX - 1])
         more = f" and {len(others) - len(largest):,} more" if len(others) > len(largest) else ""
-        total = formatting.size(len(packed) + sum(self.data.sizes.values()))
-        return f"{', '.join([main, *(item for item in others if item in largest)])}{more} ({total})"
+        total = formatting.size(sum(shown.values()))
+        listed = ", ".join([main, *(item for item in others if item in largest)])
+        return f"{listed}{more}; {total} in total"
 
     def _shown(self, name: str) -> str:
         """Return a name, or its original path if that is outside the program's directory."""
@@ -221,7 +222,7 @@ def upload_program(client: ControlClient, program: PackedProgram) -> dict[str, s
         DaemonError: the daemon cannot store the files.
     """
     packed, manifest = program.pack(), None
-    print_stderr(f"Files sent with the job: {program.summary(packed)}")
+    print_stderr(f"Files sent with the job: {program.summary()}")
     for note in program.data.notes:
         print_stderr(f"note: {note}")
     if program.data.sizes or program.data.directories:

@@ -8,11 +8,13 @@ import contextlib
 import os
 import select
 import signal
+import stat
 import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from greedw_cli.console import FRESH_LINE, RECORDED_PIPE_MODE
 from greedw_p2p.disk_limit import growth_bytes, wait_for_room
 
 _READ_BYTES: Final = 2**20
@@ -28,6 +30,9 @@ class OutputRecorder:
         """Once ``is_canceled``, output without room is dropped, so that the command can end."""
         self._run, self._target, self._is_canceled = run, target, is_canceled
         self._source, self.pipe = os.pipe()
+        with contextlib.suppress(OSError):  # greedw's lines may then follow a progress bar
+            os.fchmod(self.pipe, stat.S_IMODE(RECORDED_PIPE_MODE))
+        self._is_in_line = False
         self._is_finishing = self._has_dropped = False
         self._thread = threading.Thread(target=self._copy, daemon=True)
 
@@ -64,9 +69,21 @@ class OutputRecorder:
                 if not (data := os.read(self._source, _READ_BYTES)):
                     return
                 try:
-                    self._record(data)
+                    self._record(self._with_fresh_lines(data))
                 except OSError as error:
                     self._drop(error.strerror or str(error))
+
+    def _with_fresh_lines(self, data: bytes) -> bytes:
+        """Resolve each ``FRESH_LINE``. It is written atomically, so no read splits it."""
+        parts: list[bytes] = []
+        for number, part in enumerate(data.split(FRESH_LINE)):
+            if number and self._is_in_line:
+                parts.append(b"\n")
+                self._is_in_line = False
+            if part:
+                parts.append(part)
+                self._is_in_line = not part.endswith(b"\n")
+        return b"".join(parts)
 
     def _record(self, data: bytes) -> None:
         size = os.fstat(self._target).st_size
