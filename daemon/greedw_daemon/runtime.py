@@ -377,9 +377,8 @@ class NodeRuntime:
         """Return the node's status, with this incarnation's jobs, runs and statistics."""
         node = self._node.status(monotonic_us())
         listed = {job.id for job in node.jobs}
-        jobs = [*self._history.status_entries(listed), *node.jobs]
-        for job in self._jobs.preparing_entries(listed):
-            jobs.append(replace(job, reason=self._node.describe_loading(job.id) or job.reason))
+        preparing = self._jobs.preparing_entries(listed, self._node.describe_loading)
+        jobs = [*self._history.status_entries(listed), *node.jobs, *preparing]
         jobs.sort(key=lambda job: job.state.is_in_progress)
         jobs = [
             replace(

@@ -111,7 +111,7 @@ def test_job_keeps_its_environment_after_a_restart_of_the_daemon(prepare, greedw
     train = [python, "-P", "-m", "greedw_cli", "train", program, "--epochs=1", *at_a]
     subprocess.run(train, check=True, timeout=WAIT_S)
 
-    cluster.first.stop()
+    cluster.first.kill()
     cluster.start()
     cluster.wait_for(lambda: cluster.first.status()["state"] == "member", WAIT_S, "the restart")
     resumed = greedw("resume", "--epochs=2", *at_a, limit_s=WAIT_S)

@@ -138,6 +138,6 @@ def check_program(
     )
     if result.device:
         print_line(f"device: {result.device}")
-    print_line(f"sent to the members: {program.summary(packed)}")
+    print_line(f"sent to the members: {program.summary()}")
     for note in notes:
         print_line(f"note: {note}")

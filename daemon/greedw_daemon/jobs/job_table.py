@@ -510,10 +510,14 @@ class JobTable:
         """Return a program's local output after line ``after``, and whether its job ended."""
         return self._output.lines_after(job, after) | {"ended": job not in self._jobs}
 
-    def preparing_entries(self, listed: Container[str]) -> list[JobStatus]:
+    def preparing_entries(
+        self, listed: Container[str], describe_loading: Callable[[JobId], str]
+    ) -> list[JobStatus]:
         """Return status entries for the jobs that are being prepared and not in ``listed``."""
         return [
-            _preparing_status(active_job, self._kinds[active_job.id])
+            _preparing_status(
+                active_job, self._kinds[active_job.id], describe_loading(active_job.id)
+            )
             for active_job in self._jobs.values()
             if active_job.id not in listed and active_job.id in self._kinds
         ]
@@ -670,7 +674,7 @@ def _announcement_of(spec: JobSpec) -> JobExpected:
     return JobExpected(spec.id, spec.kind, None, spec.program.digest, spec.program.nbytes)
 
 
-def _preparing_status(active_job: ActiveJob, kind: str) -> JobStatus:
+def _preparing_status(active_job: ActiveJob, kind: str, activities: str) -> JobStatus:
     spec = active_job.spec
     return JobStatus(
         id=active_job.id,
@@ -686,5 +690,5 @@ def _preparing_status(active_job: ActiveJob, kind: str) -> JobStatus:
         accuracy=None,
         accuracy_round=0,
         digests={},
-        reason=active_job.loading.describe(),
+        reason=activities or active_job.loading.describe(),
     )

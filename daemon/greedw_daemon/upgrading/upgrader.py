@@ -69,8 +69,8 @@ class Upgrader:
         """Set up the upgrader; ``restart`` ends this node's incarnation after a given entry.
 
         ``kinds`` returns the kinds of the running jobs. ``start`` runs a trial of the installed
-        build, which also prepares that build for those job kinds. ``obstacle`` returns why a running
-        job could not continue with a build.
+        build, which also prepares that build for those job kinds. ``obstacle`` returns why a
+        running job could not continue with a build.
         """
         self._send = send
         self._restart = restart
