@@ -21,6 +21,7 @@ import greedw_daemon
 import greedw_p2p
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.lab import set_conditions
+from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.wire.messages import PROTOCOL_VERSION
 from tests.stored import archives
 from tests.stored.make import RUN_EPOCHS
@@ -388,3 +389,54 @@ def install_next(place):
     code = file.read_text()
     assert now in code
     file.write_text(code.replace(now, then))
+
+
+LATE_IMPORTS = """
+import pathlib, subprocess, sys, types
+import greedw_cli.scripts.process_hook, greedw_cli.scripts.supervisor
+import greedw_p2p.adapters.weight_averages  # as by the import of PyTorch
+from greedw_daemon.runs import directory, hook_variables
+from greedw_p2p.adapters import running
+
+run = directory.RunDirectory(pathlib.Path(sys.argv[1]))
+print(flush=True)
+input()  # the upgrade
+
+for name in running._ADAPTERS.keys() - {"torch.optim.swa_utils"}:
+    sys.modules[name] = types.ModuleType(name)
+running.install_adapters(None)
+
+hook_variables.pass_to_children(run.path / "execution")
+code = "import sys; sys.modules['greedw_cli.scripts.script_process.process_hook']"
+subprocess.run([sys.executable, "-P", "-c", code], check=True)
+
+greedw_cli.scripts.supervisor._Supervisor._stop_job(types.SimpleNamespace(_directory=run))
+"""
+
+
+@pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
+def test_processes_of_a_run_find_the_modules_that_they_import_after_an_upgrade(
+    pytestconfig, tmp_path
+):
+    release, installed = unpack("0.4.0", pytestconfig), tmp_path / "site-packages"
+    installed.symlink_to(release / "code")
+    sample = archives.unpack(STORED / "runs" / "0.4.0.tar.xz", tmp_path / "sample")
+    runs = [RunDirectory(record.parent) for record in sample.glob("**/runs/*/record")]
+    run = next(run for run in runs if b"running" in run.read().command)
+    with subprocess.Popen(
+        [sys.executable, "-P", "-c", LATE_IMPORTS, run.path],
+        env=os.environ | {"PYTHONPATH": str(installed)},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as process:
+        try:
+            process.stdout.readline()
+            install_this_version(installed, release)
+            _, errors = process.communicate("\n", timeout=UPGRADE_S)
+        finally:
+            process.kill()
+    assert process.returncode == 0, errors
+    assert "upgraded before this script imported transformers.trainer" in errors
+    assert f"greedw stop {run.read().job}" in errors  # it has tried to, but no daemon runs

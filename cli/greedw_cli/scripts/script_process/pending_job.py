@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.jobs import reply_lines
-from greedw_cli.scripts.remote_job import RemoteJob
+from greedw_cli.scripts.job_client import RemoteJob
 from greedw_cli.scripts.script_process.submission import SUBMIT_TIMEOUT_S, PackedJob
 from greedw_cli.waiting import WaitingClient, reporting_wait
 from greedw_daemon.control import job_calls

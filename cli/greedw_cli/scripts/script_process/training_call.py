@@ -21,7 +21,7 @@ import msgspec
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.jobs import reply_lines
-from greedw_cli.scripts.remote_job import RemoteJob
+from greedw_cli.scripts.job_client import RemoteJob
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.script_process.pending_job import RemotePendingJob
 from greedw_cli.scripts.script_process.preemption import PreemptibleJob

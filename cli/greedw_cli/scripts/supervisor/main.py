@@ -119,7 +119,7 @@ class _Supervisor:
 
     def _stop_job(self) -> None:
         """End the job of a restarted script that has left its training early on purpose."""
-        from greedw_cli.scripts.remote_job import RemoteJob  # noqa: PLC0415 - imports PyTorch
+        from greedw_cli.scripts.job_client import RemoteJob  # noqa: PLC0415 - imports PyTorch
 
         RemoteJob.of_restart(self._directory).close()
 

@@ -5,6 +5,9 @@ import sys
 from importlib import import_module
 from importlib.util import find_spec
 
+_MOVED_HOOKS = {"greedw_cli.scripts.process_hook": "greedw_cli.scripts.script_process.process_hook"}
+"""A running script of version 0.4.0 passes the old name to its children, also after an upgrade."""
+
 
 def _has_this_greedw(directory: str) -> bool:
     spec = find_spec("greedw_daemon")
@@ -20,7 +23,8 @@ def _start() -> None:
     own = sys.modules.pop(__name__)
     try:
         if "_GREEDW_HOOK" in os.environ and _has_this_greedw(directory):
-            import_module(os.environ["_GREEDW_HOOK"]).install()
+            hook = os.environ["_GREEDW_HOOK"]
+            import_module(_MOVED_HOOKS.get(hook, hook)).install()
         if find_spec(__name__) is not None:  # the module that this one hides
             import_module(__name__)
     finally:
