@@ -373,6 +373,9 @@ class SubmitJob(msgspec.Struct, frozen=True):
     late_nodes: tuple[NodeId, ...] = ()
     """As in ``QueuedJob``."""
 
+    note: str = ""
+    """A warning about this machine, as in ``JobLoaded``."""
+
 
 class StopJob(msgspec.Struct, frozen=True):
     """A request to stop a job after the round in progress, or to remove it from the queue."""

@@ -487,6 +487,11 @@ class JobTable:
         active_job = self._jobs.get(job)
         return "" if active_job is None else active_job.device
 
+    def environment_warning_of(self, job: JobId) -> str:
+        """Return a job's ``JobEnvironment.warning``; empty if it has no worker."""
+        active_job = self._jobs.get(job)
+        return "" if active_job is None else active_job.environment.warning
+
     def other_interpreters(self) -> dict[JobId, str]:
         """Return the base interpreters of the loaded programs, except the daemon's own."""
         programs = (job for job in self._jobs.values() if job.spec and job.spec.kind == PROGRAM)

@@ -327,8 +327,9 @@ class JobSubmitter:
             signature = self._jobs.rounding_signature_of(spec.id)
             if alone_us and spec.mode.local is None:
                 step_time = msgspec.structs.replace(step_time, solo_us=alone_us)
+            note = self._jobs.environment_warning_of(spec.id)
             return events.SubmitJob(
-                number, spec, state, step_time, signature, device, may_queue, late_nodes
+                number, spec, state, step_time, signature, device, may_queue, late_nodes, note
             )
 
         is_proposed = False

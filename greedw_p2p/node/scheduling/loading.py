@@ -76,11 +76,18 @@ class JobLoading:
         """Return the leader's newest request for a job."""
         return self._loads[job].request if job in self._loads else None
 
-    def add_submitted(self, job: QueuedJob, step_time: StepTime, rounding_signature: int) -> None:
+    def add_submitted(
+        self, job: QueuedJob, step_time: StepTime, rounding_signature: int, note: str
+    ) -> None:
         """Record a job that was loaded for its submission on this node."""
         loaded = JobLoaded(job.spec, job.initial_state, rounding_signature=rounding_signature)
         self._loads[job.spec.id] = _Load(
-            job, job.spec, self._context.now_us, loaded=loaded, step_time=step_time
+            job,
+            job.spec,
+            self._context.now_us,
+            loaded=loaded,
+            step_time=step_time,
+            warning=self._warning(note),
         )
 
     def forget(self, job: JobId) -> None:
@@ -118,8 +125,7 @@ class JobLoading:
         if load is None or load.refusal or load.spec != event.spec:
             return
         load.loaded, load.step_time = event, load.step_time or event.step_time
-        if event.note:
-            load.warning = f"{self._context.my_name} {event.note}"[:TEXT_CHARS_MAX]
+        load.warning = self._warning(event.note) or load.warning
         self._answer(load)
 
     def refuse(self, job: JobId, reason: str) -> None:
@@ -141,6 +147,9 @@ class JobLoading:
         for job, load in tuple(self._loads.items()):
             if self._context.now_us - load.asked_us >= KEEP_LOADED_US and not is_awaited(job):
                 self.unload(job)
+
+    def _warning(self, note: str) -> str:
+        return note and f"{self._context.my_name} {note}"[:TEXT_CHARS_MAX]
 
     def _can_load_copy(self, leader: MemberId, job: JobId) -> bool:
         """Return whether this member can load a stored job now; refuse one that it cannot store."""

@@ -99,7 +99,7 @@ class QueueRequests:
         fields = event.spec, event.state, self._context.me.node
         job = QueuedJob(*fields, is_immediate=True, late_nodes=event.late_nodes)
         self._withdrawn.pop(job.spec.id, None)
-        self._loading.add_submitted(job, event.step_time, event.rounding_signature)
+        self._loading.add_submitted(job, event.step_time, event.rounding_signature, event.note)
         request = self._requests[job.spec.id] = _QueueRequest(event, job)
         self._propose(request)
 
