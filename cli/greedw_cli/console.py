@@ -164,11 +164,12 @@ def print_stderr(text: str) -> None:
 
 
 def _start_line() -> None:
-    if sys.stderr is not sys.__stderr__:  # a live display places the line itself
+    stream = sys.__stderr__
+    if stream is None or stream is not sys.stderr:  # a live display places the line itself
         return
     with suppress(OSError):
         if os.fstat(2).st_mode == RECORDED_PIPE_MODE:
-            sys.stderr.flush()
+            stream.flush()
             os.write(2, FRESH_LINE)
 
 

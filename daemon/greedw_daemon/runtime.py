@@ -197,12 +197,7 @@ class NodeRuntime:
         self._evictor = Evictor(exclusions, self.mesh, self._send_content, lost, self._alarm)
         self._sampler = TrafficSampler(self.data_plane.flows, self.post)
         self.recorder = self.data_plane.recorder
-        upgrader = Upgrader(
-            self._send_content,
-            self._restart_after,
-            kinds=self._running_job_kinds,
-            obstacle=self._upgrade_obstacle,
-        )
+        upgrader = self._create_upgrader()
         self.exchange = PeerExchange(
             self.recorder,
             self._send_content,
@@ -449,8 +444,13 @@ class NodeRuntime:
                 return
             on_wait()
 
-    async def _upgrade_obstacle(self, build: str) -> str:
-        return await upgrade_obstacle(self._jobs.other_interpreters(), build)
+    def _create_upgrader(self) -> Upgrader:
+        return Upgrader(
+            self._send_content,
+            self._restart_after,
+            kinds=self._running_job_kinds,
+            obstacle=lambda build: upgrade_obstacle(self._jobs.other_interpreters(), build),
+        )
 
     def _running_job_kinds(self) -> tuple[str, ...]:
         ledger = self._node.ledger
