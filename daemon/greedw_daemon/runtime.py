@@ -46,6 +46,7 @@ from greedw_daemon.network.identity_alarm import IdentityAlarm
 from greedw_daemon.network.mesh import Mesh
 from greedw_daemon.node_driver import NodeDriver
 from greedw_daemon.pending_requests import Requests
+from greedw_daemon.programs.environments.interpreters import upgrade_obstacle
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.programs.secondary_files import SecondaryProgramFiles
 from greedw_daemon.ranks.hosting.service import RankService
@@ -196,7 +197,7 @@ class NodeRuntime:
         self._evictor = Evictor(exclusions, self.mesh, self._send_content, lost, self._alarm)
         self._sampler = TrafficSampler(self.data_plane.flows, self.post)
         self.recorder = self.data_plane.recorder
-        upgrader = Upgrader(self._send_content, self._restart_after, kinds=self._running_job_kinds)
+        upgrader = self._create_upgrader()
         self.exchange = PeerExchange(
             self.recorder,
             self._send_content,
@@ -371,11 +372,8 @@ class NodeRuntime:
         """Return the node's status, with this incarnation's jobs, runs and statistics."""
         node = self._node.status(monotonic_us())
         listed = {job.id for job in node.jobs}
-        jobs = [
-            *self._history.status_entries(listed),
-            *node.jobs,
-            *self._jobs.preparing_entries(listed),
-        ]
+        preparing = self._jobs.preparing_entries(listed, self._node.describe_loading)
+        jobs = [*self._history.status_entries(listed), *node.jobs, *preparing]
         jobs.sort(key=lambda job: job.state.is_in_progress)
         jobs = [
             replace(
@@ -445,6 +443,14 @@ class NodeRuntime:
             if self._node.leave_stuck_us(monotonic_us()) > stuck_s * 1e6:
                 return
             on_wait()
+
+    def _create_upgrader(self) -> Upgrader:
+        return Upgrader(
+            self._send_content,
+            self._restart_after,
+            kinds=self._running_job_kinds,
+            obstacle=lambda build: upgrade_obstacle(self._jobs.other_interpreters(), build),
+        )
 
     def _running_job_kinds(self) -> tuple[str, ...]:
         ledger = self._node.ledger

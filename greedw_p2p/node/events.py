@@ -373,12 +373,17 @@ class SubmitJob(msgspec.Struct, frozen=True):
     late_nodes: tuple[NodeId, ...] = ()
     """As in ``QueuedJob``."""
 
+    note: str = ""
+    """A warning about this machine, as in ``JobLoaded``."""
+
 
 class StopJob(msgspec.Struct, frozen=True):
-    """A user asks to stop a job after the round in progress, or to remove it from the queue."""
+    """A request to stop a job after the round in progress, or to remove it from the queue."""
 
     request: int
     job: JobId
+    cause: str = ""
+    """The reason for which greedw itself ends the job; empty for a user's request."""
 
 
 class EvictMember(msgspec.Struct, frozen=True):

@@ -25,9 +25,7 @@ _RequestT_co = TypeVar("_RequestT_co", bound=msgspec.Struct, covariant=True)
 class SubmissionCall(Call[ReplyT_co], Generic[_RequestT_co, ReplyT_co], frozen=True):
     """A submission. On the socket, the request's fields and ``queue`` form one object."""
 
-    WAIT_REASON = (
-        "every member is loading the data and compiling its kernels, which are then cached"
-    )
+    WAIT_REASON = "the members are preparing the job"
     SUBMITS_JOB = True
     CANCELS_ON_DISCONNECT = True
 
@@ -114,6 +112,19 @@ class ProvideCredentials(Call[EmptyReply], frozen=True):
 
     digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
     values: dict[str, bytes]
+
+
+class SetInterpreter(Call[EmptyReply], frozen=True):
+    """Choose the interpreter with which this machine runs an uploaded program."""
+
+    NAME = "interpreter"
+
+    digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    python: bytes
+
+    def __post_init__(self) -> None:
+        if not self.python.startswith(b"/") or b"\0" in self.python:
+            raise ValueError("python must be an absolute path")
 
 
 class UpdatePendingJob(Call[PendingStatus], frozen=True):

@@ -61,7 +61,6 @@ from greedw_p2p.node.events import (
     StateNotInstalled,
     WorkerFailed,
 )
-from greedw_p2p.node.scheduling.installations import INSTALLING
 from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.snapshot import Snapshot
@@ -371,6 +370,8 @@ class JobTable:
         """Advance the timers that replace hung workers and expire unused snapshots."""
         for active_job in self._jobs.values():
             active_job.dispatch(TimePassed(elapsed_us))
+            is_loading = active_job.id in self._load_tasks or active_job.id in self._preparations
+            active_job.loading.tick(elapsed_us, is_loading=is_loading)
         self._cache.expire()
         self._announcer.tick(elapsed_us)
         self._announced.tick(elapsed_us)
@@ -486,6 +487,16 @@ class JobTable:
         active_job = self._jobs.get(job)
         return "" if active_job is None else active_job.device
 
+    def environment_warning_of(self, job: JobId) -> str:
+        """Return a job's ``JobEnvironment.warning``; empty if it has no worker."""
+        active_job = self._jobs.get(job)
+        return "" if active_job is None else active_job.environment.warning
+
+    def other_interpreters(self) -> dict[JobId, str]:
+        """Return the base interpreters of the loaded programs, except the daemon's own."""
+        programs = (job for job in self._jobs.values() if job.spec and job.spec.kind == PROGRAM)
+        return {job.id: job.environment.base for job in programs if job.environment.base}
+
     def rounding_signature_of(self, job: JobId) -> int:
         """Return a job's ``ActiveJob.rounding_signature``; 0 if it has no worker."""
         active_job = self._jobs.get(job)
@@ -504,10 +515,14 @@ class JobTable:
         """Return a program's local output after line ``after``, and whether its job ended."""
         return self._output.lines_after(job, after) | {"ended": job not in self._jobs}
 
-    def preparing_entries(self, listed: Container[str]) -> list[JobStatus]:
+    def preparing_entries(
+        self, listed: Container[str], describe_loading: Callable[[JobId], str]
+    ) -> list[JobStatus]:
         """Return status entries for the jobs that are being prepared and not in ``listed``."""
         return [
-            _preparing_status(active_job, self._kinds[active_job.id])
+            _preparing_status(
+                active_job, self._kinds[active_job.id], describe_loading(active_job.id)
+            )
             for active_job in self._jobs.values()
             if active_job.id not in listed and active_job.id in self._kinds
         ]
@@ -664,8 +679,8 @@ def _announcement_of(spec: JobSpec) -> JobExpected:
     return JobExpected(spec.id, spec.kind, None, spec.program.digest, spec.program.nbytes)
 
 
-def _preparing_status(active_job: ActiveJob, kind: str) -> JobStatus:
-    spec, activity = active_job.spec, active_job.environment.activity
+def _preparing_status(active_job: ActiveJob, kind: str, activities: str) -> JobStatus:
+    spec = active_job.spec
     return JobStatus(
         id=active_job.id,
         kind=kind,
@@ -680,5 +695,5 @@ def _preparing_status(active_job: ActiveJob, kind: str) -> JobStatus:
         accuracy=None,
         accuracy_round=0,
         digests={},
-        reason=f"{INSTALLING} on this machine: {activity}" if activity else active_job.stage,
+        reason=activities or active_job.loading.describe(),
     )

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.remote_job import RemoteJob
+from greedw_cli.scripts.job_client import RemoteJob
 from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_daemon.control import calls
 from greedw_daemon.runs.directory import (
@@ -102,7 +102,7 @@ class PreemptibleJob(RemoteJob):
     def _stop(self, step: int) -> int | None:
         """Stop the job. Return the first step from ``step`` on with a state; None if it is open."""
         with contextlib.suppress(DaemonError):  # the job may have ended by itself
-            self._client.send(calls.Stop(self._job))
+            self._client.send(calls.Stop(self._job, "the Slurm job is ending"))
         if (job := self._status()) is None or not job.state.has_ended:
             return None
         return next(filter(self.settings.keeps, range(step, job.steps_done)), job.steps_done)

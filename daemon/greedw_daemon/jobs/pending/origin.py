@@ -141,7 +141,7 @@ class PendingOrigin:
         self._drop(name)
         if self._services.is_active(name):
             with suppress(DaemonError):  # it has ended by itself
-                await self._services.submissions.stop(name)
+                await self._services.submissions.stop(name, "the script no longer uses this job")
 
     def first_step_of(self, name: JobId) -> int | None:
         """Return the step after which a job has started, if it has; raises DaemonError."""
@@ -270,6 +270,7 @@ class PendingOrigin:
             refusal=answers.refusal(),
             warnings=answers.warnings(),
             loading=answers.loading(),
+            activities=services.node.describe_loading(update.job),
             forecast=job.forecast[1],
             has_worker=answers.own is not None,
             wants_state=is_due and answers.have_fetched(0 if job.state is None else job.state.step),
