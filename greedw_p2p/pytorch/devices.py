@@ -3,7 +3,6 @@
 import os
 import re
 import warnings
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -14,7 +13,7 @@ from greedw_p2p.program_errors import ProgramError, is_out_of_memory
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.seeding import add_device_generator, seed_device
-from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.sizes import format_size
 
 Device = Any
@@ -255,21 +254,3 @@ def device_hint(error: BaseException, device: Device) -> str:
         if pattern.search(str(error)):
             return f"this machine computes on {device}: {remedy}; or {_CPU_SETTING}"
     return ""
-
-
-def start_copy_to_host(tensor: Tensor) -> Callable[[], Tensor]:
-    """Start copying a tensor to the host. Return a function that waits for the copy.
-
-    On a GPU, PyTorch queues the copy in the current stream, and allocates pinned memory for it.
-    """
-    if tensor.device.type not in {"cuda", "xpu"}:
-        copied = tensor.cpu()
-        return lambda: copied
-    pinned = tensor.to("cpu", non_blocking=True)
-    event = torch.get_device_module(tensor.device).current_stream(tensor.device).record_event()
-
-    def wait() -> Tensor:
-        event.synchronize()
-        return pinned
-
-    return wait

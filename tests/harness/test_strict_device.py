@@ -96,3 +96,39 @@ def provoke_faults() -> None:
 @pytest.mark.slow
 def test_device_counts_copies_and_fails_like_a_gpu() -> None:
     run_on_device(provoke_faults)
+
+
+def provoke_races() -> None:
+    from tests.support.strict_device import DEVICE, StreamRaceError  # noqa: PLC0415
+
+    gpu, values = torch.strict, torch.ones(4, device=DEVICE)
+    side, pinned = gpu.Stream(), values.new_empty(4, device="cpu", pin_memory=True)
+    with gpu.stream(side), pytest.raises(StreamRaceError, match="a copy does not wait"):
+        pinned.copy_(values, non_blocking=True)
+
+    def start_copy(target: object, source: object) -> None:
+        side.wait_stream(gpu.current_stream())
+        with gpu.stream(side):
+            target.copy_(source, non_blocking=True)
+
+    start_copy(pinned, values)
+    gpu.current_stream().synchronize()
+    assert pinned.isnan().all()
+    side.record_event().synchronize()
+    assert pinned.tolist() == [1] * 4
+
+    start_copy(values, pinned)
+    with pytest.raises(StreamRaceError, match="a kernel does not wait"):
+        values.sum()
+    pinned.zero_()
+    with pytest.raises(StreamRaceError, match="changed during its copy"):
+        side.synchronize()
+
+    start_copy(pinned, values + 1)
+    with pytest.raises(StreamRaceError, match="freed during its copy"):
+        side.synchronize()
+
+
+@pytest.mark.slow
+def test_device_detects_missing_synchronization() -> None:
+    run_on_device(provoke_races)

@@ -130,6 +130,52 @@ def test_only_batches_and_scalars_cross_per_step(make_program: MakeProgram, sour
     run_on_device(count_copies, make_program(source))
 
 
+SEVERAL_BUCKETS = f"""{BUILT_IN}
+def model():
+    return nn.Sequential(nn.Linear(6, 256), *(nn.Linear(256, n) for n in (256, 256, 256, 3)))
+"""
+
+
+def count_copies_of_rounds(path: Path) -> None:
+    from greedw_p2p.pytorch import transfers  # noqa: PLC0415
+    from tests.support.strict_device import COPIES, OVERLAPPED, STATE, Copies  # noqa: PLC0415
+
+    expected, found = (on(device, path, batch=8).replica for device in ("cpu", "auto"))
+    buckets, nbytes = len(found.trainer.state.flat.buckets), found.layout.gradient.nbytes
+    assert buckets > 2
+
+    def compare_round(number: int) -> None:
+        for replica in expected, found:
+            gradient = aligned_floats(replica.layout.gradient.elements)
+            COPIES.reset()
+            OVERLAPPED.reset()
+            replica.begin_share(8, no_step, extends=False)
+            assert replica.compute(number, 8 * number, 8, gradient=gradient, ready=id).is_usable
+            replica.apply(number, gradient / 8)
+        assert COPIES.bytes_to_device == nbytes + 8 * SAMPLE_BYTES, COPIES
+        assert COPIES.bytes_to_host <= nbytes + SCALARS_BYTES_MAX, COPIES
+
+    compare_round(0)
+    assert Copies(buckets, buckets, nbytes, nbytes) == OVERLAPPED
+    # The others are the inputs and the labels, and the loss.
+    assert (COPIES.to_device, COPIES.to_host) == (buckets + 2, buckets + 1), COPIES
+
+    transfers.PIECE_BYTES = 50_000
+    compare_round(1)
+    assert OVERLAPPED.to_device > 3 * buckets
+
+    STATE.can_pin = False
+    compare_round(2)
+    assert Copies() == OVERLAPPED
+    assert found.digest() == expected.digest()
+
+
+def test_each_bucket_crosses_once_per_direction_through_pinned_memory_if_there_is_any(
+    make_program: MakeProgram,
+) -> None:
+    run_on_device(count_copies_of_rounds, make_program(SEVERAL_BUCKETS))
+
+
 WIDE = (
     BUILT_IN
     + """

@@ -8,9 +8,11 @@ Its tensors live in ordinary memory, and CPU kernels compute them. Like a GPU, i
 - adds in a random order in a half-precision ``index_add_``;
 - is unusable in a forked child, and after an index or a label out of range;
 - raises ``torch.OutOfMemoryError`` above ``STATE.limit_bytes``;
-- keeps freed memory reserved until ``empty_cache()``, and fails on a storage that was resized to 0.
+- keeps freed memory reserved until ``empty_cache()``, and fails on a storage that was resized to 0;
+- has streams, and pinned memory from ``new_empty``. Kernels run at once, but a non-blocking copy
+  that lacks synchronization raises ``StreamRaceError``, or leaves NaN on the host.
 
-It does not imitate speed, streams, pinned memory, a GPU's other rounding or sparse tensors.
+It does not imitate speed, races between kernels, a GPU's other rounding or sparse tensors.
 ``gpu_libraries`` adds LSTMs and ``torch.compile``.
 
 Usage: the device cannot be unregistered, and must be registered before the first ``backward()``,
@@ -29,11 +31,13 @@ so never import this module in pytest's process. ``device_runs`` has both altern
 
 import os
 import random
+import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
-from itertools import compress
+from itertools import compress, count
 from types import SimpleNamespace
 from typing import Any
 
@@ -64,21 +68,25 @@ class Copies:
 
 @dataclass
 class State:
-    """The device's memory and health. Tests may set ``limit_bytes`` and ``is_lost``."""
+    """The device's memory and health. Tests may set ``limit_bytes``, ``can_pin``, ``is_lost``."""
 
     limit_bytes: int = 2**34
     used_bytes: int = 0
     peak_bytes: int = 0
     reserved_bytes: int = 0
+    peak_reserved_bytes: int = 0
     on_reserve: Callable[[int], None] = lambda _: None
     """Is called with each new value of ``reserved_bytes``."""
 
+    can_pin: bool = True
     is_lost: bool = False
     process: int | None = None
     """The id of the first process that used the device."""
 
 
 COPIES, STATE = Copies(), State()
+OVERLAPPED = Copies()
+"""Those of ``COPIES`` that use pinned memory and a separate stream, without blocking."""
 
 _GENERATOR = torch.Generator()
 _ATEN = torch.ops.aten
@@ -129,6 +137,7 @@ def _allocate(size: int) -> None:
 
 def _reserve_used() -> None:
     STATE.reserved_bytes = STATE.used_bytes
+    STATE.peak_reserved_bytes = max(STATE.peak_reserved_bytes, STATE.reserved_bytes)
     STATE.on_reserve(STATE.reserved_bytes)
 
 
@@ -143,6 +152,8 @@ def _attach(tensor: Any, host: Any) -> Any:
     storage = torch._C._construct_storage_from_data_pointer(memory.data_ptr(), DEVICE, size)
     storage.host, storage.release = memory, weakref.finalize(storage, _release, size)
     storage.release.atexit, storage.is_freed = False, False
+    storage.last_kernel, storage.last_copy = _current_stream().advance(), None
+    storage.owner, storage.recorded = _current_stream(), set()
     layout = host.storage_offset(), host.shape, host.stride()
     _ATEN.set_.source_Storage_storage_offset.redispatch(_CPU_KEYS, tensor, storage, *layout)
     return tensor
@@ -155,6 +166,117 @@ def _host_view(tensor: Any) -> Any:
     view = torch.empty(0, dtype=tensor.dtype, device="cpu")
     layout = tensor.storage_offset(), tensor.shape, tensor.stride()
     return view.set_(tensor.untyped_storage().host, *layout)
+
+
+# -- streams ---------------------------------------------------------------------------------------
+
+
+class StreamRaceError(AssertionError):
+    """On a GPU, the result would depend on timing."""
+
+
+class Event:
+    """A vector clock: the number of each stream's newest operation that precedes a point."""
+
+    def __init__(self) -> None:
+        self.clock: dict[Event, int] = {}
+
+    def wait_event(self, other: "Event") -> None:
+        for stream, number in other.clock.copy().items():
+            self.clock[stream] = max(number, self.clock.get(stream, 0))
+
+    def follows(self, stream: "Event", number: int) -> bool:
+        return max(self.clock.get(stream, 0), _HOST.clock.get(stream, 0)) >= number
+
+    def synchronize(self) -> None:
+        _check_usable()
+        _HOST.wait_event(self)
+        for operation in list(_IN_FLIGHT):
+            if _HOST.follows(*operation):
+                _IN_FLIGHT.pop(operation)()
+        if _RACES:
+            raise StreamRaceError(_RACES.pop())
+
+
+class Stream(Event):
+    """The clock of a stream's newest operation."""
+
+    def __init__(self, device: object = None, priority: int = 0) -> None:
+        super().__init__()
+        _STREAMS.append(self)
+
+    wait_stream = Event.wait_event
+
+    def advance(self) -> tuple["Stream", int]:
+        self.clock[self] = number = next(_NUMBERS)
+        return self, number
+
+    def record_event(self) -> Event:
+        event = Event()
+        event.wait_event(self)
+        return event
+
+
+_STREAMS: list[Stream] = []
+_HOST, _DEFAULT_STREAM, _THREAD, _NUMBERS = Event(), Stream(), threading.local(), count(1)
+_IN_FLIGHT: dict[tuple[Stream, int], Callable[[], object]] = {}
+"""The completions of the non-blocking copies that the host has not waited for."""
+
+_RACES: list[str] = []
+"""The errors that the next synchronization raises."""
+
+
+def _current_stream() -> Stream:
+    return getattr(_THREAD, "stream", _DEFAULT_STREAM)
+
+
+def _note_kernel(storage: Any) -> None:
+    stream = _current_stream()
+    if storage.last_copy and not stream.follows(*storage.last_copy):
+        raise StreamRaceError("a kernel does not wait for a copy of its tensor")
+    storage.last_kernel = stream.advance()
+
+
+def _start_copy(on_device: Any, pinned: Any, *, is_to_host: bool) -> None:
+    stream, storage = _current_stream(), on_device.untyped_storage()
+    if not stream.follows(*storage.last_kernel):
+        raise StreamRaceError("a copy does not wait for the kernels that use its memory")
+    if stream is not _DEFAULT_STREAM:
+        OVERLAPPED.record(pinned.nbytes, is_to_host=is_to_host)
+    storage.last_copy = operation = stream.advance()
+    weakref.finalize(storage, _check_release, storage.owner, storage.recorded, *operation)
+    content = pinned.view(torch.uint8)
+    if is_to_host:
+        _IN_FLIGHT[operation] = partial(pinned.copy_, _host_view(on_device).clone())
+        content.fill_(255)
+    else:
+        _IN_FLIGHT[operation] = partial(_check_unchanged, content, content.clone())
+        _host_view(on_device).copy_(pinned)
+
+
+def _check_release(owner: Stream, recorded: set[Stream], stream: Stream, number: int) -> None:
+    if stream not in recorded and not owner.follows(stream, number):
+        _RACES.append("a tensor was freed during its copy")
+
+
+def _check_unchanged(content: Any, sent: Any) -> None:
+    if not torch.equal(content, sent):
+        _RACES.append("pinned memory was changed during its copy")
+
+
+def _new_empty(tensor: Any, size: Any, **options: Any) -> Any:
+    is_pinned = options.pop("pin_memory", False)
+    if is_pinned and not STATE.can_pin:
+        raise torch.AcceleratorError("strict error: out of memory")
+    given = {name: value for name, value in options.items() if value is not None}
+    result = torch.empty(size, **{"dtype": tensor.dtype, "device": tensor.device} | given)
+    if is_pinned:
+        result.untyped_storage().is_page_locked = True
+    return result
+
+
+def _record_stream(tensor: Any, stream: Stream) -> None:
+    tensor.untyped_storage().recorded.add(stream)
 
 
 # -- kernels ---------------------------------------------------------------------------------------
@@ -181,8 +303,14 @@ def _run(operation: Any, *args: Any, **kwargs: Any) -> Any:
     name = operation._opname
     if name == "_local_scalar_dense":
         COPIES.record(args[0].element_size(), is_to_host=True)
+        _current_stream().synchronize()
     elif name == "copy_" and args[0].device != args[1].device:
         COPIES.record(args[0].nbytes, is_to_host=args[0].is_cpu)
+        on_host, on_device = args[:2] if args[0].is_cpu else args[1::-1]
+        if any(args[2:]) and hasattr(on_host.untyped_storage(), "is_page_locked"):
+            _start_copy(on_device, on_host, is_to_host=args[0].is_cpu)
+            return args[0]
+        _current_stream().synchronize()
     views: list[tuple[Any, Any, object]] = []
 
     def to_host(value: Any) -> Any:
@@ -192,6 +320,7 @@ def _run(operation: Any, *args: Any, **kwargs: Any) -> Any:
             return value
         if value.device.type == NAME:
             view = _host_view(value)
+            _note_kernel(value.untyped_storage())
             views.append((value, view, (view.data_ptr(), view.shape)))
             return view
         is_first = bool(args) and value is args[0]
@@ -276,6 +405,7 @@ def _register_kernels() -> list[Any]:
         if has_kernel(full_name, "CPU") or name in _WITHOUT_CPU_KERNEL:
             operation = getattr(getattr(_ATEN, name), overload or "default")
             aten.impl(operation, partial(_run_view if name in _VIEWS else _run, operation), _KEY)
+    aten.impl(_ATEN.new_empty.default, _new_empty, _KEY)
     # As with CUDA, Module.to() then keeps the parameter objects, so tied weights stay tied.
     for key in (_KEY, f"Autograd{_KEY}"):
         aten.impl(_ATEN._has_compatible_shallow_copy_type.default, lambda *_: True, key)
@@ -351,6 +481,7 @@ class _DeviceModule(backend_registration._DummyBackendModule):  # type: ignore[m
     """The module ``torch.strict``, which corresponds to ``torch.cuda``."""
 
     _initialized = True
+    Stream = Stream
 
     def set_device(self, index: int) -> None:
         if index not in {0, DEVICE}:
@@ -360,13 +491,25 @@ class _DeviceModule(backend_registration._DummyBackendModule):  # type: ignore[m
         return torch.accelerator.device_index(None)
 
     def synchronize(self, _device: object = None) -> None:
-        _check_usable()
+        for stream in _STREAMS:
+            stream.synchronize()
+
+    def current_stream(self, _device: object = None) -> Any:
+        return _current_stream()
+
+    @contextmanager
+    def stream(self, stream: Any) -> Iterator[None]:
+        earlier, _THREAD.stream = _current_stream(), stream
+        try:
+            yield
+        finally:
+            _THREAD.stream = earlier
 
     def get_device_properties(self, _device: object = None) -> SimpleNamespace:
         return SimpleNamespace(name="test device", total_memory=STATE.limit_bytes)
 
     def mem_get_info(self, _device: object = None) -> tuple[int, int]:
-        return STATE.limit_bytes - STATE.used_bytes, STATE.limit_bytes
+        return STATE.limit_bytes - STATE.reserved_bytes, STATE.limit_bytes
 
     def empty_cache(self) -> None:
         _reserve_used()
@@ -380,8 +523,11 @@ class _DeviceModule(backend_registration._DummyBackendModule):  # type: ignore[m
     def max_memory_allocated(self, _device: object = None) -> int:
         return STATE.peak_bytes
 
+    def max_memory_reserved(self, _device: object = None) -> int:
+        return STATE.peak_reserved_bytes
+
     def reset_peak_memory_stats(self, _device: object = None) -> None:
-        STATE.peak_bytes = STATE.used_bytes
+        STATE.peak_bytes, STATE.peak_reserved_bytes = STATE.used_bytes, STATE.reserved_bytes
 
     def manual_seed_all(self, seed: int) -> None:
         _GENERATOR.manual_seed(seed)
@@ -402,3 +548,4 @@ _LIBRARIES = _register_kernels()
 _defer_hook_errors()
 _allocate_storage_clones()
 _resize_storages()
+torch.Tensor.record_stream = _record_stream

@@ -21,6 +21,7 @@ from greedw_p2p.programs.flat_layout import PARAMETERS
 from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.pytorch.training.optimizers import OwnOptimizer, StepPosition
 from greedw_p2p.pytorch.training.trainer import Trainer
+from greedw_p2p.pytorch.transfers import download, upload
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
 from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
@@ -101,7 +102,7 @@ class LocalSgdTorchReplica(LocalSgdReplica):
 
     def _write_parameters(self, vector: Floats) -> None:
         source, self.trainer.is_agreed = torch.from_numpy(vector), True
-        self._state.assign(lambda first, part: part.copy_(source[first : first + len(part)]))
+        self._state.assign(lambda first, part: upload(part, source[first : first + len(part)]))
 
     def _read_parameters(self, vector: Floats) -> None:
         if vector.nbytes > SNAPSHOT_IN_MEMORY_BYTES_MAX:
@@ -109,7 +110,7 @@ class LocalSgdTorchReplica(LocalSgdReplica):
         target, position = torch.from_numpy(vector), 0
         for start, values in self._state.segments():
             vector[position:start], position = 0, start + len(values)
-            target[start:position].copy_(values)
+            download(target[start:position], values)
         vector[position:] = 0
 
     def _clear_optimizer(self) -> None:

@@ -1,6 +1,6 @@
 """Copying of a PyTorch replica's sums to the reduced vector, and of a result to the device.
 
-Each bucket crosses between host and device in one copy. On the CPU, there is no copy.
+Each bucket crosses between host and device once in each direction. On the CPU, there is no copy.
 """
 
 from collections import deque
@@ -15,11 +15,11 @@ from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.flat_layout import FlatLayout
-from greedw_p2p.pytorch.devices import start_copy_to_host
 from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.state.share_sums import WriteSum, write_scaled
 from greedw_p2p.pytorch.tensors import Tensor, torch
 from greedw_p2p.pytorch.training.tensor_updates import divide, widest_float
+from greedw_p2p.pytorch.transfers import Wait, download, start_download, to_device
 
 
 class VectorSink:
@@ -40,7 +40,7 @@ class VectorSink:
         self.next_bucket, self.flat, self.write = 0, flat, write
         self._device, self._vector, self._ready = device, torch.from_numpy(vector), ready
         self._is_on_host = torch.device(device).type == "cpu"
-        self._copies: deque[Callable[[], Tensor]] = deque()
+        self._copies: deque[Wait] = deque()
         """The copies of the newest buckets, which have not been reported."""
 
     def target(self) -> Tensor:
@@ -54,12 +54,13 @@ class VectorSink:
             self.next_bucket += 1
             self._ready(self.next_bucket - 1)
             return
-        self._copies.append(start_copy_to_host(values))
+        part = self._vector[self.flat.slice_of(self.next_bucket)]
+        self._copies.append(start_download(part, values))
         self.next_bucket += 1
         is_last = self.next_bucket == len(self.flat.buckets)
         while len(self._copies) > (0 if is_last else 1):
             bucket = self.next_bucket - len(self._copies)
-            self._vector[self.flat.slice_of(bucket)].copy_(self._copies[0]())
+            self._copies[0]()
             self._copies.popleft()
             self._ready(bucket)
 
@@ -111,11 +112,12 @@ class FixedPointSink:
             self._fits.append(fixed_point.add_fixed(total.numpy(), values.numpy(), *bounds, True))  # noqa: FBT003
         else:
             fits = values.mul_(self._scale).abs() <= limit
+            all_fit = fits.all()  # a retry after a failed allocation must not add twice
             total.add_(values.masked_fill_(~fits, 0).round_().long())
-            self._fits.append(fits.all())
+            self._fits.append(all_fit)
         self.next_bucket += 1
         if self._output is not None:
-            self._output[0][span].copy_(total)
+            download(self._output[0][span], total)
             self._output[1](self.next_bucket - 1)
 
     def abort(self) -> None:
@@ -164,12 +166,12 @@ def split_result(
     gradients: dict[int, Tensor] = {}
     for bucket, values in enumerate(buckets):
         if not bucket and flat.buffer_elements:
-            change = values.to(state.device)
+            change = to_device(values, state.device)
             continue
         first, arrays = flat.slice_of(bucket).start, flat.bucket_arrays[bucket]
         indices = torch.from_numpy(flat.metadata_indices[bucket][: len(arrays) + 1] - first)
         *counts, weight = values[indices].tolist()
-        moved = values.to(state.device)
+        moved = to_device(values, state.device)
         is_shared = moved is values
         for location, count in zip(arrays, counts, strict=True):
             part = moved[location.start - first : location.stop - first]
