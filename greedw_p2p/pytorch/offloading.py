@@ -3,17 +3,22 @@
 As in FSDP, a tensor's storage is resized to 0. The tensor keeps its device, shape and views,
 so a framework sees the same model. A tensor that is used meanwhile returns by itself, without the
 turn: a script may need a frozen encoder for each of its batches.
+
+Frozen weights go to the machine's ``WEIGHT_FILE``. They are read from the device at every turn,
+because no version counter shows a write through ``data``.
 """
 
 import gc
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.programs.device_turn import DEVICE_TURN, DeviceMemory
 from greedw_p2p.programs.type_guards import attributes_of
+from greedw_p2p.programs.weight_file import WEIGHT_FILE, StoredPiece
 from greedw_p2p.pytorch.devices import Device
 from greedw_p2p.pytorch.tensor_watch import unwatch, watch
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
+from greedw_p2p.snapshot import PIECE_BYTES, no_progress
 
 
 def claim_device(device: Device) -> None:
@@ -22,12 +27,30 @@ def claim_device(device: Device) -> None:
         describe = getattr(torch.get_device_module(device), "get_device_properties", None)
         # The index of a GPU depends on a process's CUDA_VISIBLE_DEVICES.
         identity = getattr(describe and describe(device.index), "uuid", device)
-        DEVICE_TURN.claim(str(identity), OffloadedTensors(device))
+        DEVICE_TURN.claim(str(identity), OffloadedTensors(device), _MemoryMeter(device).measure)
+
+
+class _MemoryMeter:
+    """Keeps its own peak, because a script may reset that of PyTorch."""
+
+    def __init__(self, device: Device) -> None:
+        self._device, self._peak_bytes = device, 0
+
+    def measure(self) -> DeviceMemory | None:
+        module = torch.get_device_module(self._device)
+        try:
+            self._peak_bytes = max(self._peak_bytes, module.max_memory_reserved(self._device))
+            own_bytes = module.memory_reserved(self._device)
+            free_bytes, total_bytes = module.mem_get_info(self._device)
+        except (AttributeError, RuntimeError):  # not every device or allocator has statistics
+            return None
+        return DeviceMemory(own_bytes, self._peak_bytes, free_bytes, total_bytes)
 
 
 class _Offloaded(NamedTuple):
     storage: Any
-    content: Tensor
+    nbytes: int
+    content: Tensor | list[Tensor | StoredPiece]
     tensors: list[Tensor]
 
 
@@ -44,10 +67,17 @@ class OffloadedTensors:
         module.synchronize()  # another stream may still read the memory
         on_progress()
         with torch._C.DisableTorchFunction():  # noqa: SLF001
-            for key, tensors in self._search().items():
+            found, frozen = self._search()
+            frozen_bytes = sum(found[key][0].untyped_storage().nbytes() for key in frozen)
+            for key, tensors in found.items():
                 storage = tensors[0].untyped_storage()
-                content = self._bytes_of(storage).to("cpu", copy=True)
-                self._offloaded[key] = _Offloaded(storage, content, tensors)
+                values = self._bytes_of(storage)
+                content = (
+                    _store(values, frozen_bytes, on_progress)
+                    if key in frozen
+                    else values.to("cpu", copy=True)
+                )
+                self._offloaded[key] = _Offloaded(storage, len(values), content, tensors)
                 for tensor in tensors:
                     watch(tensor, self._restore_storage_of)
                 storage.resize_(0)
@@ -58,38 +88,50 @@ class OffloadedTensors:
     def restore(self, on_progress: Callable[[], None]) -> None:
         """Move the tensors back."""
         while self._offloaded:
-            self._restore_storage_of(next(iter(self._offloaded.values())).tensors[0])
+            self._restore_storage_of(next(iter(self._offloaded.values())).tensors[0], on_progress)
             on_progress()
 
-    def _restore_storage_of(self, used: Tensor) -> None:
+    def _restore_storage_of(
+        self, used: Tensor, on_progress: Callable[[], None] = no_progress
+    ) -> None:
         with torch._C.DisableTorchFunction():  # noqa: SLF001
-            storage, content, tensors = self._offloaded[key := self._key_of(used)]
-            storage.resize_(len(content))
-            self._bytes_of(storage).copy_(content)
+            key = self._key_of(used)
+            storage, nbytes, content, tensors = self._offloaded[key]
+            storage.resize_(nbytes)
+            if isinstance(content, list):
+                _load(self._bytes_of(storage), content, on_progress)
+            else:
+                self._bytes_of(storage).copy_(content)
         del self._offloaded[key]
         for tensor in tensors:
             unwatch(tensor, self._restore_storage_of)
 
-    def _search(self) -> dict[int, list[Tensor]]:
-        """Return all tensors in the storages of parameters and of optimizer states, by storage."""
+    def _search(self) -> tuple[dict[int, list[Tensor]], set[int]]:
+        """Return all tensors in the storages of parameters and of optimizer states, by storage.
+
+        Also return the storages of frozen parameters.
+        """
         if not self._has_searched:  # the set-up and its checks leave tensors in reference cycles
             self._has_searched = True
             gc.collect()
-        tensors, state = dict[int, list[Tensor]](), list[Tensor]()
+        tensors, state, frozen = dict[int, list[Tensor]](), list[Tensor](), list[Tensor]()
         bases, resident = (torch.Tensor, torch.optim.Optimizer, torch.jit.ScriptModule), {0}
         kinds = {kind for base in bases for kind in _with_subclasses(base)}
         for one in [one for one in gc.get_objects() if type(one) in kinds]:
             if torch.is_tensor(one):
                 tensors.setdefault(self._key_of(one), []).append(one)
                 if isinstance(one, torch.nn.Parameter):  # with the scales of bitsandbytes
-                    state += one, getattr(attributes_of(one).get("quant_state"), "absmax", None)
+                    group = state if one.requires_grad else frozen
+                    group += one, getattr(attributes_of(one).get("quant_state"), "absmax", None)
             elif isinstance(one, torch.jit.ScriptModule):  # its uses cannot be watched
                 resident.update(map(self._key_of, one.parameters()))
             else:
                 state += flatten_arguments(attributes_of(one).get("state"))
-        keys = {self._key_of(one) for one in state if torch.is_tensor(one)}
+        changing = {self._key_of(one) for one in state if torch.is_tensor(one)}
+        keys = changing | {self._key_of(one) for one in frozen if torch.is_tensor(one)}
         keys -= resident | self._offloaded.keys()
-        return {key: found for key, found in tensors.items() if key in keys}
+        found = {key: views for key, views in tensors.items() if key in keys}
+        return found, found.keys() - changing
 
     def _key_of(self, tensor: Tensor) -> int:
         """Return the identity of a tensor's storage; 0 if it cannot be offloaded."""
@@ -104,6 +146,32 @@ class OffloadedTensors:
 
     def _bytes_of(self, storage: object) -> Tensor:
         return torch.empty(0, dtype=torch.uint8, device=self._device).set_(storage)
+
+
+def _store(
+    values: Tensor, frozen_bytes: int, on_progress: Callable[[], None]
+) -> list[Tensor | StoredPiece]:
+    pieces: list[Tensor | StoredPiece] = []
+    for first in range(0, len(values), PIECE_BYTES):
+        on_host = values[first : first + PIECE_BYTES].to("cpu", copy=True)
+        stored = WEIGHT_FILE.store(memoryview(on_host.numpy()), frozen_bytes)
+        pieces.append(on_host if stored is None else stored)
+        on_progress()
+    return pieces
+
+
+def _load(
+    values: Tensor, pieces: list[Tensor | StoredPiece], on_progress: Callable[[], None]
+) -> None:
+    for first, piece in zip(range(0, len(values), PIECE_BYTES), pieces, strict=True):
+        target = values[first : first + PIECE_BYTES]
+        if isinstance(piece, StoredPiece):
+            on_host = torch.empty_like(target, device="cpu")
+            WEIGHT_FILE.read(piece, memoryview(on_host.numpy()))
+            target.copy_(on_host)
+        else:
+            target.copy_(piece)
+        on_progress()
 
 
 def _with_subclasses(kind: type) -> Iterator[type]:

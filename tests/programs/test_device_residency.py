@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -233,6 +234,29 @@ def test_micro_batches_are_halved_until_they_fit_unless_their_size_was_given(
     make_program: MakeProgram,
 ) -> None:
     run_on_device(run_out_of_memory, make_program(WIDE))
+
+
+def run_out_of_shared_memory(path: Path) -> None:
+    from greedw_p2p.pytorch.training import trainer  # noqa: PLC0415
+    from tests.support.strict_device import STATE  # noqa: PLC0415
+
+    def take_alone() -> None:
+        turn.is_shared, STATE.limit_bytes = False, 2**34
+
+    expected, found = (on(device, path, batch=16, epochs=1) for device in ("cpu", "auto"))
+    expected.step()
+    turn = SimpleNamespace(is_shared=True, take_alone=take_alone, note_worker_step=no_step)
+    trainer.DEVICE_TURN, STATE.limit_bytes = turn, STATE.used_bytes + 12 * 160_000 * 3
+    found.step()
+    assert not turn.is_shared
+    assert found.replica.trainer.runner.size_limit == 16
+    assert_same_bits(found.arrays(), expected.arrays())
+
+
+def test_worker_takes_the_whole_device_before_it_halves_its_micro_batches(
+    make_program: MakeProgram,
+) -> None:
+    run_on_device(run_out_of_shared_memory, make_program(WIDE))
 
 
 def lose_device(path: Path, options: dict[str, object]) -> None:

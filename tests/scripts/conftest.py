@@ -141,3 +141,9 @@ def compare_composed(run_command, cluster, framework, *features):
 
 def newest_job(daemon):
     return daemon.call("jobs")["jobs"][-1]
+
+
+@pytest.fixture
+def gpu_turns(monkeypatch):
+    """Make scripts take turns with their workers, as if each filled the test device."""
+    monkeypatch.setenv("GREEDW_GPU_TURNS", "1")

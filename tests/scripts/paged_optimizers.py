@@ -20,7 +20,7 @@ def machines(greedw):
         yield found
 
 
-@pytest.mark.usefixtures("project", "fork_scripts")
+@pytest.mark.usefixtures("project", "fork_scripts", "gpu_turns")
 @pytest.mark.parametrize("optimizer", ["paged_adamw_8bit", "paged_ademamix_32bit"])
 def test_moments_stay_paged_and_none_leak_when_catching_up_or_resuming(machines, optimizer):
     """The script checks the buffers after each of the optimizer's steps."""

@@ -25,6 +25,7 @@ def script(project):
 
 
 @pytest.mark.parametrize(("precision", "tolerance"), [("float16", 0.01), ("bfloat16", 0.03)])
+@pytest.mark.usefixtures("gpu_turns")
 def test_fine_tune_has_pythons_losses_and_memory(machines, script, precision, tolerance):
     alone_bytes = machines.python(script, "alone", "pretrained", "lora", precision)
     done = machines.run("gpu", script, "out", "pretrained", "lora", precision)

@@ -1,10 +1,12 @@
 """Plain loops and Lightning on a GPU that scripts and workers share."""
 
+import json
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
+from greedw_p2p.programs.weight_file import USERS_FILE
 from tests.scripts.conftest import WAIT_S, newest_job
 from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
 
@@ -55,7 +57,32 @@ def test_parts_of_a_batch_add_up_although_the_script_asks_for_cuda_graphs(machin
     assert_same_log("out", "alone", 1e-3)
 
 
-@pytest.mark.usefixtures("fork_scripts")
+@pytest.mark.usefixtures("project")
+def test_script_and_worker_that_fit_share_the_device_and_one_file_of_weights(
+    machines, start_greedw
+):
+    script, daemon, frozen_bytes = with_device("shared_gpu.py"), machines.cluster.first, 257 * 1024
+    machines.python(script, "alone")
+    with machines.shell_of("gpu") as command:
+        run = start_greedw(*command, "--together", script, "out", "hold")
+    machines.cluster.wait_for(Path("out/is-holding").exists, WAIT_S, "an evaluation")
+    later = newest_job(daemon)["steps_done"] + 5
+    machines.cluster.wait_for(lambda: newest_job(daemon)["steps_done"] > later, WAIT_S, "steps")
+
+    assert_same_log("out", "alone", 1e-5)
+    uploads = json.loads(Path("out/uploads.json").read_text())
+    assert uploads[-1] - uploads[0] < frozen_bytes
+    first, second = map(Path, (daemon.state_dir / USERS_FILE).read_text().split()[-2:])
+    assert first.samefile(second)
+    assert frozen_bytes < first.stat().st_size < frozen_bytes + 100
+
+    Path("out/released").touch()
+    errors = run.communicate(timeout=WAIT_S)[1]
+    assert "resume or repeat the run with GREEDW_GPU_TURNS=1" in errors
+    assert "warning" not in errors
+
+
+@pytest.mark.usefixtures("fork_scripts", "gpu_turns")
 def test_waiting_run_and_further_job_need_little_more_memory_than_python(
     machines, script, greedw, start_greedw
 ):

@@ -107,6 +107,7 @@ def test_both_gpus_of_a_machine_train_like_one_under_python(greedw, script, tmp_
 
 
 @pytest.mark.parametrize("options", [["float16"], ["bfloat16-weights"], ["lora"]], ids=str)
+@pytest.mark.usefixtures("gpu_turns")
 def test_script_and_worker_together_need_little_more_memory_than_python(machines, script, options):
     alone_bytes = machines.python(script, "alone", "wide", *options)
     done = machines.run("gpu", "--together", *ONLY_GPUS, script, "out", "wide", *options)

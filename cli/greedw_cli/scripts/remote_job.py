@@ -146,7 +146,7 @@ class RemoteJob:
             DaemonError: the job has ended before the step, or has skipped it.
         """
         self.clock.pause()
-        DEVICE_TURN.release()
+        DEVICE_TURN.admit_worker()
         loss = self._wait_for(StepResult.LOSS, step, lambda: self._read_loss(step))
         if not math.isfinite(loss):  # from version 0.3.0; later ones fail the job before the step
             job = self._status()
@@ -160,6 +160,7 @@ class RemoteJob:
     def _stop_for_return(self, step: int) -> None:
         """Stop the job. The script continues from its last state, which is ``step`` or later."""
         self.may_return = self._should_return = False
+        DEVICE_TURN.release()  # the worker may need the whole device to finish its round
         with contextlib.suppress(DaemonError):  # the job has ended, or continues on the worker
             self._client.send(calls.Stop(self._job))
         with contextlib.suppress(DaemonError):
@@ -184,7 +185,7 @@ class RemoteJob:
             return gradient_norm_in(self.state_after(step)[0], step)
         next_status_s = time.monotonic() + _STATUS_INTERVAL_S
         while self._files.loss_of(step + 1) is None:
-            DEVICE_TURN.release()
+            DEVICE_TURN.admit_worker()
             if time.monotonic() > next_status_s:
                 if not self._is_computing(step + 1):
                     break
@@ -328,7 +329,7 @@ class RemoteJob:
         next_status_s = started_s + (_STATUS_INTERVAL_S if step > self._steps_done else 0)
         self._members.poll(self._status)
         while (found := read()) is None:
-            DEVICE_TURN.release()
+            DEVICE_TURN.admit_worker()
             self._members.poll(self._status)
             if time.monotonic() < next_status_s:
                 time.sleep(_POLL_S)

@@ -28,7 +28,7 @@ _PREFIX: Final = "GREEDW_"
 _OTHER_VARIABLES: Final = frozenset({
     CONFIG_VARIABLE, JOIN_VARIABLE, "GREEDW_DIE_WITH_PARENT", "GREEDW_FUZZ", "GREEDW_HARNESS",
     "GREEDW_LAB", "GREEDW_LAB_DIR", "GREEDW_TEST_SCRIPTS_WAIT", "GREEDW_TEST_WORKER_FAULT",
-    ROLE_VARIABLE,
+    ROLE_VARIABLE, "GREEDW_GPU_TURNS",
 })  # fmt: skip
 """Environment variables of greedw, its lab and its tests that are not settings."""
 

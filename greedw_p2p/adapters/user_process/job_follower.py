@@ -348,6 +348,7 @@ class JobFollower:
         with self._outdated.ignoring_gradients():
             self._inputs.accept_state(self.step, loaded)
         self._digests = self._state_digests()
+        DEVICE_TURN.note_kept_step()
         return None
 
     def load_later_state(self, step: int) -> None:
@@ -399,7 +400,7 @@ class JobFollower:
         keeps_gradients = self._outdated.has_gradients and not pending
         rollback = self._rollback if self._needs_rollback else None
         self.forget_gradients()
-        DEVICE_TURN.take()
+        DEVICE_TURN.take_alone()
         with ExitStack() as stack:
             stack.enter_context(torch.inference_mode(False))  # noqa: FBT003
             if (moments := self._outdated.replaced_moments()) is not None:

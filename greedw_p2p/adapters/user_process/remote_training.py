@@ -271,7 +271,7 @@ class RemoteTraining:
             INTERCEPTORS.pop(key, None)
         self._own.finish()
         self._run.end_job(None if self._follower else self.step, self._recipe.settings.steps)
-        DEVICE_TURN.take()
+        DEVICE_TURN.take_alone()
         if self._follower is not None:
             self._follower.forget_gradients()
         if self._follower is not None and self.is_outdated:

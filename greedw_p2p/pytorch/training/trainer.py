@@ -8,6 +8,7 @@ import msgspec
 
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.rounds.runner import ProgramRunner, SampleBatch
 from greedw_p2p.pytorch.state.share_sums import BucketSink
@@ -167,6 +168,7 @@ class Trainer:
             self.state.buffers.add(change)
         self.optimizer.step(gradients, position)
         self.is_intact = True
+        DEVICE_TURN.note_worker_step()
 
     def _compute_within_memory(self, round_number: int, sink: BucketSink | None) -> MetricSums:
         """Compute the newest piece. Redo the share if memory runs out, or if float16 overflows.
@@ -176,6 +178,7 @@ class Trainer:
         """
         pieces = self._pieces[-1:]
         while True:
+            lacks_room = False
             try:
                 for piece in pieces[:-1]:
                     self._compute(round_number, piece, None)
@@ -183,11 +186,16 @@ class Trainer:
             except _GradientOverflowError:
                 pass
             except ProgramError as error:
-                if not is_out_of_memory(error) or not self.runner.halve_micro_batches():
+                if not is_out_of_memory(error):
+                    raise
+                lacks_room = DEVICE_TURN.is_shared
+                if not lacks_room and not self.runner.halve_micro_batches():
                     raise
             # Retry outside the ``except`` block, where the traceback cannot keep activations alive.
             self.backend.sums.clear()
             pieces = self._pieces
+            if lacks_room:
+                DEVICE_TURN.take_alone()
 
     def _compute(self, round_number: int, positions: range, sink: BucketSink | None) -> MetricSums:
         def gradient(batch: SampleBatch) -> MicroBatchLoss:

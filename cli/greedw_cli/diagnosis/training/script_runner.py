@@ -17,6 +17,7 @@ from greedw_cli.diagnosis.training.device_monitor import DeviceMonitor
 from greedw_cli.diagnosis.training.processes import child_process, error_text, stderr_lines
 from greedw_daemon.system.gpus import GPUS_VARIABLE
 from greedw_daemon.worker.hosting.process import ProcessExit
+from greedw_p2p.programs.device_turn import TURNS_VARIABLE
 
 SCRIPT: Final = Path(__file__).with_name("script.py")
 RUN_NAME: Final = "greedw-doctor"
@@ -77,6 +78,7 @@ class ScriptRunner:
         self, launcher: Sequence[str], directory: Path, arguments: Sequence[str]
     ) -> ScriptOutcome:
         environment = {**self.environment, GPUS_VARIABLE: self._monitored_gpu()}
+        environment[TURNS_VARIABLE] = "1"  # as for a model that fills the GPU
         directory.mkdir(parents=True)
         script = shutil.copyfile(SCRIPT, directory / f"{RUN_NAME}.py")
         self.monitor.start_measurement()

@@ -1,12 +1,14 @@
 """The turns of a command's processes on the machine's GPU (``device_turn.py``)."""
 
+import atexit
 import sys
 import threading
 import time
 from typing import Final
 
 from greedw_cli.scripts.execution import CommandExecution
-from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.program_errors import is_out_of_memory
+from greedw_p2p.programs.device_turn import DEVICE_TURN, TURNS_VARIABLE
 
 _REPORT_AFTER_S: Final = 30.0
 """A shorter wait is usually for a step of the script's own worker."""
@@ -39,10 +41,19 @@ class DeviceSharing:
         self._is_training = True  # the thread must not take this claim for another process's
         self._is_training = self._execution.claim()
         self._open() if self._is_training else DEVICE_TURN.close()
+        if self._is_training:
+            atexit.register(_explain_lack_of_memory)
         return self._is_training
 
     def _open(self) -> None:
-        DEVICE_TURN.open(self._execution.path.parents[2], self._report)
+        # A process without a model imports only the standard library.
+        from greedw_daemon.system.shared_file import open_shared_file  # noqa: PLC0415
+        from greedw_p2p.programs.weight_file import USERS_FILE, WEIGHT_FILE  # noqa: PLC0415
+
+        state_dir = self._execution.path.parents[2]
+        DEVICE_TURN.open(state_dir, self._report)
+        if not WEIGHT_FILE.is_open:
+            WEIGHT_FILE.open(open_shared_file(state_dir / USERS_FILE), state_dir)
 
     def _yield_to_training(self) -> None:
         while not self._execution.is_claimed():
@@ -54,3 +65,11 @@ class DeviceSharing:
         if waited_s > _REPORT_AFTER_S and not self._has_reported:
             sys.stderr.write("Waiting for this machine's GPU, which another run is using ...\n")
         self._has_reported = waited_s > _REPORT_AFTER_S
+
+
+def _explain_lack_of_memory() -> None:
+    if DEVICE_TURN.has_shared and is_out_of_memory(getattr(sys, "last_value", None)):
+        sys.stderr.write(
+            "note: during its training, the script shared the GPU's memory with its worker. To "
+            f"give it the whole GPU, resume or repeat the run with {TURNS_VARIABLE}=1\n"
+        )

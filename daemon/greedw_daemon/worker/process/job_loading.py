@@ -20,6 +20,7 @@ import threadpoolctl
 from greedw_daemon.emulation.conditions import current_lab_node, job_hash
 from greedw_daemon.emulation.slow_job import with_slowdown
 from greedw_daemon.system.cgroup_limits import cpu_quota
+from greedw_daemon.system.shared_file import open_shared_file
 from greedw_daemon.system.system_calls import trim_heap
 from greedw_daemon.worker.calibration import (
     Calibration,
@@ -68,6 +69,7 @@ from greedw_p2p.loading import registry
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import ProgramHost
+from greedw_p2p.programs.weight_file import USERS_FILE, WEIGHT_FILE
 
 if TYPE_CHECKING:
     from greedw_daemon.worker.process.early_imports import EarlyImports
@@ -236,7 +238,9 @@ class JobLoader:
             from greedw_daemon.worker.process.script_isolation import isolate_script  # noqa: PLC0415
 
             directory = Path(path).absolute().parent
-            DEVICE_TURN.open(_machine_directory(directory.parents[2]), self._keep_alive)
+            state_dir = _machine_directory(directory.parents[2])
+            DEVICE_TURN.open(state_dir, self._keep_alive)
+            WEIGHT_FILE.open(open_shared_file(state_dir / USERS_FILE), state_dir)
             isolate_script(directory)
             self._is_isolated = True
         with stoppable_children():
