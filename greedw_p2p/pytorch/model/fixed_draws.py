@@ -100,6 +100,8 @@ class FixedDraws:
         if name == "scaled_dot_product_attention":
             args = (*args[:4], 0.0, *args[5:]) if len(args) > 4 else args
             kwargs = kwargs if len(args) > 4 else kwargs | {"dropout_p": 0.0}
+        elif name in {"multi_head_attention_forward", "rrelu"} and "training" in kwargs:
+            kwargs = kwargs | {"training": False}  # the loss may have called model.train()
         elif name == "batch_norm" and kwargs.get("training"):
             self.has_batch_norm = True
             ones = args[0].new_ones(args[0].shape[1])
