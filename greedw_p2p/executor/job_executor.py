@@ -159,6 +159,9 @@ class JobExecutor:
         """Handle a report from the worker."""
         queue = self._queue
         stage = report.stage if isinstance(report, StageReached) else None
+        if stage is Stage.COMPILING:
+            queue.watchdog.on_compilation()
+            return
         extra_units = self._spec.held_out if self._spec and stage is Stage.SCORING else 0
         queue.watchdog.on_message(
             reports_progress=stage is Stage.COMPUTING,

@@ -21,6 +21,8 @@ class Stage(StrEnum):
 
     LOADING = "loading"
     COMPILING = "compiling"
+    """The worker has begun to compile kernels, and is silent until it has run them."""
+
     READY = "ready"
     COMPUTING = "computing"
     """The worker is computing a share, and reports this periodically until it is done."""

@@ -27,6 +27,10 @@ FIRST_TIMEOUT_US: Final = 600_000_000
 """Timeout in microseconds until a worker has finished its first computation, whose duration is
 unknown."""
 
+COMPILATION_US_MAX: Final = FIRST_TIMEOUT_US
+"""Time in microseconds that a series of compilations adds to the timeouts. Peers wait for it,
+because they would have to compile the same shapes."""
+
 TICK_US_MAX: Final = 1_000_000
 """Maximum time that one tick adds to the worker's silence, in microseconds, so that a suspended
 daemon does not cause a timeout."""
@@ -58,7 +62,7 @@ class WorkerWatchdog:
 
         self._outstanding_units: deque[int] = deque()
         self._outstanding_kinds: deque[type[Request]] = deque()
-        self._is_loading = False
+        self._is_loading = self._is_compiling = False
         self._apply_us: float | None = None
         """The usual silence during an ``Apply``; None until one has finished. An optimizer step of
         a large model can take much longer than a small share."""
@@ -129,7 +133,7 @@ class WorkerWatchdog:
         ``FIRST_TIMEOUT_US`` too.
         """
         self.silent_us = self._longest_silence_us = self._extra_units = 0
-        self._reports_progress = self._is_loading = False
+        self._reports_progress = self._is_loading = self._is_compiling = False
         self._outstanding_units.clear()
         self._outstanding_kinds.clear()
         self._awaits_first_computation = True
@@ -145,10 +149,19 @@ class WorkerWatchdog:
         snapshot.
         """
         self._extra_units, self._is_loading = extra_units, is_loading
-        self._longest_silence_us = max(self._longest_silence_us, self.silent_us)
+        if not self._is_compiling:
+            self._longest_silence_us = max(self._longest_silence_us, self.silent_us)
+        self._is_compiling = False
         self._reports_progress |= reports_progress
         self.silent_us = 0
         self.progress += 1
+
+    def on_compilation(self) -> None:
+        """Extend the timeouts until the next message, because the worker has begun to compile.
+
+        This does not end the silence, so a worker that compiles forever is still killed.
+        """
+        self._is_compiling = True
 
     def tick(self, elapsed_us: int) -> bool:
         """Advance the timer and return whether the worker is hung."""
@@ -164,6 +177,10 @@ class WorkerWatchdog:
         return self._outstanding_kinds[0] if self._outstanding_kinds else None
 
     def _timeout_us(self, min_us: int) -> int:
+        compilation_us = COMPILATION_US_MAX if self._is_compiling else 0
+        return self._request_timeout_us(min_us) + compilation_us
+
+    def _request_timeout_us(self, min_us: int) -> int:
         if self._is_loading or self._current_kind is SaveSnapshot:
             min_us = max(min_us, SNAPSHOT_TIMEOUT_US)
         if self._current_kind is Apply:

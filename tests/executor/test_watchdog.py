@@ -3,6 +3,7 @@
 import pytest
 
 from greedw_p2p.executor.watchdog import (
+    COMPILATION_US_MAX,
     FIRST_TIMEOUT_US,
     HANG_TIMEOUT_US_MIN,
     STALL_TIMEOUT_US_MIN,
@@ -169,3 +170,26 @@ def test_restarted_worker_keeps_the_stall_timeout_of_the_previous_one() -> None:
     for _ in range(STALL_TIMEOUT_US_MIN // TICK_US + 1):
         watchdog.tick(TICK_US)
     assert watchdog.is_stalled
+
+
+def test_compilation_extends_the_timeouts_only_until_the_next_message() -> None:
+    watchdog = WorkerWatchdog()
+    worked(watchdog, 100, 10_000)
+    watchdog.on_request(100)
+    watchdog.on_compilation()
+    assert not any(watchdog.tick(SECOND_US) or watchdog.is_stalled for _ in range(300))
+
+    watchdog.on_message(reports_progress=True)
+
+    assert watchdog.hang_timeout_us == HANG_TIMEOUT_US_MIN
+
+
+def test_worker_that_compiles_again_and_again_hangs() -> None:
+    watchdog = WorkerWatchdog()
+    worked(watchdog, 100, 10_000)
+    watchdog.on_request(100)
+    for _ in range((HANG_TIMEOUT_US_MIN + COMPILATION_US_MAX) // SECOND_US):
+        assert not watchdog.tick(SECOND_US)
+        watchdog.on_compilation()
+
+    assert watchdog.tick(SECOND_US)

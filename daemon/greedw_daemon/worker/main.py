@@ -65,6 +65,7 @@ from greedw_daemon.worker.messages import (
     truncate_text,
 )
 from greedw_daemon.worker.process.child_processes import ignore_stop_signals
+from greedw_daemon.worker.process.compilations import report_compilations
 from greedw_daemon.worker.process.job_loading import JobLoader
 from greedw_daemon.worker.process.live_state import LiveState
 from greedw_daemon.worker.process.share_computer import ShareComputer, share_report
@@ -107,6 +108,7 @@ def main() -> None:
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     channel = socket.socket(fileno=channel_fd)
     threading.Thread(target=_exit_on_hangup, args=(channel,), daemon=True).start()
+    report_compilations(partial(send_message, channel, StageReached(Stage.COMPILING)))
     runner = JobRunner(memory, channel, threads, resources)
     try:
         send_message(channel, Started(sys.executable, _other_build(resources)))

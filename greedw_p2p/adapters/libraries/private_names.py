@@ -257,8 +257,10 @@ def _compiler_rows() -> Iterator[PrivateName]:
     yield from _rows(
         _package("torch"), _READS, _SCRIPTS,
         "_dynamo.backends.cudagraphs", "_dynamo.eval_frame", "_functorch", "_inductor.config",
-        "_subclasses",
+        "_dynamo.callback", "_subclasses",
     )
+    callbacks = _module("torch._dynamo.callback")
+    yield from _rows(callbacks, _REPLACES, _SCRIPTS, "callback_handler.run_start_callbacks")
     config, entry = _module("torch._inductor.config"), "_config[triton.cudagraphs]"
     yield from _rows(config, _READS, _SCRIPTS, entry)
     yield from _rows(config, _REPLACES, _SCRIPTS, f"{entry}.env_value_force", since="2.7")
