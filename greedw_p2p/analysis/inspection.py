@@ -115,6 +115,7 @@ def inspect_program(
             pass_samples_min=_NORMALIZED_SAMPLES_MIN * normalizes_parts,
             slicing=splitting.slicing,
             compressed_bytes=() if is_numpy else compressed_sizes(layout),
+            frozen=backend.frozen if backend.frozen.sketch else None,
         )
     findings = program.complete_findings(findings)
     if splitting.has_batch_norm and findings.script is None and not obstacle:

@@ -24,7 +24,7 @@ def program_info(program: Program, backend: ModelBackend) -> DataSetInfo:
     flat = FlatLayout.from_arrays(backend.buffers, backend.trained)
     return DataSetInfo(
         ContentDigest(
-            DIGEST_LAYOUT.pack(flat.checksum, program.checksum, backend.frozen_projection)
+            DIGEST_LAYOUT.pack(flat.checksum, program.checksum, backend.frozen.projection)
         ),
         program.epoch_samples,
         len(program.held_out),
@@ -54,12 +54,21 @@ def check_model(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
             "started the job",
             hint="install the same versions of the packages that it uses",
         )
-    if not math.isclose(frozen, expected_frozen, abs_tol=FROZEN_TOLERANCE, rel_tol=0):
+    if math.isclose(frozen, expected_frozen, abs_tol=FROZEN_TOLERANCE, rel_tol=0):
+        return
+    findings = (spec.program or ProgramSettings()).findings
+    if findings is not None and backend.frozen.is_cast_of(findings.frozen):
+        return
+    if not program.ignores_checks:
         raise DataSetError(
             f"the frozen parameters of {program.name} on this machine differ from those on the "
             "one that started the job",
             hint="load them, and constant buffers, from the same file or revision on every machine",
         )
+    backend.host.warn(
+        "has other frozen parameters than the job started with. Because of --ignore-checks, the "
+        "result can differ from that of python"
+    )
 
 
 def check_data(

@@ -1,5 +1,6 @@
 """The program settings in a job's spec. This module imports no array library."""
 
+import math
 import struct
 from enum import StrEnum
 from typing import Annotated, Final
@@ -26,7 +27,7 @@ batches the script has all skipped."""
 
 DIGEST_LAYOUT: Final = struct.Struct("<IId")
 """Layout of a program's data digest: the checksum of the model's array layout, the checksum of some
-samples, and a scalar summary of the frozen tensors (``ModelBackend.frozen_projection``)."""
+samples, and the ``WeightSummary.projection`` of the frozen tensors."""
 
 SKETCH_BYTES_MAX: Final = 64
 """Maximum size of ``Fingerprint.sketch``. It is small because every log entry carries the spec."""
@@ -67,6 +68,47 @@ class Fingerprint(Record, frozen=True):
     count: Counter = 0
     checksum: Counter = 0
     sketch: Annotated[bytes, msgspec.Meta(max_length=SKETCH_BYTES_MAX)] = b""
+
+
+WEIGHT_SUMS: Final = 17
+"""The length of a sketch of weights. It is prime, so that each sum mixes a matrix's columns."""
+
+_WEIGHT_SKETCH: Final = struct.Struct(f"<{WEIGHT_SUMS}f")
+
+_PROJECTION_MARGIN: Final = 3
+"""The rounding error of one projection varies more than that of a whole sketch."""
+
+
+class WeightSummary(Record, frozen=True):
+    """A summary of tensors, with which machines check that they have the same values.
+
+    Attributes:
+        projection: the alternating sum of all elements, divided by their norm. Released files
+            store this value.
+        dtypes: a checksum of the tensors' dtypes.
+        rounding: the unit roundoff of the coarsest half-precision dtype, or 0.
+        sketch: interleaved parts of the normalized tensors' alternating sums. The distance of two
+            sketches estimates the root mean square of the tensors' relative differences.
+    """
+
+    projection: float = 0.0
+    dtypes: Counter = 0
+    rounding: float = 0.0
+    sketch: Annotated[bytes, msgspec.Meta(max_length=_WEIGHT_SKETCH.size)] = b""
+
+    def is_cast_of(self, other: "WeightSummary | None") -> bool:
+        """Return whether the tensors have other dtypes, and differ only by their rounding.
+
+        At this tolerance, the projection alone would often accept a fine-tuned revision.
+        """
+        if other is None or self.dtypes == other.dtypes:
+            return False
+        if not len(self.sketch) == len(other.sketch) == _WEIGHT_SKETCH.size:
+            return False
+        tolerance = self.rounding + other.rounding
+        own, others = _WEIGHT_SKETCH.unpack(self.sketch), _WEIGHT_SKETCH.unpack(other.sketch)
+        is_close = abs(self.projection - other.projection) <= _PROJECTION_MARGIN * tolerance
+        return is_close and math.dist(own, others) <= tolerance
 
 
 Size = Annotated[int, msgspec.Meta(ge=0, lt=2**44)]
@@ -185,6 +227,9 @@ class ProgramFindings(Record, frozen=True):
 
     compressed_bytes: Annotated[tuple[Size, ...], msgspec.Meta(max_length=len(RANKS))] = ()
     """The float32 size of the compressed gradient at the first ``RANKS``, as far as they help."""
+
+    frozen: WeightSummary | None = None
+    """The summary of the frozen tensors, if there are any."""
 
 
 class ProgramSettings(Record, frozen=True):

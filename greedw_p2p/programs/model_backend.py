@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from greedw_p2p.description.program_settings import LossKind
+from greedw_p2p.description.program_settings import LossKind, WeightSummary
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.flat_layout import ArrayLocation, TrainedArray
 from greedw_p2p.programs.host import ProgramHost
@@ -14,7 +14,7 @@ from greedw_p2p.programs.observations import LossCall, Observation
 from greedw_p2p.programs.program import Batch
 
 FROZEN_TOLERANCE: Final = 1e-4
-"""Tolerance for ``ModelBackend.frozen_projection``. Weights of another model revision differ by
+"""Tolerance for ``WeightSummary.projection``. Weights of another model revision differ by
 more than this value. Weights initialized on another kind of processor differ by far less."""
 
 NOT_REPEATABLE_NOTE: Final = (
@@ -61,8 +61,8 @@ class ModelBackend(Protocol):
         ...
 
     @property
-    def frozen_projection(self) -> float:
-        """A scalar projection of the tensors that are not in the state; 0 if there are none.
+    def frozen(self) -> WeightSummary:
+        """A summary of the tensors that are not in the state.
 
         Machines compare it to check that they loaded the same frozen weights. It is insensitive to
         differences in the last bits, such as random initialization produces on different kinds of

@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from greedw_p2p.description.program_settings import WeightSummary
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.limits import MIB
 from greedw_p2p.programs.buffers import decode_buffer
@@ -74,6 +75,8 @@ class ModelFile(Record, frozen=True):
         default_factory=dict[str, bool | int | float]
     )
     variables: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
+    frozen: WeightSummary | None = None
+    """The whole summary of the constants, for a machine that gives them other dtypes."""
 
     def optimizer_state(self, rows: Floats, slots: Sequence[str]) -> Iterator[tuple[str, Floats]]:
         """Yield the optimizer's arrays by name; ``slots`` name the rows after the first."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.description.program_settings import LossKind
+from greedw_p2p.description.program_settings import LossKind, WeightSummary
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.program_errors import ProgramError
@@ -54,7 +54,7 @@ class NumpyBackend:
         """
         self.host: Final = host
         self.buffers: Final[Shapes] = ()
-        self.frozen_projection: Final = 0.0
+        self.frozen: Final = WeightSummary()
         self.declared_kind: Final = LossKind.MEAN
         self.initialises: Final = False
         self.has_global_state: Final = False

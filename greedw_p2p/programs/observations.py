@@ -12,7 +12,8 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.flat_layout import FlatLayout
 
 _OBSERVED_ELEMENTS: Final = 2**16
-_PERTURBATION: Final = 0.05
+PERTURBATION: Final = 0.05
+"""The noise's size, relative to the mean magnitude of a parameter's elements."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,16 +130,21 @@ class Inspection:
     can_normalize_parts: bool
 
 
+def observed_stride(elements: int) -> int:
+    """Return the distance between the elements of a gradient that an observation keeps."""
+    return elements // _OBSERVED_ELEMENTS | 1
+
+
 def subsample(gradient: Floats) -> Floats:
     """Return the elements of an array's gradient that an observation keeps."""
-    return gradient.ravel()[:: gradient.size // _OBSERVED_ELEMENTS | 1].copy()
+    return gradient.ravel()[:: observed_stride(gradient.size)].copy()
 
 
 def perturbed(parameters: Iterable[Floats]) -> list[Floats]:
     """Return the parameters with noise added. Zeros would hide terms of the gradient."""
     rng, found = np.random.default_rng(0), list[Floats]()
     for array in parameters:
-        size = _PERTURBATION * (float(np.abs(array).mean()) if array.any() else 1.0)
+        size = PERTURBATION * (float(np.abs(array).mean()) if array.any() else 1.0)
         found.append(
             np.asarray(array + size * rng.standard_normal(array.shape, np.float32), np.float32)
         )

@@ -113,6 +113,9 @@ class Program(ABC):
     repeats_samples: ClassVar[bool] = True
     """Whether an epoch may draw a sample more than once."""
 
+    ignores_checks = False
+    """Whether a failed numerical check is only a warning."""
+
     def __init__(self, path: Path, launch: LaunchSettings | None = None, seed: int = 0) -> None:
         """Load the program.
 

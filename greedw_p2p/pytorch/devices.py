@@ -25,6 +25,9 @@ _GPU_TYPES: Final = ("cuda", "xpu", "mps")
 _NVIDIA_DRIVER: Final = Path("/sys/module/nvidia")
 """Exists if NVIDIA's driver is loaded, even where systemd hides the device files."""
 
+_WSL_DRIVER: Final = Path("/usr/lib/wsl/lib/libcuda.so.1")
+"""Exists under WSL2 if Windows has NVIDIA's driver. Linux then has no kernel module."""
+
 _CPU_SETTING: Final = 'set device = "cpu" for greedwd'
 
 _DEVICE_MISTAKES: Final = (
@@ -79,9 +82,8 @@ def _select_automatically(host: ProgramHost) -> Device:
         except Exception as error:  # noqa: BLE001 - the type depends on the device
             failures.insert(0, f"{name} failed: {_first_line(error)}")
     reason = failures[0] if failures else _reason_for_no_gpu()
-    if failures or (
-        _NVIDIA_DRIVER.exists() and os.environ.get("CUDA_VISIBLE_DEVICES") not in {"", "-1"}
-    ):
+    has_driver = _NVIDIA_DRIVER.exists() or _WSL_DRIVER.exists()
+    if failures or (has_driver and os.environ.get("CUDA_VISIBLE_DEVICES") not in {"", "-1"}):
         host.warn(
             f"computes on the CPU, although this machine has a GPU: {reason}. "
             f"To use the CPU without this warning, {_CPU_SETTING}"
@@ -123,7 +125,7 @@ def _activate(name: str, host: ProgramHost) -> Device:
     device = _run_kernel(device)
     include_in_seeding(device)
     seed_device()
-    host.device_description = _describe(device, module)
+    host.device_description = describe_device(device)
     return device
 
 
@@ -149,7 +151,9 @@ def _run_kernel(device: Device) -> Device:
     return result.device
 
 
-def _describe(device: Device, module: Any) -> str:  # noqa: ANN401
+def describe_device(device: Device) -> str:
+    """Return a device's name, with the model and the memory of a GPU."""
+    module = torch.get_device_module(device)
     if not hasattr(module, "get_device_properties"):
         return str(device)
     properties = module.get_device_properties(device.index)
@@ -179,7 +183,7 @@ def place_model(program: Program, model: Any, device: Device) -> Any:  # noqa: A
         size = sum(tensor.nbytes for tensor in tensors if not torch.nn.parameter.is_lazy(tensor))
         raise ProgramError(
             f"the model's {format_size(size)} do not fit in the free memory of "
-            f"{_describe(device, torch.get_device_module(device))}",
+            f"{describe_device(device)}",
             hint=f"free memory on the device, use a smaller model, or {_CPU_SETTING}",
         ) from error
     return model

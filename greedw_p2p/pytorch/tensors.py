@@ -1,9 +1,9 @@
 """A program's tensors by name: in its model, in other modules, and in global variables."""
 
-import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import cache
 from typing import Any, Final
 
 from greedw_p2p.kernels.arrays import Floats
@@ -18,9 +18,6 @@ Module = Any
 _ATTRIBUTE_ELEMENTS_MAX: Final = 2**22
 """A larger tensor that is neither a parameter nor a persistent buffer is treated as data or a
 cache, unless it has the shape of a parameter."""
-
-
-_PROJECTION_PIECE_ELEMENTS: Final = 2**20
 
 
 class Role(Enum):
@@ -166,19 +163,14 @@ def are_same(one: Tensor, other: Tensor) -> bool:
     return bool(torch.equal(one, other) or ((one == other) | (one.isnan() & other.isnan())).all())
 
 
-def projection(tensors: Iterable[Tensor]) -> float:
-    """Return the alternating sum of the tensors' elements, divided by their norm."""
-    total, squares = 0.0, 0.0
-    for tensor in tensors:
-        own_total, own_squares = 0.0, 0.0
-        # In pieces on the host, because a float64 copy of a large tensor may not fit on a device.
-        for piece in tensor.detach().reshape(-1).split(_PROJECTION_PIECE_ELEMENTS):
-            values = piece.cpu().double()
-            own_total += float(values[::2].sum() - values[1::2].sum())
-            own_squares += float(values.float().double().square().sum())
-        if math.isfinite(own_squares):
-            total, squares = total + own_total, squares + own_squares
-    return total / math.sqrt(squares) if squares else 0.0
+@cache
+def widest_float(device: object) -> object:
+    """Return float64, or float32 for a device that lacks it, such as Apple's GPUs."""
+    try:
+        torch.zeros(1, dtype=torch.float64, device=device)
+    except (TypeError, RuntimeError):
+        return torch.float32
+    return torch.float64
 
 
 def flatten_arguments(value: object) -> Iterator[object]:

@@ -27,12 +27,13 @@ from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, ArrayLocation, FlatLayo
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.model_backend import BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.programs.observations import LossCall, Observation, perturbed, subsample
+from greedw_p2p.programs.observations import LossCall, Observation, observed_stride, subsample
 from greedw_p2p.programs.program import Batch, Program
 from greedw_p2p.pytorch.devices import disable_cuda_graphs, is_lost, wait_for_failed_backward
 from greedw_p2p.pytorch.export.saving import describe_model
 from greedw_p2p.pytorch.model.dry_run import ModelDryRun
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, uncompiled
+from greedw_p2p.pytorch.model.perturbation import perturb
 from greedw_p2p.pytorch.model.replicated_slots import is_of_batch_norm, is_statistic
 from greedw_p2p.pytorch.state.embedding_rows import EmbeddingRows
 from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE
@@ -82,7 +83,7 @@ class TorchBackend:
         self.host: Final = host
         self._loss: Final = dry_run.loss
         self.trained: Final[Sequence[TrainedArray]] = dry_run.arrays
-        self.frozen_projection: Final = dry_run.frozen_projection
+        self.frozen: Final = dry_run.frozen
         self.notes: Final = dry_run.notes
         self.declared_kind: Final = (
             LossKind.WEIGHTED if dry_run.loss.returns_pair else LossKind.MEAN
@@ -112,6 +113,9 @@ class TorchBackend:
         self._backward_target: tuple[float, BucketSink | None] | None = None
         """The gradients' scale factor and destination, set only during greedw's own backward pass.
         """
+
+        self._observed_variant: tuple[bool, bool] | None = None
+        """Whether ``observing`` has perturbed and negated the parameters, once it has set them."""
 
         self._scores_with_gradients = False
         self._written_by_scoring: set[TensorSlot] = set()
@@ -334,24 +338,28 @@ class TorchBackend:
             self._loss.precision = Precision.FLOAT32
         try:
             with uncompiled():
-                yield partial(self._observe, [], DrawRecording())
+                yield partial(self._observe, DrawRecording())
         finally:
             self._loss.precision = precision
+            self._observed_variant = None
             self.sums.clear()
             self.state.restore_initial()
 
-    def _set_observed_state(self, perturbed_values: list[Floats], call: LossCall) -> None:
-        """Set the parameters and the step counters for a call. Fills ``perturbed_values`` once."""
+    def _set_observed_state(self, call: LossCall) -> None:
+        """Set the parameters and the step counters for a call."""
         state = self.state
         is_perturbed = call.is_negated or not call.is_initial
-        if not perturbed_values or not is_perturbed:
+        variant = is_perturbed, call.is_negated
+        writes_parameters = not set(state.slots).isdisjoint(self._dry_run.replicated)
+        if variant == self._observed_variant and not writes_parameters:
+            self._reset()
+        else:
+            self._observed_variant = None  # the device may run out of memory here
             state.restore_initial()
-        if not perturbed_values:
-            perturbed_values += perturbed(floats_of(slot.storage) for slot in state.slots)
-        self._reset()
-        if is_perturbed:
-            for slot, values in zip(state.slots, perturbed_values, strict=True):
-                slot.set(torch.from_numpy(np.asarray(-values) if call.is_negated else values))
+            self._reset()
+            if is_perturbed:
+                perturb(state.slots, negates=call.is_negated)
+            self._observed_variant = variant
         for slot in self._dry_run.writes.step_counters & set(self._dry_run.replicated):
             slot.set(slot.storage + call.step_offset)
         for slot, values in self._dry_run.writes.pre_saturation_values.items():
@@ -360,7 +368,6 @@ class TorchBackend:
 
     def _observe(
         self,
-        perturbed_values: list[Floats],
         recording: DrawRecording,
         batch: Batch,
         samples: int,
@@ -373,7 +380,7 @@ class TorchBackend:
             self._dry_run.replicated,
         )
         self.sums.clear()
-        self._set_observed_state(perturbed_values, call)
+        self._set_observed_state(call)
         before = [floats_of(slot.current) for slot in replicated]
         with draws.active():
             loss, second = self._loss.for_training(
@@ -384,14 +391,15 @@ class TorchBackend:
         self.sums.gradients.add_all(1.0)
         self.state.guard.check()
         if self.has_overflowed(float(loss.detach())):
-            return self._observe(perturbed_values, recording, batch, samples, call)
+            return self._observe(recording, batch, samples, call)
         gradients: list[Floats] = []
         for number, array in enumerate(self.trained):
             total, factor = self.sums.gradients.pop(number)
-            values = (
-                np.zeros(array.shape, np.float32) if total is None else total.cpu().float().numpy()
-            )
-            gradients.append(subsample(values) * np.float32(factor))
+            if total is None:
+                values = subsample(np.zeros(array.shape, np.float32))
+            else:
+                values = floats_of(total.reshape(-1)[:: observed_stride(total.numel())])
+            gradients.append(values * np.float32(factor))
         writes = {
             slot.name: (values, floats_of(slot.current))
             for slot, values in zip(replicated, before, strict=True)

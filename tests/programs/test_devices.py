@@ -28,6 +28,7 @@ without_gpu = pytest.mark.skipif(torch.accelerator.is_available(), reason="this 
 def warned(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[str]:
     """Return the warnings of a machine that has NVIDIA's driver if ``tmp_path`` has ``nvidia``."""
     monkeypatch.setattr(devices, "_NVIDIA_DRIVER", tmp_path / "nvidia")
+    monkeypatch.setattr(devices, "_WSL_DRIVER", tmp_path / "wsl")
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     return []
 
@@ -38,13 +39,18 @@ def host(warned: list[str]) -> ProgramHost:
 
 
 @without_gpu
+@pytest.mark.parametrize("driver", ["nvidia", "wsl"])
 def test_auto_warns_about_the_cpu_only_if_the_machine_has_a_gpu(
-    host: ProgramHost, warned: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    host: ProgramHost,
+    warned: list[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    driver: str,
 ) -> None:
     monkeypatch.setattr(torch.backends.cuda, "is_built", lambda: False)
     assert (devices.select_device(host), warned) == (torch.device("cpu"), [])
     assert host.device_description == "cpu (PyTorch has no CUDA support)"
-    (tmp_path / "nvidia").mkdir()
+    (tmp_path / driver).mkdir()
     devices.select_device(host)
     (warning,) = warned
     assert "has a GPU: PyTorch has no CUDA support" in warning

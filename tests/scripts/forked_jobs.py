@@ -25,9 +25,10 @@ import msgspec
 import torch
 
 from greedw_p2p.adapters import running
-from greedw_p2p.adapters.guards.outcome_check import compute_outcome, is_checked
+from greedw_p2p.adapters.guards.outcome_check import is_checked
 from greedw_p2p.adapters.guards.write_checks import check_step_writes
 from greedw_p2p.adapters.member.member_guard import MemberGuard
+from greedw_p2p.adapters.recipes.checked_outcome import compute_outcome
 from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipes.recipe import named_tensors, step_schedulers
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary

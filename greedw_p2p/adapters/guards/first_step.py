@@ -22,7 +22,8 @@ from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
-from greedw_p2p.pytorch.tensors import Tensor, projection, torch
+from greedw_p2p.pytorch.summaries import projection
+from greedw_p2p.pytorch.tensors import Tensor, torch
 
 _TOLERANCE: Final = 2e-3
 """The relative error of the gradient that is accepted in addition to the noise."""

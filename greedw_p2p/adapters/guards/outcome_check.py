@@ -10,37 +10,20 @@ After the first two, the checks therefore add two such passes to each interval o
 
 import math
 from collections.abc import Mapping
-from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 from greedw_p2p.adapters.context.noise import NOISE_FACTOR
+from greedw_p2p.adapters.recipes.checked_outcome import NORM_FACTOR, CheckedOutcome, compute_outcome
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, host_draws
-from greedw_p2p.pytorch.tensors import torch
 
 CHECK_INTERVAL: Final = 200
-
-_CPU_TOLERANCE, _GPU_TOLERANCE, _HALF_TOLERANCE = 1e-3, 5e-3, 2e-2
-"""The relative difference of the loss between machines that needs no explanation. A GPU may
-multiply float32 with a mantissa of 10 bits."""
-
-_NORM_FACTOR: Final = 10
-"""The gradient's norm may differ this many times as much as the loss."""
 
 _SCALE_MIN: Final = 0.1
 """Differences are relative to at least this fraction of the job's first values, because the
 rounding errors of a loss near 0 do not shrink with it."""
-
-
-class CheckedOutcome(NamedTuple):
-    """A loss and its gradient's norm, which are NaN if they cannot be computed."""
-
-    loss: float
-    norm: float
-    tolerance: float
 
 
 def is_checked(settings: ScriptSettings, step: int) -> bool:
@@ -53,25 +36,6 @@ def is_checked(settings: ScriptSettings, step: int) -> bool:
         and settings.keeps(step)
         and not any(map(settings.keeps, range(first, step)))
     )
-
-
-def compute_outcome(recipe: Recipe, step: int, *, rerounds: bool = False) -> CheckedOutcome:
-    """Compute the checked samples without dropout. ``rerounds`` changes their rounding errors."""
-    draws = FixedDraws(recipe.module, DrawRecording(), None, rerounds=rerounds)
-    loss = norm = math.nan
-    with (
-        recipe.dry_run(),
-        torch.inference_mode(False),  # noqa: FBT003
-        torch.enable_grad(),
-        suppress(Exception),
-        host_draws(),
-        draws.active(),
-    ):
-        value: Any = recipe.small_loss(min(step, recipe.settings.steps - 1), is_mean=True)
-        loss = float(value.detach())
-        norm = recipe.gradient_norm(value)
-    tolerance = _CPU_TOLERANCE if recipe.device.type == "cpu" else _GPU_TOLERANCE
-    return CheckedOutcome(loss, norm, _HALF_TOLERANCE if draws.has_half_precision else tolerance)
 
 
 class OutcomeCheck:
@@ -104,7 +68,7 @@ class OutcomeCheck:
             return ""
         other = CheckedOutcome(*(values[name] for name in OUTCOME_FIELDS))
         tolerance, rerounded = max(own.tolerance, other.tolerance), None
-        for field, (name, factor) in enumerate((("loss", 1), ("gradient norm", _NORM_FACTOR))):
+        for field, (name, factor) in enumerate((("loss", 1), ("gradient norm", NORM_FACTOR))):
             found, expected = other[field], own[field]
             if math.isfinite(found + expected):
                 scale = max(abs(expected), _SCALE_MIN * abs(first[field]))

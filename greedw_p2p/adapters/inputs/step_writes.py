@@ -19,7 +19,8 @@ from greedw_p2p.adapters.context.own_code import ReadNames
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign, name_of
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
-from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, intercepting, torch
+from greedw_p2p.pytorch.summaries import checksum
+from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, torch
 
 STEP_METHODS: Final = ("training_step", "compute_loss")
 _TENSOR_TABLES: Final = ("_buffers", "_parameters")
@@ -37,7 +38,7 @@ class ObservedCall:
         trained = [one for one in optimized if one.requires_grad]
         self._names, self._inputs = names, StepInputs(roots, names, with_data=False)
         self._inputs.omit(trained)
-        found = [one for one in self._inputs.inputs if _is_dense(one.value)]
+        found = [one for one in self._inputs.inputs if is_dense(one.value)]
         owned = {memory_of(one.value) for one in found if one.path[-2] in _TENSOR_TABLES}
         # A view of a module's tensor, as in a state_dict, changes with that tensor.
         found = [
@@ -49,6 +50,7 @@ class ObservedCall:
         for one in found:
             if (room := room - one.value.numel()) >= 0:
                 self._backups[one] = one.value.detach().to("cpu", copy=True)
+        self._checksums: Final = {one: checksum(one.value) for one in self._backups}
         self._stamps: Final = {one: _stamp(one.value) for one in found}
         self.in_place: list[Input] = []
         self.tensors: list[Input] = []
@@ -65,7 +67,7 @@ class ObservedCall:
             result = function(*args, **kwargs)
             # A write through ``data`` may leave both the version and the values as they are.
             is_data = getattr(getattr(function, "__self__", None), "__name__", "") == "data"
-            if is_data and _is_dense(args[0]):
+            if is_data and is_dense(args[0]):
                 aliases.append((id(args[0]), result))
             return result
 
@@ -82,13 +84,12 @@ class ObservedCall:
                 yield
         finally:
             aliased = {key for key, alias in aliases if alias is None or version_of(alias)}
-            backups = self._backups
             self.in_place = [
                 one
                 for one, stamp in self._stamps.items()
                 if id(one.value) in aliased
                 or _stamp(one.value) != stamp
-                or (one in backups and not are_same(one.value.detach().cpu(), backups[one]))
+                or (one in self._checksums and checksum(one.value) != self._checksums[one])
             ]
             self.tensors = [i for i in self._stamps if i in self.in_place or _is_replaced(i)]
             self.variables = self._inputs.changed_parts()
@@ -215,10 +216,11 @@ def current_of(found: Input) -> Any:  # noqa: ANN401
 
 def _is_replaced(found: Input) -> bool:
     current = current_of(found)
-    return current is not found.value and _is_dense(current) and current.shape == found.value.shape
+    return current is not found.value and is_dense(current) and current.shape == found.value.shape
 
 
-def _is_dense(value: Any) -> bool:  # noqa: ANN401
+def is_dense(value: Any) -> bool:  # noqa: ANN401
+    """Return whether a value is a plain strided tensor in memory."""
     is_plain = type(value) in {torch.Tensor, torch.nn.Parameter} and value.layout == torch.strided
     return bool(is_plain and not value.is_meta and not value.is_quantized)
 

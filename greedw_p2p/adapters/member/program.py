@@ -20,9 +20,10 @@ import msgspec
 from greedw_p2p.adapters.context.failed_checks import overridable
 from greedw_p2p.adapters.context.script_device import naming_unsuitable_device
 from greedw_p2p.adapters.guards.first_step import check_first_step
-from greedw_p2p.adapters.guards.outcome_check import CheckedOutcome, compute_outcome, is_checked
+from greedw_p2p.adapters.guards.outcome_check import is_checked
 from greedw_p2p.adapters.member.member_guard import MemberGuard
 from greedw_p2p.adapters.member.script_thread import ScriptThread
+from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
 from greedw_p2p.adapters.recipes.recipe import (
     BatchPosition,
     Loss,
@@ -105,6 +106,7 @@ class ScriptProgram(Program):
             self._guard = MemberGuard(recipe)
         settings = self._recipe_summary.settings
         self.first_step = settings.first_step
+        self.ignores_checks = self._recipe_summary.ignores_checks
         self.own_precision = recipe.settings.precision
         self.initial_loss_scale = recipe.loss_scale.initial
         if not (recipe.is_movable and recipe.device.type == "cpu"):
@@ -222,7 +224,7 @@ class ScriptProgram(Program):
             return
         with self.wrap_errors("the first step"):
             self._recipe_summary.check_samples(self._recipe)
-            warn = self.warnings.append if self._recipe_summary.ignores_checks else None
+            warn = self.warnings.append if self.ignores_checks else None
             with overridable(warn):
                 self._recipe_summary.check_values(self._recipe)
             settings = self._recipe_summary.settings

@@ -8,6 +8,7 @@ from functools import cached_property, partial
 from itertools import starmap
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p.adapters.context.contents import version_of
 from greedw_p2p.adapters.context.debugging import without_breakpoints
 from greedw_p2p.adapters.context.own_code import is_own_module, module_of
 from greedw_p2p.adapters.context.side_effects import preserved, saved_generators, seeded
@@ -20,7 +21,7 @@ from greedw_p2p.adapters.inputs.input_records import (
 )
 from greedw_p2p.adapters.inputs.own_variables import OwnVariables
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
-from greedw_p2p.adapters.inputs.step_writes import StepWrites
+from greedw_p2p.adapters.inputs.step_writes import StepWrites, is_dense
 from greedw_p2p.adapters.inputs.tensor_undo import undoing_tensor_writes
 from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.loaders.reading import Loader, collate_of, dataset_of
@@ -39,7 +40,8 @@ from greedw_p2p.pytorch.devices import Device, include_in_seeding
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.offloading import claim_device
 from greedw_p2p.pytorch.state.program_optimizer import averaging_obstacle
-from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
+from greedw_p2p.pytorch.summaries import checksum
+from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, torch
 
 Optimizer = Any
 Scheduler = Any
@@ -352,12 +354,11 @@ class Recipe:
     def first_probe(self) -> FirstProbe:
         """The result of ``probe`` before the training, which several checks share."""
         buffers = self.module.named_buffers
-        before = {n: b.clone() for n, b in buffers() if not n.endswith(NORMALIZATION_BUFFERS)}
+        before = {n: _content(b) for n, b in buffers() if not n.endswith(NORMALIZATION_BUFFERS)}
         changed: list[str] = []
 
         def is_changed(name: str, now: Tensor) -> bool:
-            is_comparable = name in before and now.layout == torch.strided and not now.is_meta
-            return is_comparable and not are_same(now, before[name].to(now.device))
+            return name in before and _content(now) != before[name]
 
         loss = self.probe(
             observe=lambda: changed.extend(name for name, now in buffers() if is_changed(name, now))
@@ -540,6 +541,11 @@ def repeatable_schedulers(schedulers: Iterable[PeriodicScheduler]) -> list[Perio
 def is_plateau_scheduler(scheduler: Scheduler) -> bool:
     """Return whether a scheduler is stepped with a metric."""
     return bool(_PLATEAU_SCHEDULERS & class_names(scheduler))
+
+
+def _content(buffer: Tensor) -> int:
+    """Return a number that changes with a buffer. A quantized model's are too large to copy."""
+    return checksum(buffer) if is_dense(buffer) else version_of(buffer)
 
 
 def _count_nones(batch: Batch) -> int:

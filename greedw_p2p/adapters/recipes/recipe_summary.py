@@ -14,16 +14,22 @@ from greedw_p2p.adapters.context.failed_checks import CheckError, overridable
 from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation
 from greedw_p2p.adapters.context.noise import is_repeated
 from greedw_p2p.adapters.context.side_effects import seeded
+from greedw_p2p.adapters.recipes.checked_outcome import (
+    CheckedOutcome,
+    compute_outcome,
+    has_first_outcome,
+)
 from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe
 from greedw_p2p.adapters.recipes.step_probe import probe_step
 from greedw_p2p.adapters.recipes.step_values import OUTCOME
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.analysis import fingerprint
-from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings
+from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings, WeightSummary
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import is_list_or_tuple
-from greedw_p2p.pytorch.tensors import projection
+from greedw_p2p.pytorch.devices import describe_device
+from greedw_p2p.pytorch.summaries import summarize
 from greedw_p2p.record import Record
 
 _HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
@@ -45,6 +51,7 @@ class RecipeSummary(Record, frozen=True):
     projection of all parameters. ``loss`` is the result of ``Recipe.probe``, and ``seed`` the
     script's PyTorch seed. ``gradient`` is that of ``probe_step``, if the script has taken steps
     whose hooks a member has not run. With ``ignores_checks``, a CheckError is only a warning.
+    ``outcome`` replaces the loss and the gradient on another ``device`` or with other dtypes.
     """
 
     settings: ScriptSettings
@@ -60,6 +67,9 @@ class RecipeSummary(Record, frozen=True):
     average_rules: tuple[AverageRule, ...] = ()
     gradient: float = math.nan
     ignores_checks: bool = False
+    parameters: WeightSummary | None = None
+    device: str = ""
+    outcome: CheckedOutcome | None = None
 
     @classmethod
     def of(cls, recipe: Recipe, *, ignores_checks: bool = False) -> Self:
@@ -80,12 +90,13 @@ class RecipeSummary(Record, frozen=True):
                 )
         with seeded(0), recipe.generators.restoring():
             data_fingerprint = fingerprint.fingerprint_of(partial(_read, recipe, []), len(data))
+        parameters = summarize(recipe.module.parameters())
         return cls(
             recipe.settings,
             type(recipe.optimizer).__name__,
             hyperparameters_of(recipe.optimizer),
             _names_checksum(recipe),
-            projection(recipe.module.parameters()),
+            parameters.projection,
             loss,
             len(data),
             data_fingerprint,
@@ -94,6 +105,9 @@ class RecipeSummary(Record, frozen=True):
             tuple(recipe.average_rules),
             probe_step(recipe, 0).gradient if recipe.settings.first_step else math.nan,
             ignores_checks,
+            parameters,
+            describe_device(recipe.device),
+            compute_outcome(recipe, 0, with_norm=bool(recipe.settings.first_step)),
         )
 
     def check_structure(self, recipe: Recipe) -> None:
@@ -127,9 +141,13 @@ class RecipeSummary(Record, frozen=True):
 
     def check_values(self, recipe: Recipe) -> None:
         """Raise CheckError if a recipe has other initial weights, losses or gradients."""
-        weights = projection(recipe.module.parameters())
-        if not math.isclose(weights, self.weights, abs_tol=_WEIGHTS_TOLERANCE):
+        own = summarize(recipe.module.parameters())
+        is_cast = own.is_cast_of(self.parameters)
+        if not (is_cast or math.isclose(own.projection, self.weights, abs_tol=_WEIGHTS_TOLERANCE)):
             raise _difference_error("its initial weights differ", CheckError)
+        is_unlike = is_cast or describe_device(recipe.device) != self.device
+        if is_unlike and self.outcome is not None and has_first_outcome(recipe, self.outcome):
+            return
         if not is_repeated(recipe.device, recipe.probe, self.loss, _LOSS_TOLERANCE):
             text = f"the loss of a batch is {recipe.probe():.5g} instead of {self.loss:.5g}"
             raise _difference_error(text, CheckError)

@@ -13,7 +13,8 @@ from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.program_errors import is_out_of_memory
-from greedw_p2p.pytorch.tensors import flatten_arguments, projection, torch
+from greedw_p2p.pytorch.summaries import projection
+from greedw_p2p.pytorch.tensors import flatten_arguments, torch
 
 _SAMPLES_READ: Final = 16
 

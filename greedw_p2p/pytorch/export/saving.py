@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from greedw_p2p.description.program_settings import WeightSummary
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.flat_layout import ArrayLocation, FlatLayout, GroupSettings, TrainedArray
@@ -13,12 +14,12 @@ from greedw_p2p.programs.model_file import CONSTANT_BYTES_MAX, ModelFile, Stored
 from greedw_p2p.programs.program import Program
 from greedw_p2p.pytorch.model.dry_run import listed_parameters
 from greedw_p2p.pytorch.model.replicated_slots import BATCH_COUNTER, is_statistic
+from greedw_p2p.pytorch.summaries import projection, summarize
 from greedw_p2p.pytorch.tensors import (
     Module,
     Role,
     Tensor,
     TensorSlot,
-    projection,
     slots_of,
     torch,
 )
@@ -66,7 +67,8 @@ def describe_model(
     needs_program = not is_plain or not all(tensor.is_stored for tensor in tensors)
     flags = {n: v for n, v in set_once.items() if isinstance(v, int | float) and abs(v) < 2**63}
     flags = {name: float(v) if isinstance(v, float) else v for name, v in flags.items()}
-    return ModelFile(True, tensors, keys, needs_program, _frozen_projection(slots, tensors), flags)  # noqa: FBT003
+    frozen = _frozen_summary(slots, tensors)
+    return ModelFile(True, tensors, keys, needs_program, frozen.projection, flags, frozen=frozen)  # noqa: FBT003
 
 
 def describe_model_0_2(program: Program, model: Module, checksum: int) -> ModelFile | None:
@@ -109,10 +111,10 @@ def _keys(model: Module, slots: Sequence[TensorSlot]) -> tuple[dict[str, str], b
     return keys | {name: name for name in own if name not in listed}, False
 
 
-def _frozen_projection(slots: Sequence[TensorSlot], tensors: Sequence[StoredTensor]) -> float:
+def _frozen_summary(slots: Sequence[TensorSlot], tensors: Sequence[StoredTensor]) -> WeightSummary:
     missing = {tensor.name for tensor in tensors if not tensor.is_stored}
     compared = (slot for slot in slots if slot.name in missing and slot.is_dense)
-    return projection(slot.tensor for slot in compared if not slot.tensor.is_complex())
+    return summarize(slot.tensor for slot in compared if not slot.tensor.is_complex())
 
 
 def _bytes_of(tensor: Tensor) -> bytes:
@@ -182,9 +184,9 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
     for slot in by_name.values():
         if slot.is_in_model and slot.role is Role.PARAMETER:
             raise _mismatch_error(program, slot.name)
-    if not math.isclose(
-        _frozen_projection(slots, file.tensors), file.frozen_projection, abs_tol=FROZEN_TOLERANCE
-    ):
+    frozen = _frozen_summary(slots, file.tensors)
+    is_same = math.isclose(frozen.projection, file.frozen_projection, abs_tol=FROZEN_TOLERANCE)
+    if not (is_same or frozen.is_cast_of(file.frozen)):
         raise DataSetError(
             f"the frozen parameters of {program.name} are not those that the job was trained with",
             hint="load them from the same file or the same revision",

@@ -23,12 +23,12 @@ from greedw_p2p.pytorch.model.replicated_slots import (
 )
 from greedw_p2p.pytorch.model.write_detection import detect_writes
 from greedw_p2p.pytorch.offloading import claim_device
+from greedw_p2p.pytorch.summaries import summarize
 from greedw_p2p.pytorch.tensors import (
     Module,
     Role,
     Tensor,
     TensorSlot,
-    projection,
     slots_of,
     torch,
 )
@@ -119,7 +119,7 @@ class ModelDryRun:
             else replicated_slots(self.writes, self.trained)
         )
         self.guarded: Final = self._find_guarded()
-        self.frozen_projection: Final = projection(slot.tensor for slot in self._find_constants())
+        self.frozen: Final = summarize(slot.tensor for slot in self._find_constants())
         outside = (slot for slot in (*self.trained, *self.replicated) if not slot.is_in_model)
         is_global = any(value is model for _, _, value in program.variables())
         self.has_global_state: Final = is_global or any(outside) or self.writes.initialises

@@ -15,6 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from greedw_p2p.programs.program import Program
+from greedw_p2p.pytorch.summaries import checksum
 from greedw_p2p.pytorch.tensors import (
     Module,
     Role,
@@ -91,11 +92,12 @@ def detect_writes(
     """
     before = [slot for slot in collect() if slot.is_dense]
     backups, values = _back_up(before), [_program_values(program, model)]
+    checksums = {slot: checksum(slot.storage) for slot in backups}
     first_call = _trace_call(before, call)
     values.append(_program_values(program, model))
     slots, new = _merge_slots(before, collect())
     dense = [slot for slot in slots if slot.is_dense]
-    changed = {s for s in dense if s in backups and not _is_unchanged(s, backups[s])}
+    changed = {s for s in dense if s in backups and checksum(s.current) != checksums[s]}
     after_first_call = {
         s: s.current.detach().clone() for s in dense if s in first_call.touched | changed | new
     }

@@ -21,8 +21,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.pytorch.tensors import Tensor, torch
-from greedw_p2p.pytorch.training.tensor_updates import widest_float
+from greedw_p2p.pytorch.tensors import Tensor, torch, widest_float
 
 _ENERGY_DECAY: Final = 0.9
 _ENERGY_FLOOR: Final = 0.01

@@ -18,8 +18,8 @@ from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.pytorch.devices import start_copy_to_host
 from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.state.share_sums import WriteSum, write_scaled
-from greedw_p2p.pytorch.tensors import Tensor, torch
-from greedw_p2p.pytorch.training.tensor_updates import divide, widest_float
+from greedw_p2p.pytorch.tensors import Tensor, torch, widest_float
+from greedw_p2p.pytorch.training.tensor_updates import divide
 
 
 class VectorSink:

@@ -7,7 +7,6 @@ a square root in float64, because a vector library's float32 root may not be cor
 
 import math
 from collections.abc import Iterable, Sequence
-from functools import cache
 from typing import Final
 
 import numpy as np
@@ -19,7 +18,7 @@ from greedw_p2p.kernels.in_place_updates import adam_in_place, sgd_in_place, sgd
 from greedw_p2p.kernels.norm import ordered_sum, square_sum
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
 from greedw_p2p.optim.optimizer import Step, adam_factors
-from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.tensors import Tensor, torch, widest_float
 from greedw_p2p.reduction.layout import ELEMENT_BYTES
 
 _DEVICE_PIECE_ELEMENTS: Final = 2**23
@@ -115,13 +114,3 @@ def _square_sum(vector: Floats) -> float:
     return square_sum(vector[:whole]) + math.fsum(
         value * value for value in vector[whole:].tolist()
     )
-
-
-@cache
-def widest_float(device: object) -> object:
-    """Return float64, or float32 for a device that lacks it, such as Apple's GPUs."""
-    try:
-        torch.zeros(1, dtype=torch.float64, device=device)
-    except (TypeError, RuntimeError):
-        return torch.float32
-    return torch.float64

@@ -1,0 +1,70 @@
+"""A loss and a gradient norm that unlike devices can compare.
+
+Each GPU model draws other random numbers from a seed. Dropout is therefore disabled, and the host
+makes all other draws.
+"""
+
+import math
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from greedw_p2p.adapters.context.noise import NOISE_FACTOR
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, host_draws
+from greedw_p2p.pytorch.tensors import torch
+
+_CPU_TOLERANCE, _GPU_TOLERANCE, _HALF_TOLERANCE = 1e-3, 5e-3, 2e-2
+"""The relative difference of the loss between machines that needs no explanation. A GPU may
+multiply float32 with a mantissa of 10 bits."""
+
+NORM_FACTOR: Final = 10
+"""The gradient's norm may differ this many times as much as the loss."""
+
+
+class CheckedOutcome(NamedTuple):
+    """A loss and its gradient's norm, which are NaN if they cannot be computed."""
+
+    loss: float
+    norm: float
+    tolerance: float
+
+
+def compute_outcome(
+    recipe: Recipe, step: int, *, rerounds: bool = False, with_norm: bool = True
+) -> CheckedOutcome:
+    """Compute the checked samples without dropout. ``rerounds`` changes their rounding errors."""
+    draws = FixedDraws(recipe.module, DrawRecording(), None, rerounds=rerounds)
+    loss = norm = math.nan
+    with (
+        recipe.dry_run(),
+        torch.inference_mode(False),  # noqa: FBT003
+        torch.enable_grad(),
+        suppress(Exception),
+        host_draws(),
+        draws.active(),
+    ):
+        value: Any = recipe.small_loss(min(step, recipe.settings.steps - 1), is_mean=True)
+        loss = float(value.detach())
+        if with_norm:
+            norm = recipe.gradient_norm(value)
+    tolerance = _CPU_TOLERANCE if recipe.device.type == "cpu" else _GPU_TOLERANCE
+    return CheckedOutcome(loss, norm, _HALF_TOLERANCE if draws.has_half_precision else tolerance)
+
+
+def has_first_outcome(recipe: Recipe, expected: CheckedOutcome) -> bool:
+    """Return whether the outcome of step 0 is finite, and the expected one within rounding."""
+    with_norm = math.isfinite(expected.norm)
+    own = compute_outcome(recipe, 0, with_norm=with_norm)
+    tolerance = max(own.tolerance, expected.tolerance)
+    # A backward pass may overflow in float16, or lack memory on one machine.
+    factors = (1, NORM_FACTOR) if math.isfinite(own.norm) else (1,)
+    excesses = [
+        abs(own[field] - expected[field]) - factor * tolerance * abs(expected[field])
+        for field, factor in enumerate(factors)
+    ]
+    if all(excess <= 0 for excess in excesses):
+        return True
+    rerounded = compute_outcome(recipe, 0, rerounds=True, with_norm=with_norm)
+    noises = (abs(rerounded[field] - own[field]) for field in range(len(factors)))
+    pairs = zip(excesses, noises, strict=True)
+    return all(excess <= NOISE_FACTOR * noise < math.inf for excess, noise in pairs)
