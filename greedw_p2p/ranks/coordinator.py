@@ -126,7 +126,7 @@ class Coordinator:
     def on_report(self, node: NodeId, report: Report) -> None:
         """Act on the report of one of the launch's nodes."""
         self.silences[node] = Silence()
-        if report.failure is not None:
+        if report.failure is not None and not self._lacks_gpu(node, report):
             self._lose(node, self._explained(node, report.failure, report.load))
         elif not self._orders.placement:
             self._reports[node] = report
@@ -160,8 +160,8 @@ class Coordinator:
         reports, placer = self._reports, self._placer
         if not self.silences or len(reports) < len(self.silences):
             return
-        for node in [n for n in self.silences if reports[self._me].has_gpu > reports[n].has_gpu]:
-            if not self._orders.options.counts:
+        for node in [n for n in self.silences if self._lacks_gpu(n, reports[n])]:
+            if reports[self._me].is_ready:  # until then, its own GPU may prove unusable
                 self._inform(f"note: {self._names[node]} is left out, because it has no GPU")
                 self._dismiss([node])
         if refusal := placer.refusal({node: self._names[node] for node in self.silences}):
@@ -187,6 +187,12 @@ class Coordinator:
         instances, links = tuple(reports[node].instance for node in placement), self._facts.links
         self._change(placement=placement, machines=machines, links=links, instances=instances)
         self._publish_status()
+
+    def _lacks_gpu(self, node: NodeId, report: Report) -> bool:
+        """Return whether a node is about to be left out, so that its failure does not matter."""
+        if self._orders.placement or self._orders.options.counts or node == self._me:
+            return False
+        return self._reports.get(self._me, report).has_gpu and not report.has_gpu
 
     def _has_benchmark(self, nodes: Sequence[NodeId], names: Sequence[str]) -> bool:
         """Order the benchmark once all nodes are ready, and pass on its results."""

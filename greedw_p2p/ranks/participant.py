@@ -70,6 +70,11 @@ class Participant:
         self._meter = LoadMeter()
         out.append(start)
 
+    @property
+    def has_gpu(self) -> bool:
+        """Whether the node has a GPU. Until it is prepared, only the driver has said so."""
+        return self._report.has_gpu
+
     def can_follow(self, orders: Orders) -> bool:
         """Return False for ranks that an earlier participant on this node has been given."""
         report = self._report
@@ -92,6 +97,10 @@ class Participant:
             self._has_benchmark = True
             self._out.append(fx.RunBenchmark())
         self.send_report()
+
+    def gpu_unusable(self) -> None:
+        """Report that the run's PyTorch cannot use the node's GPU."""
+        self._change(has_gpu=False)
 
     def prepared(self) -> None:
         """Report that the ranks can start."""

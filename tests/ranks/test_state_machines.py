@@ -12,7 +12,15 @@ from greedw_p2p.ranks.coordinator import Coordinator
 from greedw_p2p.ranks.node import RankNode
 from greedw_p2p.ranks.participant import Participant
 from greedw_p2p.ranks.placer import Placer
-from greedw_p2p.ranks.records import LaunchId, Orders, RankOptions, RankState, Report, SumsDone
+from greedw_p2p.ranks.records import (
+    LaunchId,
+    Orders,
+    RankFailure,
+    RankOptions,
+    RankState,
+    Report,
+    SumsDone,
+)
 from greedw_p2p.ranks.silence import Silence
 from greedw_p2p.ranks.sums import SCALED_LABEL, Sum, SumKind
 from greedw_p2p.testing.campaign import CampaignSpec, run_seed
@@ -145,3 +153,19 @@ def test_ranks_that_disagree_on_loss_scaling_get_its_remedy():
 
     assert failure.text.startswith("rank 1 on desk scales its loss, but rank 0 on laptop does not")
     assert "bfloat16" in failure.hint
+
+
+@pytest.mark.parametrize(("usable", "machines"), [("ab", "ab"), ("a", "a"), ("", "abc")])
+def test_gpu_counts_only_if_the_runs_pytorch_can_use_it(usable, machines):
+    node, launch = RankNode(A, "a", random.SystemRandom(), has_gpu=True), LaunchId("run", 0)
+    node.submit("run", Orders(1, b"", 0, RankOptions()), ())
+    node.tick(fx.ClusterFacts(NAMES, "run"))
+    for sender in (A, B):
+        node.on_message(sender, launch, Report(1, has_gpu=True))
+    refusal = RankFailure.of("c cannot run it", is_final=True) if usable else None
+    node.on_message(C, launch, Report(1, is_ready=not refusal, failure=refusal))
+    for sender in (A, B):
+        node.on_message(sender, launch, Report(1, NAMES[sender] in usable, is_ready=True))
+
+    news = [effect.news for effect in node.effects if isinstance(effect, fx.Inform)]
+    assert "".join(news[-1].machines) == machines

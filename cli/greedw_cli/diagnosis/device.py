@@ -15,11 +15,12 @@ from typing import Final
 
 import msgspec
 
-from greedw_cli.diagnosis.findings import Finding, fail, failure, ok, warn
+from greedw_cli.diagnosis.findings import Finding, Verdict, fail, failure, ok, warn
 from greedw_cli.isolation import daemon_environment
 from greedw_cli.machine.service import SYSTEM_STATE_DIR, hides_gpus, unit_path
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.configuration.sources import SYSTEM_FILE
+from greedw_daemon.system.gpus import WSL_LIBRARIES
 from greedw_daemon.system.terminal_text import plain
 from greedw_daemon.worker.hosting.process import ProcessExit, interpreter_error, worker_environment
 from greedw_daemon.worker.resources import WorkerResources
@@ -31,6 +32,11 @@ PROBE_TIMEOUT_S: Final = 60.0
 _KILL_TIMEOUT_S: Final = 2.0
 _SUBJECT: Final = "device"
 _DRIVER_ADVICE: Final = 'check the GPU driver and the PyTorch build, or set device = "cpu"'
+_WSL_ADVICE: Final = (
+    "a full GPU spills into host memory here, so use smaller batches if steps are slow. By "
+    "default, Linux has half of the memory and accepts no connections from other machines: see "
+    "memory and networkingMode in .wslconfig"
+)
 
 
 class DeviceReport(msgspec.Struct, frozen=True):
@@ -71,7 +77,10 @@ def evaluate_device(report: DeviceReport, *, is_hidden: bool) -> Finding:
             f'set device = "{report.description.split()[0]}" in {SYSTEM_FILE}, then run greedw '
             "service install and systemctl restart greedwd",
         )
-    return ok(_SUBJECT, f"PyTorch programs compute on {report.description}")
+    text = f"PyTorch programs compute on {report.description}"
+    if WSL_LIBRARIES.exists() and not report.description.startswith("cpu"):
+        return Finding(Verdict.OK, _SUBJECT, f"{text}, under WSL2", _WSL_ADVICE)
+    return ok(_SUBJECT, text)
 
 
 def _probe(

@@ -1,7 +1,11 @@
-"""The machine's GPUs, found without loading CUDA. Only those of NVIDIA are counted."""
+"""The machine's GPUs, found without loading CUDA. Those of NVIDIA or else AMD are counted."""
 
+import os
+import re
+import shutil
 import subprocess
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
@@ -15,7 +19,16 @@ ALL_GPUS: Final = frozenset({"auto", "cuda"})
 _DEVICE_FILES: Final = ("nvidia*", "nvhost*", "kfd", "dxg", "dri/renderD*", "accel*", "davinci*")
 """The files in /dev of NVIDIA, Jetson, AMD, WSL, Intel and other accelerators."""
 
-_QUERY: Final = ("nvidia-smi", "--query-gpu=uuid", "--format=csv,noheader")
+WSL_LIBRARIES: Final = Path("/usr/lib/wsl/lib")
+"""The GPU drivers of WSL2. The directory is not on the ``PATH`` under SSH or systemd."""
+
+_NVIDIA_MODULE: Final = Path("/sys/module/nvidia")
+_UVM_FILES: Final = (Path("/sys/module/nvidia_uvm"), Path("/dev/nvidia-uvm"))
+_AMD_DEVICE: Final = Path("/dev/kfd")
+_AMD_NODES: Final = Path("/sys/class/kfd/kfd/topology/nodes")
+_AMD_VARIABLES: Final = ("HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+"""ROCm also reads ``GPUS_VARIABLE``, but these override it or renumber the GPUs."""
+
 _QUERY_TIMEOUT_S: Final = 60.0
 """Without persistence mode, the driver takes seconds to initialize each GPU."""
 
@@ -23,17 +36,22 @@ _QUERY_TIMEOUT_S: Final = 60.0
 @cache
 def installed_gpus() -> int:
     """Return the number of GPUs that the driver reports. Only the first call blocks."""
-    try:
-        result = subprocess.run(  # noqa: S603 - a fixed command
-            _QUERY,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=_QUERY_TIMEOUT_S,
-            check=False,
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return 0
-    return sum(line.startswith(b"GPU-") for line in result.stdout.splitlines())
+    return sum(uuid.startswith("GPU-") for uuid in query_nvidia("uuid")) or _amd_gpus()
+
+
+def query_nvidia(fields: str) -> list[str]:
+    """Return the lines that ``nvidia-smi`` prints for some fields: one per GPU, or its error."""
+    program = shutil.which("nvidia-smi") or str(WSL_LIBRARIES / "nvidia-smi")
+    return _output_of(program, f"--query-gpu={fields}", "--format=csv,noheader").splitlines()
+
+
+def load_cuda_module() -> None:
+    """Load the kernel module nvidia-uvm if it is missing.
+
+    CUDA does so at its first use, but through a setuid program, which ``limit_writes`` disables.
+    """
+    if _NVIDIA_MODULE.exists() and not all(path.exists() for path in _UVM_FILES):
+        _output_of("nvidia-modprobe", "-u", "-c0")
 
 
 def is_cpu_only(device: str, device_files: Path = Path("/dev")) -> bool:
@@ -68,3 +86,29 @@ def isolate_gpu(device: str, environment: Mapping[str, str]) -> tuple[str, dict[
     if len(gpus) <= max(int(index or 0), 1):
         return device, {}
     return kind, {GPUS_VARIABLE: gpus[int(index or 0)]}
+
+
+def _amd_gpus() -> int:
+    """Count AMD's GPUs if there are several. One needs no isolation, and is often integrated."""
+    if not os.access(_AMD_DEVICE, os.W_OK) or any(name in os.environ for name in _AMD_VARIABLES):
+        return 0
+    count = 0
+    for path in _AMD_NODES.glob("*/properties"):
+        with suppress(OSError):  # a container has no access to this GPU
+            count += bool(re.search(rb"(?m)^simd_count [1-9]", path.read_bytes()))
+    return count if count > 1 else 0
+
+
+def _output_of(*command: str) -> str:
+    """Run one of the driver's programs. The result is empty if it is missing or hangs."""
+    try:
+        result = subprocess.run(  # noqa: S603 - a fixed command
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=_QUERY_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return result.stdout.decode(errors="replace")

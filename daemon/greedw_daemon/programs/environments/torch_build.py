@@ -2,9 +2,10 @@
 
 import os
 import re
-import subprocess
+import shutil
 from typing import Final
 
+from greedw_daemon.system.gpus import query_nvidia
 from greedw_p2p.shipping.distributions import Inventory
 
 _INDEX_VARIABLES: Final = (
@@ -14,8 +15,6 @@ _INDEX_VARIABLES: Final = (
 """Variables with which the machine's owner chooses the source of PyTorch."""
 
 _BACKEND: Final = re.compile(r"cpu|xpu|cu\d+|rocm[\d.]+")
-_QUERY: Final = ("nvidia-smi", "--query-gpu=compute_cap,driver_version", "--format=csv,noheader")
-_QUERY_S: Final = 30.0
 
 _MAXWELL: Final = 50
 _TURING: Final = 75
@@ -24,6 +23,7 @@ _BLACKWELL: Final = 100
 later builds only from Turing on."""
 
 _CUDA_12_DRIVER: Final = 525
+_CUDA_13_DRIVER: Final = 580
 
 
 def torch_backend(base: Inventory) -> str:
@@ -42,17 +42,20 @@ def torch_backend(base: Inventory) -> str:
     if not usable:
         return "cpu" if gpus else "auto"
     (oldest, driver), (newest, _) = min(usable), max(usable)
+    if not shutil.which("nvidia-smi"):  # under WSL2, uv would then find no GPU
+        return _cuda_build(newest, driver)
     is_old = oldest < _TURING and newest < _BLACKWELL
     return "cu126" if is_old and driver >= _CUDA_12_DRIVER else "auto"
 
 
+def _cuda_build(capability: int, driver: int) -> str:
+    if capability >= _BLACKWELL:
+        return "cu130" if driver >= _CUDA_13_DRIVER else "cu128"
+    return "cu126" if driver >= _CUDA_12_DRIVER else "cu118"
+
+
 def _nvidia_gpus() -> list[tuple[int, int]]:
     """Return each GPU's compute capability, such as 61, with the driver's major version."""
-    try:
-        output = subprocess.run(  # noqa: S603 - a constant command
-            _QUERY, stdin=subprocess.DEVNULL, capture_output=True, timeout=_QUERY_S, check=True
-        ).stdout
-    except (OSError, subprocess.SubprocessError):
-        return []
-    rows = re.findall(rb"(?m)^(\d+)\.(\d), *(\d+)", output)
+    output = "\n".join(query_nvidia("compute_cap,driver_version"))
+    rows = re.findall(r"(?m)^(\d+)\.(\d), *(\d+)", output)
     return [(int(major + minor), int(driver)) for major, minor, driver in rows]

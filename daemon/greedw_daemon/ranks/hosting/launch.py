@@ -15,7 +15,12 @@ from greedw_daemon.jobs.job_environment import JobEnvironment
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.hosting.context import RankContext
 from greedw_daemon.ranks.hosting.file_relay import FileReplies, FileRequests
-from greedw_daemon.ranks.hosting.process import PreparedProgram, run_benchmark, run_rank
+from greedw_daemon.ranks.hosting.process import (
+    PreparedProgram,
+    gpu_obstacle,
+    run_benchmark,
+    run_rank,
+)
 from greedw_daemon.ranks.hosting.socket_server import Client
 from greedw_daemon.ranks.hosting.summation import Summation, input_region, load_kernels
 from greedw_daemon.store.local import remove_tree
@@ -86,6 +91,8 @@ class HostedLaunch:
         if environment.warning:
             self._notify(f"warning: {self._name} {environment.warning}")
         self.program = PreparedProgram(directory, environment.resources, credentials)
+        if self._participant.has_gpu:
+            await self._check_gpu(self.program)
         self._report(self._participant.prepared)
 
     def refuse(self, error: GreedwError) -> None:
@@ -202,6 +209,19 @@ class HostedLaunch:
             self._rested_us[rank] += (rest_us := min(rest_us, SLEEP_US_MAX))
             await asyncio.sleep(rest_us / 1e6)
             self._computing_since_us[rank] = monotonic_us()
+
+    async def _check_gpu(self, program: PreparedProgram) -> None:
+        try:
+            obstacle = await gpu_obstacle(program)
+        except (OSError, DaemonError) as error:
+            self._notify(f"warning: the test of the GPU on {self._name} has failed: {error}")
+            return
+        if obstacle:
+            self._notify(
+                f"warning: {self._name} cannot use its GPU: {obstacle}. Check the GPU driver and "
+                "the PyTorch build there"
+            )
+            self._report(self._participant.gpu_unusable)
 
     async def _benchmark(self) -> None:
         assert self.program is not None, "the benchmark follows the preparation"

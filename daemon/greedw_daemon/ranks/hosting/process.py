@@ -26,6 +26,7 @@ from greedw_p2p.log.history import DeviceLoad
 
 _MODULE: Final = "greedw_daemon.rank_process.files.member"
 _BENCHMARK_MODULE: Final = "greedw_daemon.rank_process.benchmark"
+_GPU_PROBE_MODULE: Final = "greedw_daemon.rank_process.gpu_probe"
 _BENCHMARK_TIMEOUT_S: Final = 120.0
 """The first import of PyTorch in a new environment can take a minute."""
 
@@ -93,11 +94,27 @@ async def run_rank(settings: RankSettings, program: PreparedProgram, scratch: Pa
 async def run_benchmark(program: PreparedProgram, threads: int) -> DeviceLoad:
     """Measure the node's device; raises OSError and DaemonError."""
     resources = program.resources
-    device, variables = isolate_gpu(resources.device, os.environ)
+    device = isolate_gpu(resources.device, os.environ)[0]
     device = "cpu" if is_cpu_only(resources.device) else device
+    text = await _output_of(resources, threads, _BENCHMARK_MODULE, device)
+    if not (found := re.search(r"^(\d+) (\d+)$", text, re.MULTILINE)):
+        raise DaemonError(text.rpartition("\n")[2] or "it has printed no result")
+    return DeviceLoad(busy_us=int(found[1]), memory_bytes=int(found[2]))
+
+
+async def gpu_obstacle(program: PreparedProgram) -> str:
+    """Return why a program's PyTorch uses no GPU, or else ""; raises OSError and DaemonError."""
+    text = await _output_of(program.resources, 1, _GPU_PROBE_MODULE)
+    found = re.search(r"^device: cpu \((.+)\)$", text, re.MULTILINE)
+    return found[1] if found else ""
+
+
+async def _output_of(resources: WorkerResources, threads: int, module: str, *arguments: str) -> str:
+    """Run a module on the node's device; raises OSError and DaemonError."""
+    variables = isolate_gpu(resources.device, os.environ)[1]
     with tempfile.TemporaryFile() as output:
         process = subprocess.Popen(  # noqa: ASYNC220, S603 - as for a rank
-            [resources.interpreter, "-P", "-m", _BENCHMARK_MODULE, device],
+            [resources.interpreter, "-P", "-m", module, *arguments],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -115,9 +132,9 @@ async def run_benchmark(program: PreparedProgram, threads: int) -> DeviceLoad:
                     await _wait(process)
         output.seek(0)
         text = output.read(_READ_BYTES).decode(errors="replace").strip()
-    if process.returncode or not (found := re.search(r"^(\d+) (\d+)$", text, re.MULTILINE)):
+    if process.returncode:
         raise DaemonError(text.rpartition("\n")[2] or f"it {ProcessExit(process.returncode, '')}")
-    return DeviceLoad(busy_us=int(found[1]), memory_bytes=int(found[2]))
+    return text
 
 
 def _spawn(

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from greedw_daemon.system.gpus import load_cuda_module
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES, limit_writes
 from greedw_daemon.worker.process.child_processes import clean_up_at_exit
 from greedw_p2p.errors import DataSetError
@@ -46,6 +47,7 @@ def isolate_script(directory: Path) -> None:
         DataSetError: the state directory or the temporary directory cannot be written.
     """
     launch, overlays = LaunchSettings.read(directory), directory.with_name(_OVERLAYS)
+    load_cuda_module()
     keep_own_gpu()
     os.environ.update({name: os.fsdecode(value) for name, value in launch.variables.items()})
     try:
