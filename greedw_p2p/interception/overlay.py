@@ -18,12 +18,20 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from os.path import dirname, join
+from pathlib import Path
 from typing import Final
+
+from greedw_p2p.disk_limit import growth_bytes, require_room
 
 _LINKS_MAX: Final = 40
 _END: Final = 8
 _UNCHANGED: Final = bytes(_END)
 _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+
+READ_ONLY_MAP: Final = (
+    "numpy.memmap has mapped this large file without a mode, which means read-only on a member. "
+    'To write to a private copy, pass mode="r+" to each numpy.memmap of the file'
+)
 
 
 class Overlay:
@@ -158,8 +166,25 @@ class Overlay:
             raise _error(errno.ENOENT, path)
         private = self._prepare(path)
         if self.location(path) == path and _mode(path):
+            self._check_copy(path, private, keeps_content=keeps_content)
             _copy(path, private, keeps_content=keeps_content)
         return private
+
+    def forbid_changes(self, path: str) -> None:
+        """Refuse later changes of a real file, because its memory map would not show them."""
+        io.FileIO(self._map_marker(path), "w").close()
+
+    def _check_copy(self, source: str, target: str, *, keeps_content: bool = True) -> None:
+        """Raise OSError if a file is mapped, or its copy would pass the ``free-disk`` limit."""
+        if _mode(self._map_marker(source)):
+            raise OSError(errno.EBUSY, READ_ONLY_MAP, source)
+        if not keeps_content or not stat.S_ISREG(_mode(source)):
+            return
+        try:
+            require_room(Path(target), growth_bytes(0, posix.stat(source).st_size))
+        except OSError as error:
+            text = f"{error.strerror}. A member copies this file unless it is opened read-only"
+            raise OSError(error.errno, text, source) from None
 
     def to_create(self, path: str, kind: int) -> str:
         """Return the place for a new entry of a type, such as ``stat.S_IFDIR``.
@@ -250,6 +275,7 @@ class Overlay:
             if is_real or old != source:
                 with suppress(OSError):  # on another file system, it is copied
                     posix.rename(old, new)
+            self._check_copy(old, new)
             _copy(old, new)
         if self.exists(source):
             self.remove(source, is_directory=is_directory)
@@ -273,6 +299,9 @@ class Overlay:
 
     def _marker(self, path: str) -> str:
         return f"{self._markers}/{hashlib.blake2b(os.fsencode(path), digest_size=16).hexdigest()}"
+
+    def _map_marker(self, path: str) -> str:
+        return f"{self._directory}/mapped-{os.path.basename(self._marker(path))}"
 
     def _is_removed(self, path: str) -> bool:
         return posix.access(self._marker(path), os.F_OK)
@@ -408,8 +437,16 @@ def _copy(source: str, target: str, *, keeps_content: bool = True) -> None:
         elif stat.S_ISLNK(mode):
             posix.symlink(posix.readlink(source), target)
         elif stat.S_ISREG(mode):
-            with io.BufferedWriter(io.FileIO(target, "x")) as copy:
-                if keeps_content:
-                    with io.FileIO(source) as original:
-                        shutil.copyfileobj(original, copy)
+            io.FileIO(target, "x").close()
+            if keeps_content:
+                _copy_content(source, target)
             posix.chmod(target, stat.S_IMODE(mode))
+
+
+def _copy_content(source: str, target: str) -> None:
+    try:
+        with io.FileIO(source) as original, io.BufferedWriter(io.FileIO(target, "r+")) as copy:
+            shutil.copyfileobj(original, copy)
+    except BaseException:
+        posix.unlink(target)  # later reads would get the incomplete copy
+        raise

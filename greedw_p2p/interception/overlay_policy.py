@@ -10,7 +10,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +18,7 @@ from typing import Any, Final
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.interception import interceptor
 from greedw_p2p.interception.functions import ALL_FUNCTIONS
+from greedw_p2p.interception.memory_maps import wrap_memmap
 from greedw_p2p.interception.overlay import Overlay, RestartOverlay
 from greedw_p2p.interception.policy import FilePolicy, Operand, PathArgument, PolicyStage, Use
 
@@ -44,6 +45,7 @@ def activate(overlay: Overlay) -> None:
     """Make this process, and those that multiprocessing starts, see an overlay."""
     _deactivate()
     interceptor.add(_OverlayPolicy(overlay))
+    after_import("numpy", partial(wrap_memmap, _active_overlay))
     for package in ("multiprocessing", "multiprocess"):
         after_import(f"{package}.spawn", _wrap_spawn)
 

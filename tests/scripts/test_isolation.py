@@ -350,3 +350,69 @@ def test_members_trainer_keeps_its_paths_and_reaches_no_service(tmp_path):
     assert isinstance(service, Service)
     service.log_metrics({"loss": 1.0})
     service.experiment.log_artifact("model.txt")
+
+
+@pytest.mark.slow
+def test_cuda_module_is_loaded_before_the_limits_apply(run, out, tmp_path, monkeypatch):
+    (tool := tmp_path / "nvidia-modprobe").write_text(f'#!/bin/sh\necho "$@" >> {out}/uvm')
+    tool.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    driver = (
+        "from pathlib import PosixPath; from greedw_daemon.system import gpus\n"
+        f"gpus._NVIDIA_MODULE, gpus._UVM_FILES = {out!r}, [{out / 'uvm'!r}]"
+    )
+
+    for _ in range(2):
+        run(driver + MEMBER, "")
+
+    assert (out / "uvm").read_text() == "-u -c0\n"
+
+
+@pytest.mark.slow
+def test_large_memory_map_is_not_copied_and_loses_no_write(run, out):
+    code = """
+        import os, pickle, sys, numpy as np, pytest
+        from greedw_p2p.interception import memory_maps
+        os.chdir(sys.argv[1])
+
+        def check_write(name, **options):
+            writer, reader = np.memmap(name, **options), np.memmap(name)
+            writer[0] = ord("E")
+            assert bytes(reader) == Path(name).read_bytes() == b"Earlier\\n"
+
+        check_write("log.txt")
+        memory_maps.COPIED_BYTES_MAX = 4
+        check_write("old/epoch-1.pt", mode="r+")
+
+        data = np.memmap("model.pt", np.uint8)
+        assert bytes(pickle.loads(pickle.dumps(data))) == b"earlier\\n"
+        data.copy()[0] = 1
+        for write in (
+            "data[2:][0] = 1", "data += 1", "np.asarray(data).fill(1)", "open('model.pt', 'r+')",
+            "np.memmap('model.pt', mode='r+')", "os.rename('model.pt', 'moved')",
+        ):
+            with pytest.raises((ValueError, OSError), match="read-only"):
+                exec(write)
+        print(os.stat("model.pt").st_ino)
+    """
+    before = contents(out)
+
+    assert int(run(MEMBER, code, out).stdout) == (out / "model.pt").stat().st_ino
+    assert contents(out) == before
+
+
+@pytest.mark.slow
+def test_private_copy_respects_the_disk_limit(run, out, tmp_path):
+    (out / "data").write_bytes(bytes(2**17))
+    (tmp_path / "state/disk-limit").write_text(str(2**60))
+    code = """
+        import sys
+        try:
+            open(sys.argv[1], "r+")
+        except OSError as error:
+            print(error, len(open(sys.argv[1]).read()))
+    """
+
+    output = run(MEMBER, code, out / "data").stdout
+
+    assert output.endswith(f"unless it is opened read-only: '{out / 'data'}' {2**17}\n")
