@@ -91,6 +91,22 @@ def test_correct_training_passes_and_names_its_machines(run_check):
 
 @needs_torch
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [("dropout", "batches: split"), ("quantized", "batches: split"), ("ranks", "world size 2")],
+)
+def test_dropout_a_quantized_model_and_ranks_pass(run_check, name, text):
+    if name == "quantized" and not importlib.util.find_spec("bitsandbytes"):
+        text = "not tested, because bitsandbytes is not installed"
+
+    findings = run_check(name)
+
+    assert {finding.verdict for finding in findings.values()} == {"ok"}, findings
+    assert text in findings[name].text
+
+
+@needs_torch
+@pytest.mark.slow
 def test_wrong_gradient_is_a_failure(run_check):
     source = script_runner.SCRIPT.read_text().replace("if options.trainer", "if False")
     # The loss keeps its value, and its gradient is halved.

@@ -7,7 +7,7 @@ import pytest
 
 from greedw_cli.diagnosis.redaction import without_personal_data
 from greedw_cli.diagnosis.training.cluster_runs import ClusterWork
-from greedw_cli.diagnosis.training.comparison import compare
+from greedw_cli.diagnosis.training.comparison import compare, compare_ranks
 from greedw_cli.diagnosis.training.processes import error_text
 from greedw_cli.diagnosis.training.script_runner import ScriptOutcome
 
@@ -58,3 +58,10 @@ def test_report_has_no_home_directory_or_credential():
     assert without_personal_data(text, environment) == (
         '"~/a.py" ~/b.py /rootfs (removed) false https://(removed)@host/'
     )
+
+
+@pytest.mark.parametrize(("update", "verdict"), [(1.0, "ok"), (1.01, "fail"), (np.nan, "fail")])
+def test_ranks_must_give_pythons_weights(update, verdict):
+    run = replace(ALONE, update=np.full(4, update))
+
+    assert compare_ranks("ranks", 1e-3, ALONE, run).verdict == verdict

@@ -19,7 +19,7 @@ from greedw_cli.diagnosis.findings import Finding, Verdict, fail, failure, ok, w
 from greedw_cli.diagnosis.redaction import Redactor, without_personal_data
 from greedw_cli.diagnosis.training import device_monitor
 from greedw_cli.diagnosis.training.cluster_runs import ClusterRuns
-from greedw_cli.diagnosis.training.comparison import compare
+from greedw_cli.diagnosis.training.comparison import compare, compare_ranks
 from greedw_cli.diagnosis.training.device_monitor import DeviceMonitor, TrainingSetup
 from greedw_cli.diagnosis.training.processes import child_process
 from greedw_cli.diagnosis.training.script_runner import ScriptFailedError, ScriptRunner
@@ -43,6 +43,10 @@ class TrainingCase:
     option: str
     tolerance: float
     needs_gpu: bool = False
+    has_ranks: bool = False
+    package: str = ""
+    """An optional package that the case needs."""
+
     gpu_width: int = 512
     """The model's width on a GPU, where its memory must exceed the noise of the measurement."""
 
@@ -58,6 +62,9 @@ CASES: Final = (
     TrainingCase("bfloat16", "--precision=bfloat16", 5e-2),
     TrainingCase("float16", "--precision=float16", 2e-2),
     TrainingCase("compile", "--compile", 2e-2, needs_gpu=True),  # Trainer then enables TF32
+    TrainingCase("dropout", "--dropout=0.1", 0.2, gpu_width=32),  # members draw other masks
+    TrainingCase("quantized", "--quantized", 5e-2, package="bitsandbytes"),
+    TrainingCase("ranks", "--ddp", 1e-3, has_ranks=True),
     TrainingCase("lstm", "--lstm", 5e-2, gpu_width=32),
 )
 """The first case must run for the others to start. The last one is small, because a cluster keeps
@@ -127,11 +134,14 @@ def _run_cases(
 
 def _run_case(case: TrainingCase, runner: ScriptRunner, directory: Path) -> Finding:
     """Return a case's finding; raises DaemonError if the first case cannot run."""
+    if case.package and case.package not in runner.monitor.setup.versions:
+        text = f"not tested, because {case.package} is not installed"
+        return Finding(Verdict.OK, case.name, text, "install it if your scripts use it")
     arguments, runs = case.arguments(runner.monitor.setup), ClusterRuns(runner.state_dir)
     alone = None
     try:
         alone = runner.with_python(directory / "python", arguments)
-        run = runner.with_greedw(directory / "greedw", arguments)
+        run = runner.with_greedw(directory / "greedw", arguments, has_ranks=case.has_ranks)
     except ScriptFailedError as error:
         runs.stop(directory)
         text = f"{'python' if alone is None else 'greedw run'} {error}"
@@ -143,6 +153,8 @@ def _run_case(case: TrainingCase, runner: ScriptRunner, directory: Path) -> Find
             advice = "check whether this machine's device and PyTorch build support this case"
             return warn(case.name, f"not compared, because {text}", advice)
         return fail(case.name, text, advice)
+    if case.has_ranks:
+        return compare_ranks(case.name, case.tolerance, alone, run)
     return compare(case.name, case.tolerance, alone, run, runs.work(directory))
 
 

@@ -20,12 +20,11 @@ def compare(
     name: str, tolerance: float, alone: ScriptOutcome, run: ScriptOutcome, work: ClusterWork
 ) -> Finding:
     """Return the finding of one case. ``alone`` is the outcome under ``python``."""
-    losses = _loss_difference(alone, run)
-    weights = float(np.linalg.norm(run.update - alone.update) / np.linalg.norm(alone.update))
+    is_same, differences = _differences(tolerance, alone, run)
     step_ms = None if work.step_s is None else 1e3 * work.step_s
     details = "\n".join(
         (
-            f"differences: losses {losses:.1e}, weights {weights:.1e} (limit {tolerance:.0e})",
+            differences,
             *work.machines,
             f"batches: {_splitting_text(work)}",
             f"step: {formatting.millis(step_ms)}, python {formatting.millis(1e3 * alone.step_s)}",
@@ -38,7 +37,7 @@ def compare(
     def text(summary: str) -> str:
         return f"{summary} ({alone.method})\n{details}"
 
-    if not (losses <= tolerance and weights <= tolerance):  # also true for NaN
+    if not is_same:
         return fail(name, text("the result differs from python's"), _ADVICE)
     steps = len(alone.losses)
     if work.steps < steps:
@@ -46,6 +45,24 @@ def compare(
     if problems := "; ".join(_problems(alone, run, work)):
         return warn(name, text(f"same result as python, but {problems}"), _ADVICE)
     return ok(name, text("same result as python"))
+
+
+def compare_ranks(name: str, tolerance: float, alone: ScriptOutcome, run: ScriptOutcome) -> Finding:
+    """Return the finding of a case with ``--ranks``, which has no job."""
+    is_same, differences = _differences(tolerance, alone, run)
+    step, python_step = (formatting.millis(1e3 * one.step_s) for one in (run, alone))
+    details = "\n".join((differences, f"step: {step}, python {python_step}", *run.notes))
+    if not is_same:
+        return fail(name, f"the result differs from python's ({run.method})\n{details}", _ADVICE)
+    return ok(name, f"same result as python ({run.method})\n{details}")
+
+
+def _differences(tolerance: float, alone: ScriptOutcome, run: ScriptOutcome) -> tuple[bool, str]:
+    """Return whether the results are finite and within a tolerance, and describe them."""
+    losses = _loss_difference(alone, run)
+    weights = float(np.linalg.norm(run.update - alone.update) / np.linalg.norm(alone.update))
+    text = f"differences: losses {losses:.1e}, weights {weights:.1e} (limit {tolerance:.0e})"
+    return losses <= tolerance and weights <= tolerance, text
 
 
 def _loss_difference(alone: ScriptOutcome, run: ScriptOutcome) -> float:

@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from greedw_cli.diagnosis.training.processes import error_text
+from greedw_daemon.system.gpus import query_nvidia
 from greedw_p2p.errors import ConfigError, DaemonError
 
 _T = TypeVar("_T")
@@ -29,7 +30,6 @@ NOISE_BYTES: Final = 32 * 2**20
 _SAMPLE_S: Final = 0.002
 _ANSWER_TIMEOUT_S: Final = 120.0
 _RELEASE_TIMEOUT_S: Final = 10.0
-_DRIVER_TIMEOUT_S: Final = 10.0
 
 
 class TrainingSetup(msgspec.Struct, frozen=True):
@@ -99,12 +99,8 @@ def _write(answer: object) -> None:
 
 
 def _driver_version() -> str:
-    command = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
-    try:
-        output = subprocess.check_output(command, text=True, timeout=_DRIVER_TIMEOUT_S)  # noqa: S603
-    except (OSError, subprocess.SubprocessError):
-        return "not found"
-    return output.strip().partition("\n")[0]
+    versions = (line for line in query_nvidia("driver_version") if line[:1].isdigit())
+    return next(versions, "not found")
 
 
 def _serve(name: str) -> None:
@@ -123,7 +119,7 @@ def _serve(name: str) -> None:
         versions["ROCm"] = torch.version.hip
     else:
         versions |= {"CUDA": torch.version.cuda or "none", "driver": _driver_version()}
-    for package in filter(importlib.util.find_spec, ("transformers", "accelerate")):
+    for package in filter(importlib.util.find_spec, ("transformers", "accelerate", "bitsandbytes")):
         versions[package] = importlib.metadata.version(package)
     _write(TrainingSetup(str(device), host.device_description, versions, bool(warnings)))
     module, peak = torch.get_device_module(device), 0

@@ -1,12 +1,13 @@
 """An ordinary training script, of which ``greedw doctor --training`` runs a copy.
 
 It writes ``result.json`` and ``update.npy``, the change of its weights, to the working directory.
-It draws no random numbers during the training, so two runs differ only by rounding.
+Only dropout draws random numbers during the training, so other runs differ only by rounding.
 """
 
 import argparse
 import importlib
 import json
+import os
 import statistics
 import time
 from itertools import pairwise
@@ -33,15 +34,21 @@ LEARNING_RATE: Final = 1e-3
 EPSILON: Final = 1e-2
 """With its default, Adam would hide a gradient's wrong scale, and amplify rounding errors."""
 
+_QUANTIZER: Final = "bitsandbytes"
+"""With a literal in the import, members would need this package for all cases."""
+
 
 class _Attention(torch.nn.Module):  # type: ignore[misc]
-    def __init__(self, width: int) -> None:
+    def __init__(self, width: int, dropout: float) -> None:
         torch.nn.Module.__init__(self)
         self.embedding = torch.nn.Embedding(TOKENS, width)
         self.head = torch.nn.Linear(width, TOKENS)
-        options = {"dropout": 0.0, "activation": "gelu", "batch_first": True, "norm_first": True}
+        options = {"activation": "gelu", "batch_first": True, "norm_first": True}
         self.layers = torch.nn.Sequential(
-            *(torch.nn.TransformerEncoderLayer(width, 4, 4 * width, **options) for _ in range(2))
+            *(
+                torch.nn.TransformerEncoderLayer(width, 4, 4 * width, dropout, **options)
+                for _ in range(2)
+            )
         )
         self.norm = torch.nn.LayerNorm(width)
 
@@ -65,6 +72,32 @@ class _Recurrent(torch.nn.Module):  # type: ignore[misc]
         rows = torch.arange(len(states), device=states.device) // TOKENS
         sums = states.new_zeros(len(tokens), states.shape[1]).index_add_(0, rows, states)
         return {"loss": torch.nn.functional.cross_entropy(self.head(sums.float()), labels[:, 0])}
+
+
+class _Quantized(torch.nn.Module):  # type: ignore[misc]
+    """Frozen layers of 8 and 4 bits between trained ones. The move to a device quantizes them."""
+
+    def __init__(self, width: int) -> None:
+        torch.nn.Module.__init__(self)
+        layers: Any = importlib.import_module(_QUANTIZER).nn
+        self.embedding = torch.nn.Embedding(TOKENS, width)
+        self.head = torch.nn.Linear(width, TOKENS)
+        self.base = torch.nn.Sequential(
+            layers.Linear8bitLt(width, 2 * width, bias=False, has_fp16_weights=False),
+            torch.nn.GELU(),
+            layers.LinearNF4(2 * width, width, bias=False, compute_dtype=torch.float32),
+        )
+        self.base.requires_grad_(requires_grad=False)
+        self.norm = torch.nn.LayerNorm(width)
+
+    def train(self, mode: bool = True) -> Model:
+        torch.nn.Module.train(self, mode)
+        self.base.train()  # on some CPUs, an evaluation would repack the weights for inference
+        return self
+
+    def forward(self, tokens: Tensor, labels: Tensor) -> dict[str, Tensor]:
+        logits = self.head(self.norm(self.base(self.embedding(tokens))))
+        return {"loss": torch.nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten())}
 
 
 class _Log:
@@ -124,9 +157,13 @@ def _train_with_trainer(model: Model, options: argparse.Namespace) -> _Log:
     return log
 
 
-def _train_with_loop(model: Model, options: argparse.Namespace) -> _Log:
+def _device() -> str:
     has_gpu = torch.accelerator.is_available()
-    device = torch.accelerator.current_accelerator().type if has_gpu else "cpu"
+    return str(torch.accelerator.current_accelerator().type) if has_gpu else "cpu"
+
+
+def _train_with_loop(model: Model, options: argparse.Namespace) -> _Log:
+    device = _device()
     dtype = None if options.precision == "float32" else getattr(torch, options.precision)
 
     def loss_fn(module: Model, batch: dict[str, Tensor]) -> Tensor:
@@ -158,8 +195,45 @@ def _train_with_loop(model: Model, options: argparse.Namespace) -> _Log:
     return log
 
 
+def _train_with_ranks(model: Model) -> _Log:
+    """Divide each batch among the ranks, so that their number does not change the result."""
+    device, distributed = _device(), torch.distributed
+    model.to(device)
+    rank, ranks = 0, 1
+    if "TORCHELASTIC_RUN_ID" in os.environ:
+        distributed.init_process_group("nccl" if device == "cuda" else "gloo")
+        rank, ranks = distributed.get_rank(), distributed.get_world_size()
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, eps=EPSILON)
+    log = _Log()
+    for _ in range(STEPS):
+        samples = _samples(ACCUMULATE * BATCH)
+        share = samples[rank::ranks]
+        batch = torch.utils.data.default_collate(share or samples)
+        output = model(batch["tokens"].to(device), batch["labels"].to(device))
+        loss = output["loss"] * len(share) / len(samples)
+        optimizer.zero_grad()
+        (loss * ranks).backward()  # DDP averages the gradients
+        optimizer.step()
+        total = loss.detach()
+        if ranks > 1:
+            distributed.all_reduce(total)
+        log.add_step(total.item())
+    log.method = f"DistributedDataParallel, world size {ranks}"
+    return log
+
+
+def _model(options: argparse.Namespace) -> Model:
+    if options.lstm:
+        return _Recurrent(options.width)
+    if options.quantized:
+        return _Quantized(options.width)
+    return _Attention(options.width, options.dropout)
+
+
 def _weights(model: Model) -> Tensor:
-    return torch.cat([tensor.detach().cpu().flatten() for tensor in model.parameters()])
+    trained = (tensor for tensor in model.parameters() if tensor.requires_grad)
+    return torch.cat([tensor.detach().cpu().flatten() for tensor in trained])
 
 
 def _other_bytes(model: Model) -> int:
@@ -176,14 +250,20 @@ def _main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--precision", default="float32")
     parser.add_argument("--width", type=int, default=32)
-    for flag in ("--lstm", "--compile", "--trainer"):
+    parser.add_argument("--dropout", type=float, default=0.0)
+    for flag in ("--lstm", "--quantized", "--ddp", "--compile", "--trainer"):
         parser.add_argument(flag, action="store_true")
     options = parser.parse_args()
     torch.manual_seed(0)
     torch.backends.mha.set_fastpath_enabled(False)  # that kernel detects only CUDA's autocast
-    model = (_Recurrent if options.lstm else _Attention)(options.width)
+    model = _model(options)
     initial = _weights(model)
-    log = (_train_with_trainer if options.trainer else _train_with_loop)(model, options)
+    if options.ddp:
+        log = _train_with_ranks(model)
+        if torch.distributed.is_initialized() and torch.distributed.get_rank():
+            return
+    else:
+        log = (_train_with_trainer if options.trainer else _train_with_loop)(model, options)
     np.save("update.npy", (_weights(model) - initial).numpy())
     result = {
         "method": log.method,

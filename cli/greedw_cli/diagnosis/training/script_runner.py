@@ -60,9 +60,12 @@ class ScriptRunner:
         """Run the script without greedw."""
         return self._run([self.interpreter], directory, arguments)
 
-    def with_greedw(self, directory: Path, arguments: Sequence[str]) -> ScriptOutcome:
+    def with_greedw(
+        self, directory: Path, arguments: Sequence[str], *, has_ranks: bool
+    ) -> ScriptOutcome:
         """Run the script on all members. The run may continue after an exception."""
-        command = [*GREEDW, "run", "--state-dir", str(self.state_dir), "--together"]
+        mode = ["--ranks", "all"] if has_ranks else ["--together"]
+        command = [*GREEDW, "run", "--state-dir", str(self.state_dir), *mode]
         return self._run(command, directory, arguments)
 
     def _monitored_gpu(self) -> str:
