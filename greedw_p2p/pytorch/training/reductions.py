@@ -17,8 +17,8 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.state.share_sums import WriteSum, write_scaled
-from greedw_p2p.pytorch.tensors import Tensor, torch
-from greedw_p2p.pytorch.training.tensor_updates import divide, widest_float
+from greedw_p2p.pytorch.tensors import Tensor, torch, widest_float
+from greedw_p2p.pytorch.training.tensor_updates import divide
 from greedw_p2p.pytorch.transfers import Wait, download, start_download, to_device
 
 
