@@ -15,10 +15,13 @@ def is_list_or_tuple(value: object) -> TypeGuard[list[Any] | tuple[Any, ...]]:
 
 
 def attributes_of(value: object) -> dict[str, Any]:
-    """Return an object's own attributes, without running any of its code."""
-    found: dict[str, Any] = (
-        object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
-    )
+    """Return an object's own attributes, without calling its ``__getattr__``."""
+    if not type(value).__dictoffset__:
+        return {}
+    try:
+        found: dict[str, Any] = object.__getattribute__(value, "__dict__")
+    except Exception:  # noqa: BLE001 - a native class may hide it, and a proxy may compute it
+        return {}
     return found
 
 

@@ -6,10 +6,11 @@ import random
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import numpy as np
 
+from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.programs.seeding import seed_global_generators, seeded_device_module
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Module, torch
@@ -120,18 +121,15 @@ def followed_by(
 
 def _undo_actions(value: Any, depth: int) -> Iterator[Callable[[], object]]:  # noqa: ANN401
     """Yield the actions that return a container or a tensor to its current content."""
-    if isinstance(value, torch.Tensor):
+    if is_a(value, torch.Tensor):
         is_plain = type(value) is torch.Tensor and not value.requires_grad
         if is_plain and not value.is_inference() and value.numel() <= _TENSOR_ELEMENTS_MAX:
             yield partial(_restore_tensor, value, value.clone())
-    elif isinstance(value, dict | list) and depth <= _DEPTH_MAX:
-        container = cast("Any", value)
-        if len(container) <= _ITEMS_MAX:
-            content = container.copy()
-            yield partial(_restore_container, container, content)
-            items: Any = content.values() if isinstance(value, dict) else content
-            for item in items:
-                yield from _undo_actions(item, depth + 1)
+    elif is_a(value, dict | list) and depth <= _DEPTH_MAX and len(value) <= _ITEMS_MAX:
+        content = value.copy()
+        yield partial(_restore_container, value, content)
+        for item in content.values() if is_a(value, dict) else content:
+            yield from _undo_actions(item, depth + 1)
 
 
 def _restore_tensor(tensor: Any, values: Any) -> None:  # noqa: ANN401

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.adapters.context.side_effects import assigned, seeded
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch, leaves_of_batch
@@ -35,12 +36,12 @@ _WRAPPERS_MAX: Final = 4
 def wrapped_loader(loader: Loader, depth: int = _WRAPPERS_MAX) -> Loader | None:
     """Return the only loader among a wrapper's attributes; None if this is not a wrapper."""
     kind = torch.utils.data.DataLoader
-    if not depth or isinstance(loader, kind) or not hasattr(type(loader), "__iter__"):  # pyright: ignore[reportUnknownArgumentType]
+    if not depth or is_a(loader, kind) or not hasattr(type(loader), "__iter__"):  # pyright: ignore[reportUnknownArgumentType]
         return None
     found = {
         id(value): value
         for value in attributes_of(loader).values()
-        if isinstance(value, kind) or wrapped_loader(value, depth - 1) is not None
+        if is_a(value, kind) or wrapped_loader(value, depth - 1) is not None
     }
     return found.popitem()[1] if len(found) == 1 else None
 

@@ -10,6 +10,7 @@ from itertools import count
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.adapters.context.side_effects import assigned, seeded
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.program import Batch
@@ -70,7 +71,7 @@ class _PrivateAttributes:
         if type(value) in _CONTAINERS:
             return self._add_container(value, package) if len(container) <= _ITEMS_MAX else value
         # Another library's object, such as an open archive, may have state outside its attributes.
-        if isinstance(value, torch.utils.data.Dataset) or _package_of(value) == package:
+        if is_a(value, torch.utils.data.Dataset) or _package_of(value) == package:
             self._add_object(value)
         return value
 

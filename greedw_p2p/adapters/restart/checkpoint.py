@@ -16,6 +16,8 @@ from typing import Any, Final, Self
 
 import numpy as np
 
+from greedw_p2p.adapters.context.contents import is_a
+from greedw_p2p.adapters.inputs.input_rules import class_of
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.restart.script_changes import group_names, regroup
 from greedw_p2p.adapters.restart.start_state import (
@@ -27,7 +29,7 @@ from greedw_p2p.disk_limit import RECORD_BYTES_MAX, wait_for_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.host import print_warning
-from greedw_p2p.programs.type_guards import attributes_of, is_mapping
+from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch
 
 _MARKER: Final = "greedw-restart"
@@ -136,7 +138,7 @@ class ChangedAttributes:
             now, marks = _marked(value)
             before, initial = self._initial.get((key, name), ([], []))
             if marks != initial:
-                has_same_type = bool(before) and before[0].__class__ is value.__class__
+                has_same_type = bool(before) and type(before[0]) is type(value)
                 stored = _plain(value) if has_same_type else value
                 state[key, name] = try_encode(stored) if all(map(_is_data, now)) else None
         return state
@@ -150,8 +152,8 @@ class ChangedAttributes:
                 continue
             attributes, value = attributes_of(self._owners[key]), _decode(stored)
             current: Any = attributes.get(name)
-            if value is not None and isinstance(current, Enum):
-                attributes[name] = type(current)(value)
+            if value is not None and is_a(current, Enum):
+                attributes[name] = class_of(current)(value)
             elif type(_plain(current)) is type(value) and type(value) in {list, dict}:
                 container = attributes[name]
                 container.clear()  # the script may have another reference to it
@@ -191,9 +193,10 @@ def _decode(content: bytes) -> Any:  # noqa: ANN401
 
 def _plain(value: Any) -> object:  # noqa: ANN401
     """Convert a value that cannot be stored. ``restore`` takes its type from the original."""
-    if isinstance(value, Enum):
+    if is_a(value, Enum):
         return value.value
-    return _PLAIN_TYPES[value.__class__](value) if value.__class__ in _PLAIN_TYPES else value
+    convert = _PLAIN_TYPES.get(class_of(value))
+    return value if convert is None else convert(value)
 
 
 def _marked(value: object) -> tuple[list[object], list[object]]:
@@ -208,18 +211,18 @@ def _marked(value: object) -> tuple[list[object], list[object]]:
 def _version_of(item: Any) -> object:  # noqa: ANN401
     if type(item) is torch.Tensor and not item.is_inference():
         return item._version  # noqa: SLF001 - PyTorch's count of in-place operations
-    is_small = item.__class__ is np.ndarray and item.nbytes <= _COMPARED_BYTES_MAX
+    is_small = class_of(item) is np.ndarray and item.nbytes <= _COMPARED_BYTES_MAX
     return hash(item.tobytes()) if is_small else None
 
 
 def contents_of(value: Any, depth: int = 0) -> Iterator[object]:  # noqa: ANN401
     """Yield a value and, if it is a container, everything in it."""
     yield value
-    if isinstance(value, _CONTAINERS) and depth < _DEPTH_MAX:
-        for item in (*value, *value.values()) if is_mapping(value) else value:
+    if is_a(value, _CONTAINERS) and depth < _DEPTH_MAX:
+        for item in (*value, *value.values()) if is_a(value, dict) else value:
             yield from contents_of(item, depth + 1)
 
 
 def _is_data(value: object) -> bool:
-    is_parameter = isinstance(value, torch.nn.Parameter)
-    return isinstance(value, (*_SCALARS, *_ARRAYS, *_CONTAINERS)) and not is_parameter
+    is_parameter = is_a(value, torch.nn.Parameter)
+    return is_a(value, (*_SCALARS, *_ARRAYS, *_CONTAINERS)) and not is_parameter

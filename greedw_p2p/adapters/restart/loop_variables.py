@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.recipes.recipe import class_names, named_tensors
 from greedw_p2p.adapters.restart.checkpoint import ChangedAttributes, contents_of
+from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Module, torch
 
 _ITEMS_MAX: Final = 100_000
@@ -90,8 +91,10 @@ def _is_helper(value: object, directory: str) -> bool:
         return True
     file = str(getattr(sys.modules.get(kind.__module__), "__file__", ""))
     is_own = file.startswith(f"{directory}{os.sep}") and "-packages" not in file[len(directory) :]
-    is_restored = any(base.__module__.startswith(("torch.", "greedw")) for base in kind.__mro__)
-    return is_own and not is_restored and hasattr(value, "__dict__") and not _is_large(vars(value))
+    modules = (str(base.__module__) for base in kind.__mro__)
+    if not is_own or any(name.startswith(("torch.", "greedw")) for name in modules):
+        return False
+    return bool(kind.__dictoffset__) and not _is_large(attributes_of(value))
 
 
 def _storage_of(value: Any) -> int:  # noqa: ANN401
