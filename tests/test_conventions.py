@@ -24,6 +24,7 @@ IMPURE = (
     "jobs",
     "kernels",
     "models",
+    "notebooks",
     "optim",
     "programs",
     "adapters",
@@ -50,6 +51,7 @@ EXECUTES_DATA = re.compile(
 
 KNOWN_EXECUTION = {
     ("batch_memory.py", "imports multiprocessing.reduction.ForkingPickler"),
+    ("cells.py", "calls compile"),
     ("contents.py", "imports pickle"),
     ("contents.py", "uses pickle.Pickler"),
     ("running.py", "calls compile"),

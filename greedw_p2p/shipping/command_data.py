@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_p2p.limits import MIB
+from greedw_p2p.notebooks.runtime import NOTEBOOK_SUFFIX
 from greedw_p2p.shipping.absolute_paths import ABSOLUTE_BYTES_MAX
 from greedw_p2p.shipping.credentials import is_credential, may_hold_secret
 from greedw_p2p.shipping.file_layout import is_translated, is_within
@@ -98,6 +99,8 @@ def _inputs_in(directory: str) -> Iterator[str]:
         for entry in sorted(os.scandir(directory), key=lambda entry: entry.name):
             is_output = entry.name in skipped or (skipped and entry.name.endswith(".safetensors"))
             if is_output or entry.name.endswith(".distcp") or is_hidden_or_generated(entry.name):
+                continue
+            if entry.name.endswith(NOTEBOOK_SUFFIX):  # its saved outputs may be private
                 continue
             if entry.is_symlink() and "/." in os.path.realpath(entry):
                 continue

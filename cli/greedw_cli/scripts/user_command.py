@@ -12,6 +12,8 @@ from typing import Final, Self
 from greedw_cli.console import print_stderr
 from greedw_daemon.runs.directory import RunRecord
 from greedw_p2p.errors import DaemonError
+from greedw_p2p.notebooks.runtime import NOTEBOOK_SUFFIX
+from greedw_p2p.notebooks.script_file import write_script
 
 _PYTHON: Final = re.compile(r"python(3(\.\d+)?)?")
 _PYTHON_OPTIONS: Final = "bBdEIOPqRsSuvxc:m:W:X:"
@@ -33,6 +35,8 @@ class UserCommand:
     @classmethod
     def resolve(cls, words: Sequence[str], interpreter: str) -> Self:
         """Interpret a command line. Python code always runs with ``interpreter``.
+
+        A notebook's script is written here, so a restart does not read the notebook again.
 
         Raises:
             ValueError: the command cannot be run.
@@ -56,6 +60,11 @@ class UserCommand:
         option, target = _entry_of(arguments)
         if not option and not os.path.isfile(target):
             raise ValueError(f"{target} is not a file")
+        if not option and target.endswith(NOTEBOOK_SUFFIX):
+            script, notes = write_script(target)
+            arguments[arguments.index(target)] = script
+            for note in notes:
+                print_stderr(f"note: {note}")
         return cls(tuple(words), tuple(arguments))
 
     @classmethod
@@ -74,7 +83,8 @@ class UserCommand:
     def file(self) -> str:
         """The Python file that the user has named; empty if there is none."""
         option, target = _entry_of(self.python_arguments or self.words)
-        return target if self.python_arguments and not option and target in self.words else ""
+        is_named = target in self.words or target.endswith(f"{NOTEBOOK_SUFFIX}.py")
+        return target if self.python_arguments and not option and is_named else ""
 
     def argv(self, interpreter: str) -> list[str]:
         """Return the program to start, with its arguments."""
@@ -114,7 +124,7 @@ def _python_script(name: str, interpreter: str) -> str:
             )
         return path
     is_program = head.startswith(b"#!") or b"\0" in head or path.endswith(".sh")
-    if path.endswith(".py") or not is_program:
+    if path.endswith((".py", NOTEBOOK_SUFFIX)) or not is_program:
         return path
     if not os.access(path, os.X_OK):
         raise ValueError(f"{name} is not executable. For a shell script: greedw run bash {name}")

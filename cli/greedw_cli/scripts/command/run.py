@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import secrets
+import shlex
 import time
 from pathlib import Path
 from typing import Annotated, Final
@@ -31,6 +32,7 @@ from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.history import RunState
+from greedw_p2p.notebooks.runtime import NOTEBOOK_SUFFIX
 
 _QUORUM_WAIT_S: Final = 5.0
 """Time that a machine gets to reach the other members after it has started or woken up."""
@@ -130,7 +132,7 @@ def run(
         tuple(map(os.fsencode, (*launch.variables, *(variables or ())))),
         keep_every,
         options=json.dumps(checked).encode(),
-        name=new_job_id(resolved.name.removesuffix(".py")),
+        name=new_job_id(resolved.name.removesuffix(".py").removesuffix(NOTEBOOK_SUFFIX)),
         ignores_checks=ignore_checks,
         started_s=int(time.time()),
         python_arguments=tuple(map(os.fsencode, resolved.python_arguments)),
@@ -160,6 +162,9 @@ def _resolve(words: list[str], state_dir: Path) -> UserCommand:
 
 
 def _local_command(record: RunRecord) -> str:
+    command = UserCommand.of(record)
+    if command.file.endswith(f"{NOTEBOOK_SUFFIX}.py"):
+        return shlex.join(command.argv("python"))
     prefix = "python " if record.python_arguments == record.command else ""
     return prefix + record.command_line
 
