@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from greedw_p2p.errors import UNSUITABLE_DEVICE, DataSetError
+from greedw_p2p.notebooks.runtime import cell_at
 
 _FRAMES_MAX: Final = 6
 """Maximum frames shown from the user's files, innermost last. Recursion can produce hundreds."""
@@ -21,20 +22,9 @@ _CHARS_MAX: Final = 1000
 
 _LISTED_MAX: Final = 3
 
-CONVERSION_HINT: Final = """\
-greedw run takes a script that uses transformers.Trainer or Lightning unchanged. In any other, \
-replace the loops over epochs and batches, with their backward() and step(), by these lines:
-
-    import greedw
-
-    def loss_fn(model, batch):  # the loop's forward pass
-        inputs, targets = batch
-        return criterion(model(inputs), targets)
-
-    for step in greedw.train(model, loader, optimizer, loss_fn, epochs=10):
-        if step.ends_epoch:
-            ...  # evaluate and save as before
-"""
+TRAINING_CALLS_HINT: Final = (
+    "A job starts with transformers.Trainer, Lightning's Trainer.fit or greedw.train"
+)
 
 _ACCESS_DENIED: Final = re.compile(
     r"GatedRepoError|gated (repo|dataset)|\b40[13]:? (Client Error|Unauthorized|Forbidden)"
@@ -56,6 +46,16 @@ class ProgramError(DataSetError):
     It is a ``DataSetError`` because opening a job handles both alike: each node checks its own copy
     and rejects the job.
     """
+
+
+class NeedsRanksError(ProgramError):
+    """A script can train only as ranks. The script's process appends the command to ``hint``."""
+
+    def __init__(
+        self, message: str, *, hint: str = "Run it unchanged with", ranks: str = "all"
+    ) -> None:
+        super().__init__(message, hint=hint)
+        self.ranks: Final = ranks
 
 
 class LossError(ProgramError):
@@ -233,6 +233,8 @@ def _user_frames(error: BaseException, directory: Path) -> list[str]:
         name = relative_name(frame.filename, directory)
         if name is not None:
             source = f"\n    {frame.line}" if frame.line else ""
+            if cell := cell_at(frame.filename, frame.lineno or 0):
+                source = f" ({cell}){source}"
             shown.append(f'  File "{name}", line {frame.lineno}, in {frame.name}{source}')
     return shown[-_FRAMES_MAX:]
 

@@ -25,7 +25,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from greedw_p2p.data.permutation import EpochOrders
-from greedw_p2p.program_errors import CONVERSION_HINT, ProgramError, wrap_user_errors
+from greedw_p2p.program_errors import TRAINING_CALLS_HINT, ProgramError, wrap_user_errors
 from greedw_p2p.programs.observations import Inspection
 from greedw_p2p.programs.option_notes import batch_notes, option_notes
 from greedw_p2p.programs.program import Functions, Program, SampleOrders
@@ -52,7 +52,7 @@ class FunctionProgram(Program):
             if not callable(getattr(module, name, None)):
                 hint = f"a program has the functions {', '.join(REQUIRED_FUNCTIONS)}"
                 if name == "model":
-                    hint += f". This may be a script for greedw run. {CONVERSION_HINT}"
+                    hint += f". This may be a script for greedw run. {TRAINING_CALLS_HINT}"
                 raise ProgramError(f"{self.name} defines no function {name}()", hint=hint)
         return Functions._make(map(self._function, Functions._fields))
 

@@ -66,7 +66,7 @@ _SCALING_HINT: Final = (
 
 _NO_SUMS: Final = RankFailure(
     "the ranks have ended without any collective, so each has worked on its own copy",
-    "--ranks needs a script that runs under torchrun. For other scripts, omit it",
+    "the script does not use torch.distributed. Omit --ranks, and train with greedw.train",
     is_final=True,
 )
 

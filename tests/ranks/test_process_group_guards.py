@@ -14,7 +14,12 @@ NO_EXCHANGE = "note: the ranks have exchanged no gradients or weights in 20 opti
 LOST = "raised: the run cannot continue without rank 1 on b: "
 
 OUTCOMES = {
-    "no_group": [SEPARATE + "21 optimizer steps without a process group"],
+    "no_group": [
+        SEPARATE + "21 optimizer steps without a process group",
+        "Omit --ranks*greedw.train(*",
+    ],
+    "no_group_or_optimizer": [SEPARATE + "21 *", "Omit --ranks*greedw.train(*torch.optim.SGD*"],
+    "local_sgd_without_optimizer": [NO_EXCHANGE],
     "only_metrics": [NO_EXCHANGE, SEPARATE + "1,001 optimizer steps without exchanging*"],
     "bypassed_ddp": [SEPARATE + "5 optimizer steps without exchanging*"],
     "warm_up_and_probe": [],

@@ -249,5 +249,28 @@ def test_error_that_hydra_would_print_is_short_and_has_its_hint():
     write("hydra/__init__.py", "")
     write("hydra/core/utils.py", HYDRA_RESULT)
     write("train.py", CATCHING)
-    ranks = "If it runs under torchrun: greedw run --ranks all train.py"
-    assert run("train.py") == (1, f"error: refused\nthe hint\n{ranks}\n")
+    assert run("train.py") == (1, "error: refused\nthe hint\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "source",
+    ["import os; os.environ['LOCAL_RANK']", "import torch; torch.distributed.init_process_group()"],
+)
+def test_script_that_fails_without_torchrun_gets_the_command_for_ranks(source):
+    if "torch" in source:
+        pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    write("train.py", source)
+    assert run("train.py", "--lr", "1") == (
+        1,
+        (
+            "error: train.py needs the variables of torchrun, such as RANK\n"
+            "Run it unchanged with: greedw run --ranks all train.py --lr 1\n"
+        ),
+    )
+
+
+@pytest.mark.slow
+def test_command_for_ranks_has_the_launchers_number_of_processes():
+    write("train.sh", "python -m torch.distributed.run --nproc-per-node 3 train.py")
+    assert "greedw run --ranks 3 sh train.sh" in run("sh", "train.sh")[1]

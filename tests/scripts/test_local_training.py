@@ -1,8 +1,15 @@
 """The detection of a training that does not use the cluster."""
 
+import json
+import subprocess
+import sys
+from fnmatch import fnmatchcase
+from pathlib import Path
+
 import pytest
 
 from greedw_p2p.adapters.user_process.local_training import LocalTrainingDetector
+from tests.scripts.conftest import WAIT_S
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
@@ -38,3 +45,33 @@ def test_backward_passes_that_train_no_parameter_are_not_refused(reports):
         torch.nn.Linear(2, 1)(sample).sum().backward()
     torch.nn.Linear(2, 1, device="meta").weight.sum().backward()
     assert list(map(len, reports)) == [1, 0]
+
+
+CALL = "ProgramError: *greedw.train(model, batches, sgd, loss_fn, epochs=epochs"
+RANKS = "NeedsRanksError: * only\nIt uses {}, so it runs unchanged with"
+REMEDIES = {
+    "plain": CALL + "):*as before",
+    "logs_rank": CALL + "):*as before",
+    "per_step": CALL + ", scheduler=decay):*",
+    "per_epoch": CALL + ', scheduler=decay, scheduler_interval="epoch"):*',
+    "per_epoch short": CALL + ', scheduler=decay, scheduler_interval="epoch"):*',
+    "plateau": CALL + "):*Keep the step of ReduceLROnPlateau*",
+    "own_rate": CALL + ", scheduler=scheduler):*LambdaLR.",
+    "accumulate clip compiled": CALL + ", accumulate=3, clip_norm=0.5):*",
+    "clip_value": CALL + "):*only by the 2-norm*",
+    "amp": '*with torch.autocast("cpu", torch.bfloat16):*epochs):*Remove the GradScaler*',
+    "stream": CALL + "):*use a map-style data set*",
+    "framework": "ProgramError: a.py trains with skorch, which greedw cannot *, without greedw.",
+    "tests_rank": "NeedsRanksError: *greedw.train(*Only if it calls init_process_group*",
+    "tests_rank imports_ddp": RANKS.format("torch.distributed"),
+    "accelerate": RANKS.format("Accelerate"),
+}
+
+
+@pytest.mark.slow
+def test_each_loop_gets_the_remedy_that_fits_it():
+    pytest.importorskip("accelerate", reason="Accelerate is not installed")
+    script = Path(__file__).parent / "refusal_samples" / "refused_loops.py"
+    output = subprocess.check_output([sys.executable, script, *REMEDIES], timeout=WAIT_S)
+    for (case, pattern), line in zip(REMEDIES.items(), output.splitlines(), strict=True):
+        assert fnmatchcase(json.loads(line), pattern), (case, line)

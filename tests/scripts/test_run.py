@@ -1,5 +1,6 @@
 """``greedw run`` with a plain loop on real daemons: results, refusals, crashes and attaching."""
 
+import json
 import os
 import re
 import signal
@@ -127,6 +128,54 @@ def test_script_that_cannot_run_says_why(run, source, message):
     Path("script.py").write_text(source)
     done = run("script.py")
     assert (done.code, message in done.err, "runpy" in done.err) == (1, True, False), done
+
+
+UNUSUAL_GLOBALS = """
+import asyncio, weakref
+class Unbound:
+    def fail(self, *_):
+        raise RuntimeError("outside of a context")
+    __getattr__ = __eq__ = __bool__ = __repr__ = fail
+    __class__ = __dict__ = property(fail)
+class Slots:
+    __slots__ = ("unset", "__weakref__")
+    __getattr__ = Unbound.fail
+events = asyncio.new_event_loop()
+events.run_until_complete(task := events.create_task(asyncio.sleep(0)))
+unbound, slots, dead, reference = Unbound(), Slots(), weakref.proxy(Slots()), weakref.ref(Slots())
+unusual = [task, unbound, slots, dead, reference]
+"""
+
+TRAINING_CELL = """%%time
+import os, greedw, torch, sizes
+torch.manual_seed(0)
+samples = torch.rand(len(open("points.txt").readlines()), sizes.WIDTH)
+model, loader = torch.nn.Linear(sizes.WIDTH, 1), torch.utils.data.DataLoader(samples, 50)
+vars(model).update(unusual=unusual, dead=dead, unbound=unbound)
+optimizer = torch.optim.SGD(model.parameters(), float(os.environ["RATE"]))
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+def loss(model, batch):
+    return model(batch).square().mean() / len(unusual)
+for step in greedw.train(model, loader, optimizer, loss, epochs=4):
+    print(f"{step.loss:.6f}")
+    unbound = Unbound()
+    if step.number == 12:
+        scheduler.step()
+"""
+
+
+def test_notebook_with_magics_and_unusual_globals_trains_like_its_script(run):
+    magics = "%%writefile sizes.py\nWIDTH = 3", "%env RATE=0.1\n%cd ../data"
+    sources = *magics, UNUSUAL_GLOBALS, TRAINING_CELL
+    cells = [{"cell_type": "code", "source": source} for source in sources]
+    Path("notebooks").mkdir()
+    Path("notebooks/a.ipynb").write_text(json.dumps({"cells": cells}))
+    done = run("--together", "notebooks/a.ipynb")
+
+    assert done.code == 0, done.err
+    assert "after step 12 the script has set the learning rate" in done.err, done.err
+    assert 'pass scheduler=scheduler, scheduler_interval="epoch"' in done.err
+    assert_same_output(done.out, Reference.start("notebooks/a.ipynb.py", "alone").output())
 
 
 LAUNCHER = """#!/usr/bin/env python3

@@ -81,7 +81,7 @@ def test_callback_that_changes_the_gradient_is_refused_unless_checks_are_ignored
     ],
 )
 @pytest.mark.usefixtures("fork_scripts")
-def test_unsupported_trainer_is_refused_with_the_command_for_ranks(greedw, pair, change, reason):
+def test_unsupported_trainer_is_refused_with_one_remedy(greedw, pair, change, reason):
     Path("train.py").write_text(
         "import torch\nfrom transformers import Trainer, TrainingArguments\n"
         "trainer = Trainer(torch.nn.Linear(1, 1), TrainingArguments('out'), train_dataset=[{}])\n"
@@ -91,7 +91,7 @@ def test_unsupported_trainer_is_refused_with_the_command_for_ranks(greedw, pair,
 
     assert done.code == 1, done
     assert reason in done.err
-    assert "If it runs under torchrun: greedw run --ranks all train.py" in done.err
+    assert ("greedw run --ranks all train.py" in done.err) == ("GRPO" in reason)
 
 
 @pytest.mark.usefixtures("fork_scripts")

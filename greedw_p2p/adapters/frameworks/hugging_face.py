@@ -26,13 +26,12 @@ from greedw_p2p.adapters.recipes.recipe import (
     PeriodicScheduler,
     Recipe,
     class_names,
-    reinforcement_error,
     repeatable_schedulers,
 )
 from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
-from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.program_errors import NeedsRanksError, ProgramError
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_mapping
@@ -51,7 +50,7 @@ _ONLINE_TRAINERS: Final = frozenset(
         "RLOOTrainer",
     }
 )
-_UNSUPPORTED_ARGUMENTS: Final = ("auto_find_batch_size", "deepspeed", "fsdp", "ignore_data_skip")
+_UNSUPPORTED_ARGUMENTS: Final = ("auto_find_batch_size", "deepspeed", "ignore_data_skip")
 _STEP_ATTRIBUTES: Final = frozenset({"global_step", "epoch", "__dict__", "__reduce_ex__"})
 """The attributes of a trainer's state through which a loss can read or copy its step."""
 
@@ -96,7 +95,12 @@ def install(session: ScriptSession, module: Package) -> None:
 
 def _check_supported(trainer: HuggingFaceTrainer) -> None:
     if online := _ONLINE_TRAINERS & class_names(trainer):
-        raise reinforcement_error(f"the script uses {min(online)}")
+        raise NeedsRanksError(
+            f"the script uses {min(online)}: reinforcement learning needs --ranks, because its "
+            "samples depend on the model"
+        )
+    if getattr(trainer.args, "fsdp", None):
+        raise NeedsRanksError("the training argument fsdp needs --ranks")
     for name in _UNSUPPORTED_ARGUMENTS:
         if getattr(trainer.args, name, None):
             raise ProgramError(f"the training argument {name} is not supported", hint="omit it")

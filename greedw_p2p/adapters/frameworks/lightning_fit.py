@@ -33,7 +33,6 @@ from greedw_p2p.adapters.recipes.recipe import (
     BatchPosition,
     PeriodicScheduler,
     Recipe,
-    adversarial_error,
     class_names,
     repeatable_schedulers,
 )
@@ -42,7 +41,7 @@ from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.adapters.values.none_returns import may_return_none
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
-from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.program_errors import NeedsRanksError, ProgramError
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, torch
@@ -94,12 +93,15 @@ def install(session: ScriptSession, package: Package) -> None:
 
 def _check_supported(trainer: LightningTrainer, module: Module) -> None:
     if not module.automatic_optimization:
-        raise adversarial_error("the module uses manual optimization")
+        raise NeedsRanksError(
+            "the module uses manual optimization, as in a GAN, which needs --ranks",
+            hint='With several optimizers, set strategy="ddp_find_unused_parameters_true". Run',
+        )
     for callback in trainer.callbacks:
         if _UNSUPPORTED_CALLBACKS & class_names(callback):
             raise ProgramError(
                 f"{type(callback).__name__} is not supported: it changes the number of steps",
-                hint="remove it, or run this script with python",
+                hint="remove it",
             )
     if trainer.world_size > 1:
         raise ProgramError(

@@ -22,6 +22,8 @@ from greedw_p2p.adapters.recipes.recipe import (
     repeatable_schedulers,
     step_schedulers,
 )
+from greedw_p2p.adapters.refusals.loop_observer import learning_rates
+from greedw_p2p.adapters.refusals.remedies import scheduler_note
 from greedw_p2p.adapters.restart.checkpoint import (
     optimizer_settings,
     restore_optimizer_settings,
@@ -33,7 +35,7 @@ from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import to_device
-from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.host import print_note, print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.tensors import Module, torch
@@ -203,8 +205,13 @@ def _follow(
             variables.restore(restart.read(_VARIABLES))
             if restart.has(_LEFT):
                 return
-        for result in steps:
-            yield result
+        has_set_rate = False
+        for number, loss in steps:
+            rates = learning_rates(recipe.optimizer)
+            yield number, loss
+            if not has_set_rate and rates != learning_rates(recipe.optimizer)[: len(rates)]:
+                has_set_rate = True
+                _recommend_scheduler(recipe, number)
             if remote_training.save_restart(parts) is None:
                 remote_training.record_resume_point()
     except GeneratorExit:
@@ -214,6 +221,13 @@ def _follow(
     finally:
         remote_training.finish()
         session.release()
+
+
+def _recommend_scheduler(recipe: Recipe, steps_done: int) -> None:
+    ends_epoch = steps_done % recipe.settings.steps_per_epoch == 0
+    note = scheduler_note(recipe.optimizer, ends_epoch=ends_epoch)
+    if note and steps_done < recipe.settings.steps:
+        print_note(note)
 
 
 def _is_left_on_purpose() -> bool:

@@ -188,7 +188,7 @@ def _autograd_rows() -> Iterator[PrivateName]:
     yield from _rows(
         _module("torch"), _REPLACES, _RANKS, "_C.Future.then", "_C.Future.add_done_callback"
     )
-    yield from _rows(_module("torch"), _REPLACES, _SCRIPTS, "autograd._engine_run_backward")
+    yield from _rows(_module("torch"), _REPLACES, _BOTH, "autograd._engine_run_backward")
     yield from _rows(_class("torch", "Tensor"), _READS, _SCRIPTS, "_base", "_version")
     yield from _rows(
         _class("torch", "Tensor"), _READS, _SCRIPTS,

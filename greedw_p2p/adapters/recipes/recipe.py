@@ -8,6 +8,7 @@ from functools import cached_property, partial
 from itertools import starmap
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.adapters.context.debugging import without_breakpoints
 from greedw_p2p.adapters.context.own_code import is_own_module, module_of
 from greedw_p2p.adapters.context.side_effects import preserved, saved_generators, seeded
@@ -511,7 +512,7 @@ def named_tensors(module: Module) -> dict[str, Tensor]:
     """Return a model's parameters, buffers and other tensors under all their names."""
     tensors = dict(module.named_parameters(remove_duplicate=False))
     for path, part in module.named_modules():
-        plain = ((k, v) for k, v in attributes_of(part).items() if isinstance(v, torch.Tensor))
+        plain = ((k, v) for k, v in attributes_of(part).items() if is_a(v, torch.Tensor))
         tensors |= {f"{path}.{key}".lstrip("."): value for key, value in plain}
     return tensors | dict(module.named_buffers(remove_duplicate=False))
 
@@ -556,22 +557,3 @@ def step_schedulers(schedulers: Sequence[PeriodicScheduler], steps_done: int) ->
 def class_names(value: object) -> set[str]:
     """Return the names of an object's class and of its base classes."""
     return {kind.__name__ for kind in type(value).__mro__}
-
-
-def adversarial_error(reason: str) -> ProgramError:
-    """Return the refusal of a training run with alternating updates."""
-    return ProgramError(
-        f"{reason}: alternating updates, as in a GAN, are not supported",
-        hint="greedw applies one gradient per step. Combine the losses into one, with one "
-        "optimizer, or run this script with python",
-    )
-
-
-def reinforcement_error(reason: str) -> ProgramError:
-    """Return the refusal of a training run that generates its own samples."""
-    return ProgramError(
-        f"{reason}: reinforcement learning is not supported, because its samples depend on the "
-        "model",
-        hint="train on a fixed data set, as SFTTrainer and DPOTrainer do, or run this script with "
-        "python",
-    )

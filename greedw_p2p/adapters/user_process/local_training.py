@@ -1,32 +1,30 @@
 """Detects a training that would run on the user's machine only.
 
 A backward pass alone may be a check or an initialization, so it causes a warning. A step of a
-PyTorch optimizer is refused. Other optimizers, such as those of Keras, are recognized by a
-parameter that keeps changing between backward passes.
+PyTorch optimizer is refused, as is a parameter that keeps changing between backward passes. The
+loop first takes ``OBSERVED_STEPS`` further steps, which show the remedy.
 """
 
-import gc
-import sys
-import weakref
-from collections import deque
-from collections.abc import Callable, Iterator
+import atexit
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import wraps
 from importlib import import_module
-from itertools import islice
 from typing import Any, Final
 
+from greedw_p2p.adapters.refusals.backward_passes import (
+    INITIAL_UPDATES_MAX,
+    UpdateCounter,
+    watch_backward,
+)
+from greedw_p2p.adapters.refusals.loop_observer import OBSERVED_STEPS, LoopObserver
+from greedw_p2p.adapters.refusals.rank_support import RankSupport, RankVariableWatch
 from greedw_p2p.import_hooks import after_import
-from greedw_p2p.program_errors import CONVERSION_HINT, ProgramError
-from greedw_p2p.programs.type_guards import is_list_or_tuple
+from greedw_p2p.program_errors import TRAINING_CALLS_HINT, NeedsRanksError, ProgramError
 
-_ENVIRONMENT_PACKAGES: Final = ("gym", "gymnasium", "torchrl", "stable_baselines3", "pettingzoo")
-"""Packages of reinforcement learning."""
-
-_UPDATES_MAX: Final = 3
-"""Changes of a parameter between backward passes that still count as an initialization."""
-
-_PARAMETERS_WATCHED: Final = 4
+_OWN_RANKS_HINT: Final = (
+    "Call the training function without multiprocessing.spawn, and take the rank and the world "
+    "size from the variables RANK and WORLD_SIZE. Then run"
+)
 
 
 class LocalTrainingDetector:
@@ -41,12 +39,18 @@ class LocalTrainingDetector:
     ) -> None:
         """Start watching. ``name`` is the script's; nothing is reported while ``is_allowed()``."""
         self._name, self._is_allowed, self._warn, self._refuse = name, is_allowed, warn, refuse
-        self._has_warned = False
-        self._norms: dict[int, list[float]] = {}
-        """The successive values of each watched parameter's norm, by the parameter's id."""
-
+        self._has_warned = self._has_stepped = False
+        self._updates = UpdateCounter()
+        self._loop: LoopObserver | None = None
+        self._variables = RankVariableWatch()
         self._hooks = ExitStack()
+        self._hooks.callback(self._variables.stop)
         after_import("torch", self._install)
+
+    def refuse_earlier_steps(self) -> None:
+        """Refuse a loop that has ended during its observation, if there is one."""
+        if self._has_stepped:
+            self._refuse_loop()
 
     def stop(self) -> None:
         """Remove the hooks."""
@@ -56,71 +60,79 @@ class LocalTrainingDetector:
         if self._is_allowed():
             return
         optimizers = import_module("torch.optim.optimizer")
-        self._hooks.enter_context(optimizers.register_optimizer_step_pre_hook(self._before_step))
-        # Both backward() and grad() call this function. PyTorch's compiler knows those two by
-        # their identity, so they must not be replaced.
-        if (run := getattr(torch.autograd, name := "_engine_run_backward", None)) is None:
+
+        def before_step(optimizer: object, *_: object) -> None:
+            torch.compiler.disable(self._before_step)(optimizer)  # the step may be compiled
+
+        self._hooks.enter_context(optimizers.register_optimizer_step_pre_hook(before_step))
+        self._hooks.callback(watch_backward(self._before_backward))
+        self._hooks.callback(atexit.unregister, self._refuse_at_exit)
+
+    def _before_backward(self, parameters: list[Any]) -> None:
+        if self._is_allowed() or self._has_stepped:
             return
-
-        @wraps(run)
-        def run_watched(outputs: Any, *args: object, **kwargs: object) -> object:  # noqa: ANN401
-            if not self._is_allowed() and not torch.compiler.is_compiling():
-                self._before_backward(outputs)
-            return run(outputs, *args, **kwargs)
-
-        setattr(torch.autograd, name, run_watched)
-        self._hooks.callback(setattr, torch.autograd, name, run)
-
-    def _before_backward(self, outputs: object) -> None:
         if not self._has_warned:
             self._has_warned = True
-            self._warn(
-                f"{self._name} runs a backward pass on this machine only, without the cluster. "
-                "A job starts with transformers.Trainer, Lightning's Trainer.fit or greedw.train"
-            )
-        for parameter in islice(_parameters_of(outputs), _PARAMETERS_WATCHED):
-            if id(parameter) not in self._norms:
-                weakref.finalize(parameter.untyped_storage(), self._norms.pop, id(parameter), None)
-            norms = self._norms.setdefault(id(parameter), [])
-            with suppress(RuntimeError):  # a tensor without values, as on the meta device
-                if (norm := float(parameter.detach().norm().nan_to_num())) not in norms:
-                    norms.append(norm)
-            if len(norms) > 1 + _UPDATES_MAX:
-                self._refuse(self._error(optimizers=0))
+            text = f"{self._name} runs a backward pass on this machine only, without the cluster"
+            # A training of parameters gets its remedy with the refusal.
+            self._warn(text if parameters else f"{text}. {TRAINING_CALLS_HINT}")
+        updates = self._updates.count(parameters)
+        if updates > INITIAL_UPDATES_MAX - OBSERVED_STEPS:
+            self._observe(None)
+        if updates > INITIAL_UPDATES_MAX:
+            self._refuse_loop()
 
-    def _before_step(self, *_: object) -> None:
-        if not self._is_allowed():
-            self._refuse(self._error(_count_optimizers()))
+    def _before_step(self, optimizer: object) -> None:
+        if self._is_allowed():
+            return
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._end_observation()
+            atexit.register(self._refuse_at_exit)
+        loop = self._observe(optimizer)
+        if loop.rank_library or len(loop.steps) >= OBSERVED_STEPS:
+            self._refuse_loop()
 
-    def _error(self, optimizers: int) -> ProgramError:
-        from greedw_p2p.adapters.recipes import recipe  # noqa: PLC0415 - imports PyTorch
+    def _observe(self, optimizer: object) -> LoopObserver:
+        if self._loop is None:
+            self._loop = LoopObserver(optimizer)
+            self._hooks.callback(self._end_observation)
+        else:
+            self._loop.end_step()
+        return self._loop
 
-        if package := next((one for one in _ENVIRONMENT_PACKAGES if one in sys.modules), ""):
-            return recipe.reinforcement_error(f"{self._name} uses {package}")
-        if optimizers > 1:
-            return recipe.adversarial_error(f"{self._name} has {optimizers} optimizers")
-        return ProgramError(
-            f"{self._name} has its own training loop, which would run on this machine only",
-            hint=CONVERSION_HINT,
-        )
+    def _end_observation(self) -> None:
+        if self._loop is not None:
+            self._loop.stop()
+        self._loop = None
 
+    def _refuse_at_exit(self) -> None:
+        with suppress(SystemExit):
+            self._refuse_loop()
 
-def _count_optimizers() -> int:
-    """Return the number of PyTorch optimizers in this process, without Accelerate's wrappers."""
-    base = import_module("torch.optim").Optimizer
-    kinds = (kind for kind in map(type, gc.get_objects()) if issubclass(kind, base))
-    return sum(not kind.__module__.startswith("accelerate.") for kind in kinds)
+    def _refuse_loop(self) -> None:
+        assert self._loop is not None, "an update has been observed"
+        atexit.unregister(self._refuse_at_exit)
+        self._loop.stop()
+        self._refuse(self._error(self._loop))
 
+    def _error(self, loop: LoopObserver) -> ProgramError:
+        from greedw_p2p.adapters.refusals import remedies  # noqa: PLC0415 - imports PyTorch
 
-def _parameters_of(outputs: object) -> Iterator[Any]:
-    """Yield the dense parameters that the outputs of a backward pass depend on, nearest first."""
-    torch = import_module("torch")
-    tensors = outputs if is_list_or_tuple(outputs) else ()
-    pending, seen = deque[Any](getattr(one, "grad_fn", None) for one in tensors), set[object]()
-    while pending:
-        if (node := pending.popleft()) is not None and node not in seen:
-            seen.add(node)
-            pending.extend(earlier for earlier, _ in node.next_functions)
-            leaf: Any = getattr(node, "variable", None)
-            if type(leaf) is torch.nn.Parameter and leaf.layout == torch.strided:
-                yield leaf
+        text = f"{self._name} has its own training loop, which would run on this machine only"
+        support = self._variables.support()
+        has_ranks = loop.rank_library or support is RankSupport.EVIDENT
+        if support is RankSupport.OWN_RANKS or (has_ranks and loop.is_spawned):
+            return NeedsRanksError(text, hint=_OWN_RANKS_HINT)
+        if has_ranks:
+            library = loop.rank_library or "torch.distributed"
+            return NeedsRanksError(text, hint=f"It uses {library}, so it runs unchanged with")
+        if obstacle := remedies.loop_obstacle(loop):
+            text = f"{self._name} {obstacle}"
+            hint = "Run it on one machine, without greedw."
+        else:
+            hint = remedies.conversion_hint(loop)
+        if support is RankSupport.POSSIBLE:
+            condition = "Only if it calls init_process_group under torchrun, run it unchanged with"
+            return NeedsRanksError(text, hint=f"{hint}\n{condition}")
+        return ProgramError(text, hint=hint)

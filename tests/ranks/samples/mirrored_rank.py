@@ -59,6 +59,8 @@ class Mirror:
 
     def refuse(self, text, hint):
         report(f"refused: {text}")
+        if name.startswith("no_group"):
+            report(hint)
         os._exit(0)
 
     def close(self, *_):
@@ -83,6 +85,24 @@ def no_group():
     fit(network(), 30)
 
 
+def update_by_hand(model, steps):
+    for _ in range(steps):
+        model.zero_grad()
+        model(torch.ones(1, 8)).sum().backward()
+        for parameter in model.parameters():
+            parameter.data -= 0.001 * parameter.grad
+
+
+def no_group_or_optimizer():
+    update_by_hand(network(), 30)
+
+
+def local_sgd_without_optimizer():
+    update_by_hand(model := network(), 50)
+    for parameter in model.parameters():
+        dist.all_reduce(parameter, dist.ReduceOp.AVG)
+
+
 def only_metrics():
     fit(network(), 2000, after_backward=dist.all_reduce)
 
@@ -92,8 +112,11 @@ def bypassed_ddp():
 
 
 def warm_up_and_probe():
-    fit(network(), 5)
+    update_by_hand(model := network(), 20)
+    fit(model, 20)
+    fit(model, 20)
     dist.init_process_group("gloo")
+    assert sys.getprofile() is None
     fit(DistributedDataParallel(network()), 2)
     fit(network(), 30)
 
@@ -320,7 +343,7 @@ for name in sys.argv[1:]:
     if name == "sampler_with_local_rank":
         SETTINGS, os.environ["RANK"] = RankSettings(b"", "run", 1, ("a", "b")), "1"
     hooks.install(SETTINGS, lambda: events.append("before"), lambda: events.append("after"))
-    if name not in {"no_group", "warm_up_and_probe", "spawned"}:
+    if name not in {"no_group", "no_group_or_optimizer", "warm_up_and_probe", "spawned"}:
         dist.init_process_group("nccl")
     try:
         globals()[name]()

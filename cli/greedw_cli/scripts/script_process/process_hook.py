@@ -24,11 +24,12 @@ from greedw_p2p.adapters import running
 from greedw_p2p.adapters.context.device_use import claim_before_first_model
 from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation, is_installed
 from greedw_p2p.adapters.libraries.library_imports import ImportWatcher
+from greedw_p2p.adapters.refusals.rank_support import is_missing_launcher
 from greedw_p2p.adapters.session import ResumePoint, ScriptSession
 from greedw_p2p.adapters.user_process.local_training import LocalTrainingDetector
-from greedw_p2p.errors import Exit, GreedwError
+from greedw_p2p.errors import GreedwError
 from greedw_p2p.import_hooks import after_import
-from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.program_errors import NeedsRanksError, ProgramError
 from greedw_p2p.shipping.file_access import FileRecorder, start_recording
 
 if TYPE_CHECKING:
@@ -49,9 +50,7 @@ _OWN_COMMANDS: Final = frozenset({"greedw", "greedwd", "greedw_cli", "greedw_dae
 _RANK_LAUNCHERS: Final = frozenset(
     {"torchrun", "torch.distributed.run", "torch.distributed.launch", "deepspeed"}
 )
-_SIZE_VARIABLES: Final = ("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE")
-_SET_UP_REMEDIES: Final = ("--programs", "--packages", "greedw clean", "--with ")
-"""Parts of the errors that ranks would have too."""
+_MPI_SIZE_VARIABLES: Final = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE")
 
 
 def install() -> None:
@@ -158,15 +157,14 @@ class _CommandProcess:
 
     def _check_single_process(self) -> None:
         name, variables = self._invocation.name, self._invocation.variables
-        has_ranks = any(variables.get(size, "1") != "1" for size in _SIZE_VARIABLES)
-        if name in _RANK_LAUNCHERS or has_ranks:
-            subject = f"the launcher of {name}" if has_ranks else name
-            self._refuse(
-                ProgramError(
-                    f"{subject} starts a process for each device, which needs --ranks",
-                    hint="to distribute the training of one process instead: greedw run SCRIPT",
-                )
-            )
+        text = f"{name} starts a process for each device, which needs --ranks"
+        if name in _RANK_LAUNCHERS:
+            self._refuse(_launcher_error(text))
+        if any(variables.get(size, "1") != "1" for size in _MPI_SIZE_VARIABLES):
+            hint = "replace the MPI launcher with: greedw run --ranks all"
+            self._refuse(ProgramError(f"the launcher of {text}", hint=hint))
+        if (ranks := variables.get("WORLD_SIZE", "1")) != "1":
+            self._refuse(NeedsRanksError(f"the launcher of {text}", ranks=ranks))
 
     def _claim(self, call: str) -> bool:
         """Become the training process, unless another one has; raises ProgramError."""
@@ -193,6 +191,7 @@ class _CommandProcess:
                 f"the command has ended before {self._invocation.name} called {call}",
                 hint="let it wait for the training. greedw run continues in the background anyway",
             )
+        self._detector.refuse_earlier_steps()
         if self._recorder is None or not self._device.claim_training():
             self._warn_of_second_process(call)
             return False
@@ -262,8 +261,10 @@ class _CommandProcess:
         def value_or_exit(job: object) -> object:
             try:
                 return result.fget(job)
-            except GreedwError as error:
-                self._refuse(error)
+            except Exception as error:
+                if refusal := self._as_refusal(error):
+                    self._refuse(refusal)
+                raise
 
         if hasattr(result, "getter"):
             module.JobReturn.return_value = result.getter(value_or_exit)
@@ -275,12 +276,18 @@ class _CommandProcess:
         error: BaseException,
         frames: TracebackType | None,
     ) -> None:
-        if isinstance(error, GreedwError):
-            self._report(error)
+        if refusal := self._as_refusal(error):
+            self._report(refusal)
             return
         while frames and frames.tb_frame.f_code.co_filename in {__file__, running.__file__}:
             frames = frames.tb_next
         show(kind, error.with_traceback(frames), frames)
+
+    def _as_refusal(self, error: BaseException) -> GreedwError | None:
+        if self._training is None and not self._is_spawned and is_missing_launcher(error):
+            name = self._invocation.name
+            return NeedsRanksError(f"{name} needs the variables of torchrun, such as RANK")
+        return error if isinstance(error, GreedwError) else None
 
     def _refuse(self, error: GreedwError) -> NoReturn:
         """End the process in a way that ``except Exception`` does not catch."""
@@ -295,21 +302,16 @@ class _CommandProcess:
                 report_error(str(error), self._hint_for(error))
 
     def _hint_for(self, error: GreedwError) -> str:
-        """Return an error's hint. For a refusal, add the command that runs the script as ranks."""
+        """Return an error's hint, with the command for a script that needs ranks."""
         from greedw_daemon.runs.directory import RunDirectory  # noqa: PLC0415
 
         hint: str = getattr(error, "hint", "")
-        code = (
-            Exit.INCOMPATIBLE if isinstance(error, ProgramError) else getattr(error, "exit_code", 0)
-        )
-        needs_set_up = any(remedy in f"{error}{hint}" for remedy in _SET_UP_REMEDIES)
-        if code != Exit.INCOMPATIBLE or needs_set_up or "greedw" in sys.modules:
+        if not isinstance(error, NeedsRanksError):
             return hint
         record = RunDirectory(self._execution.path.parent).read()
         has_options = record.variables or record.extra or record.job_options.get("without")
-        options = ", with the same --env, --with and --without" if has_options else ""
-        command = f"greedw run --ranks all {record.command_line}"
-        return f"{hint}\nIf it runs under torchrun{options}: {command}".lstrip()
+        options = "\nKeep your --env, --with and --without." if has_options else ""
+        return f"{hint}: greedw run --ranks {error.ranks} {record.command_line}{options}"
 
     def _warn(self, text: str) -> None:
         from greedw_cli.console import print_stderr  # noqa: PLC0415
@@ -327,6 +329,17 @@ class _CommandProcess:
             contextlib.redirect_stderr(file),
         ):
             yield
+
+
+def _launcher_error(text: str) -> ProgramError:
+    """Return the refusal of this process, a launcher. Ranks must match its number of processes."""
+    from greedw_daemon.rank_process.distributed import launch_commands  # noqa: PLC0415
+
+    try:
+        launch = launch_commands.parse_launcher([launch_commands.PYTHON, *sys.orig_argv[1:]])
+    except ValueError as error:  # ranks would be refused too
+        return ProgramError(str(error))
+    return NeedsRanksError(text, ranks=str(launch.ranks) if launch and launch.ranks else "all")
 
 
 def _submitted_files() -> ModuleType:

@@ -109,7 +109,7 @@ class _Backend:
             defaults = _C10D.Backend.default_device_backend_map
             arguments["backend"] = defaults.get(getattr(device, "type", "cuda"))
         original(**arguments | place | {"init_method": None, "store": self._store})
-        self._guard.has_group = True
+        self._guard.note_group()
         # Scripts rely on the rendezvous as a barrier. A short timeout does not apply to it,
         # because other ranks may still be fetching files.
         timeout_s = (arguments.get("timeout") or timedelta()).total_seconds()

@@ -33,7 +33,7 @@ from greedw_daemon.rank_process.distributed.usage import UsageMeter
 from greedw_daemon.ranks.connection import RankConnection, SumConnection
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_daemon.system.clock import monotonic_us
-from greedw_p2p.errors import DaemonError, GreedwError
+from greedw_p2p.errors import DaemonError, Exit, GreedwError
 from greedw_p2p.limits import KIB
 from greedw_p2p.ranks.sums import SumKind
 
@@ -275,9 +275,10 @@ class SumChannel:
             connection.refuse(text, hint)
 
     def refuse(self, text: str, hint: str) -> NoReturn:
-        """End the run, and raise its error so that the script does not continue."""
+        """End the run, and exit without a traceback. The supervisor prints the error."""
         self.end_run(text, hint)
-        raise RuntimeError(text)
+        sys.last_value = RuntimeError(text)  # the exit handlers must not wait for collectives
+        raise SystemExit(Exit.FAILED)
 
     def _reset(self) -> None:
         if self._connection is not None:

@@ -3,7 +3,8 @@
 The guard adds no collective to a step: that would break scripts in which one rank takes extra
 optimizer steps. Ranks count as training together after any collective that could carry gradients
 or weights. That is one in a backward pass, or one that is too large for a metric. Broadcasts count
-only after the first step, because separate copies may start from the same weights.
+only after the first step, because separate copies may start from the same weights. Without
+``torch.optim``, a step is a parameter's change between two backward passes.
 
 State counts as sharded after a reduce-scatter, a gather into a parameter of DDP, or a collective
 inside an optimizer's step but outside its closure.
@@ -22,6 +23,12 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from greedw_daemon.rank_process.distributed.channel import SumChannel, Tensor, torch
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
+from greedw_p2p.adapters.refusals.backward_passes import (
+    INITIAL_UPDATES_MAX,
+    UpdateCounter,
+    watch_backward,
+)
+from greedw_p2p.adapters.refusals.loop_observer import OBSERVED_STEPS, LoopObserver
 from greedw_p2p.ranks.sums import SCALED_LABEL
 
 _WARM_UP_STEPS: Final = 20
@@ -36,10 +43,7 @@ _EQUAL_GRADIENTS: Final = 0.004
 """The relative rounding error of bfloat16."""
 
 _LOCAL_RANK_HINT: Final = "LOCAL_RANK is 0 on each rank with a GPU: divide data and seeds by RANK"
-_SEPARATE_HINT: Final = (
-    "call init_process_group, and compute the loss through DistributedDataParallel, as "
-    "examples/ddp.py does"
-)
+_SEPARATE_HINT: Final = "compute the loss through DistributedDataParallel, as examples/ddp.py does"
 
 
 @dataclass(slots=True)
@@ -55,7 +59,7 @@ class TrainingGuard:
     """Watches the optimizers and collectives of a process, and sets ``SumChannel.is_sharded``."""
 
     def __init__(self, channel: SumChannel, libraries: LibraryCheck) -> None:
-        self.has_group = self._has_compared = self._scales_loss = False
+        self._has_group = self._has_compared = self._scales_loss = False
         self._channel = channel
         self._optimizers = WeakKeyDictionary[Any, _Progress]()
         self._models = WeakSet[Any]()
@@ -63,7 +67,10 @@ class TrainingGuard:
         self._has_ddp = self._trains_outside_ddp = self._has_exchanged_in_backward = False
         self._collectives = self._exchanged_values_max = self._steps = 0
         self._required_values = _METRIC_VALUES_MAX
+        self._updates = UpdateCounter()
+        self._loop: LoopObserver | None = None
         if channel.settings.world_size > 1:
+            self._unwatch_backward = watch_backward(self._before_backward)
             optimizers = import_module("torch.optim.optimizer")
             optimizers.register_optimizer_step_pre_hook(self._before_step)
             optimizers.register_optimizer_step_post_hook(self._after_step)
@@ -72,6 +79,11 @@ class TrainingGuard:
             self._watch_scalers()
             channel.on_lost = self._check_survival
             atexit.register(self._check_at_exit)
+
+    def note_group(self) -> None:
+        """Record that the script has created its process group, which ends a warm-up."""
+        self._has_group = True
+        self._end_observation()
 
     def label_prefix(self) -> str:
         """Return the start of the next collective's label. Ranks must agree on loss scaling.
@@ -204,17 +216,46 @@ class TrainingGuard:
         if not progress.parameter_values_max:
             return
         progress.steps += 1
-        self._steps = max(self._steps, progress.steps)
-        self._required_values = min(self._required_values, progress.parameter_values_max)
+        self._updates.reset()
+        self._check_step(optimizer, progress.steps, progress.parameter_values_max)
+
+    def _before_backward(self, parameters: list[Tensor]) -> None:
+        if self._trains_together():
+            self._unwatch_backward()
+        elif (updates := self._updates.count(parameters)) > INITIAL_UPDATES_MAX:
+            self._check_step(None, updates, max(one.numel() for one in parameters))
+
+    def _check_step(self, optimizer: Any, steps: int, parameter_values_max: int) -> None:
+        self._steps = max(self._steps, steps)
+        self._required_values = min(self._required_values, parameter_values_max)
         if self._trains_together():
             return
-        if progress.steps > (_LOCAL_STEPS_MAX if self.has_group else _WARM_UP_STEPS):
+        if not self._has_group:
+            self._check_warm_up(optimizer, steps)
+        elif steps > _LOCAL_STEPS_MAX:
             self._channel.refuse(self._separate_copies(), _SEPARATE_HINT)
-        if progress.steps == _WARM_UP_STEPS + 1:
+        elif steps == _WARM_UP_STEPS + 1:
             self._channel.notify(
                 f"the ranks have exchanged no gradients or weights in {_WARM_UP_STEPS} optimizer "
                 f"steps. The run fails unless they do so within {_LOCAL_STEPS_MAX:,} steps"
             )
+
+    def _check_warm_up(self, optimizer: Any, steps: int) -> None:
+        if steps <= _WARM_UP_STEPS - OBSERVED_STEPS:
+            return
+        if self._loop is not None and self._loop.optimizer is optimizer:
+            self._loop.end_step()
+        else:
+            self._end_observation()
+            self._loop = LoopObserver(optimizer)
+        if steps > _WARM_UP_STEPS:
+            self._loop.stop()
+            self._channel.refuse(self._separate_copies(), _single_process_hint(self._loop))
+
+    def _end_observation(self) -> None:
+        if self._loop is not None:
+            self._loop.stop()
+        self._loop = None
 
     def _trains_together(self) -> bool:
         has_exchanged = self._exchanged_values_max >= self._required_values
@@ -223,11 +264,11 @@ class TrainingGuard:
     def _check_at_exit(self) -> None:
         """Check a short training. The daemon reports a run that has had no process group."""
         has_failed = hasattr(sys, "last_value")
-        if self.has_group and self._steps > 1 and not has_failed and not self._trains_together():
+        if self._has_group and self._steps > 1 and not has_failed and not self._trains_together():
             self._channel.end_run(self._separate_copies(), _SEPARATE_HINT)
 
     def _separate_copies(self) -> str:
-        missing = "exchanging gradients or weights" if self.has_group else "a process group"
+        missing = "exchanging gradients or weights" if self._has_group else "a process group"
         return (
             f"each rank trains a separate copy of the model: the script has taken {self._steps:,} "
             f"optimizer steps without {missing}"
@@ -249,6 +290,17 @@ class TrainingGuard:
             f"{self._channel.settings.machines[rank]}: {reason}. Use --max-restarts with the "
             "script's checkpoints instead of --min-ranks"
         )
+
+
+def _single_process_hint(loop: LoopObserver) -> str:
+    """Return the remedy for a script without a process group, as the default mode would."""
+    from greedw_p2p.adapters.refusals import remedies  # noqa: PLC0415 - slow
+
+    if loop.uses_greedw:
+        return "The script uses greedw.train, so omit --ranks."
+    if obstacle := remedies.loop_obstacle(loop):
+        return f"The script {obstacle}. Run it on one machine, without greedw."
+    return f"Omit --ranks. {remedies.conversion_hint(loop)}"
 
 
 def _memory_of(tensor: Tensor) -> int:
