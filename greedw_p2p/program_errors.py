@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from greedw_p2p.errors import UNSUITABLE_DEVICE, DataSetError
-from greedw_p2p.notebooks.runtime import cell_at
+from greedw_p2p.notebook_cells import cell_at
 
 _FRAMES_MAX: Final = 6
 """Maximum frames shown from the user's files, innermost last. Recursion can produce hundreds."""

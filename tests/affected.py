@@ -42,7 +42,7 @@ TESTS_OF = {
         "ranks": [RANKS, "simulation"],
         "data jobs kernels models optim": [JOBS],
         "analysis loading program_errors.py programs pytorch": [PROGRAMS, SCRIPTS],
-        "adapters notebooks": [SCRIPTS],
+        "adapters notebook_cells.py": [SCRIPTS],
         "import_hooks.py interception shipping": ["interception", PROGRAMS, SCRIPTS, RANKS],
         "inference snapshot.py": [RESULTS, PROGRAMS],
         "invitation.py": [MEMBERS, SETUP, "test_invitation.py"],

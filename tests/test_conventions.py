@@ -24,7 +24,7 @@ IMPURE = (
     "jobs",
     "kernels",
     "models",
-    "notebooks",
+    "notebook_cells.py",
     "optim",
     "programs",
     "adapters",

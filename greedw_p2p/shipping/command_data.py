@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_p2p.limits import MIB
-from greedw_p2p.notebooks.runtime import NOTEBOOK_SUFFIX
+from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
 from greedw_p2p.shipping.absolute_paths import ABSOLUTE_BYTES_MAX
 from greedw_p2p.shipping.credentials import is_credential, may_hold_secret
 from greedw_p2p.shipping.file_layout import is_translated, is_within

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from greedw_cli.scripts.notebooks.script_file import write_script
 from greedw_cli.scripts.user_command import UserCommand
-from greedw_p2p.notebooks.script_file import write_script
 from greedw_p2p.shipping.command_data import select_data
 from tests.scripts.conftest import WAIT_S
 

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Final, Self
 
 from greedw_cli.console import print_stderr
+from greedw_cli.scripts.notebooks.script_file import write_script
 from greedw_daemon.runs.directory import RunRecord
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.notebooks.runtime import NOTEBOOK_SUFFIX
-from greedw_p2p.notebooks.script_file import write_script
+from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
 
 _PYTHON: Final = re.compile(r"python(3(\.\d+)?)?")
 _PYTHON_OPTIONS: Final = "bBdEIOPqRsSuvxc:m:W:X:"

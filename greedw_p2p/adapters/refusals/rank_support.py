@@ -10,7 +10,7 @@ import sys
 import traceback
 from collections.abc import Iterator
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.programs.type_guards import attributes_of
@@ -34,7 +34,7 @@ class RankVariableWatch:
 
     def __init__(self) -> None:
         self._has_read = self._tests_launcher = False
-        self._mapping: Any = type(os.environ)
+        self._mapping = cast("Any", type(os.environ))
         read = self._read = self._mapping.__getitem__
 
         def read_watched(environment: object, key: object) -> object:

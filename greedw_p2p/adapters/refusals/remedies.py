@@ -16,7 +16,7 @@ from greedw_p2p.adapters.refusals.loop_observer import (
     package_name,
     schedulers_of,
 )
-from greedw_p2p.notebooks.runtime import cell_at
+from greedw_p2p.notebook_cells import cell_at
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch

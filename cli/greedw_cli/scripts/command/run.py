@@ -32,7 +32,7 @@ from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.history import RunState
-from greedw_p2p.notebooks.runtime import NOTEBOOK_SUFFIX
+from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
 
 _QUORUM_WAIT_S: Final = 5.0
 """Time that a machine gets to reach the other members after it has started or woken up."""

@@ -10,11 +10,11 @@ from typing import Final
 
 import msgspec
 
-from greedw_p2p.notebooks.cells import CellTranslator
-from greedw_p2p.notebooks.runtime import CELL_MARKER
+from greedw_cli.scripts.notebooks.cells import CellTranslator
+from greedw_p2p.notebook_cells import CELL_MARKER
 
 _PRELUDE: Final = """\
-import greedw_p2p.notebooks.runtime as _notebook
+import greedw_cli.scripts.notebooks.runtime as _notebook
 
 _notebook.start(__file__)
 display = print

@@ -1,7 +1,6 @@
 """The functions that a notebook's script calls. Stored runs depend on their names."""
 
 import importlib
-import linecache
 import os
 import re
 import shlex
@@ -14,9 +13,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-NOTEBOOK_SUFFIX: Final = ".ipynb"
-CELL_MARKER: Final = "# %% notebook cell "
-"""Precedes a cell's position in the notebook, which counts from 1 and includes text cells."""
+from greedw_p2p.notebook_cells import cell_at
 
 FIELD: Final = re.compile(
     r"(?P<escape>\$\$|\{\{|\}\})|\{(?P<expression>[^{}]+)\}"
@@ -41,15 +38,6 @@ def start(script: str) -> None:
         show(kind, error, frames)
 
     sys.excepthook = show_with_cells
-
-
-def cell_at(file: str, line: int) -> str:
-    """Return the notebook, the cell and its line for a line of a script; "" for other files."""
-    if file.endswith(f"{NOTEBOOK_SUFFIX}.py"):
-        for distance, text in enumerate(reversed(linecache.getlines(file)[:line])):
-            if text.startswith(CELL_MARKER):
-                return f"{Path(file).stem}, cell {text.split()[-1]}, line {distance}"
-    return ""
 
 
 def expand(text: str, values: Mapping[str, Callable[[], str]]) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NoReturn
 
-from greedw_p2p.notebooks.runtime import FIELD
+from greedw_cli.scripts.notebooks.runtime import FIELD
 
 _MAGIC: Final = re.compile(
     r"(?P<indent>\s*)(?P<target>\w[\w.,\[\] ]*=\s*)?(?P<name>!!?|%%?\w+)\s*(?P<rest>.*)"
