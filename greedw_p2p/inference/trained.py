@@ -27,6 +27,7 @@ from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.stored_model import model_file_of, model_file_path, read_model_file
 from greedw_p2p.programs.type_guards import is_mapping
 from greedw_p2p.shipping.launch import LaunchSettings, is_secret_variable
+from greedw_p2p.snapshot import Snapshot
 
 
 def model_file_without_data(program: Program, model: Any, checksum: int) -> ModelFile | None:  # noqa: ANN401
@@ -49,11 +50,12 @@ class TrainedProgram:
         rounds: int,
         prepare: Callable[[], None] = lambda: None,
         host: ProgramHost | None = None,
+        own_weights: Snapshot | None = None,
     ) -> None:
         """Read the job's model file. If there is none, run the program to rebuild it.
 
         ``prepare`` is called before the program runs. It checks that this machine permits the
-        program, and unpacks it.
+        program, and unpacks it. A script's ``own_weights`` replace ``state`` and the model file.
 
         Raises:
             DataSetError: there is no model file, and the program does not reproduce the job's
@@ -68,8 +70,17 @@ class TrainedProgram:
 
         self._prepare = prepare
         self._variables: dict[str, bytes] = {}
-        self.file: Final = read_model_file(model_file_path(spec)) or self._rebuild_model_file()
+        self._frozen_stride = 1
+        self.file: Final = self._read_model_file(own_weights)
         self._variables = self.file.variables
+
+    def _read_model_file(self, own_weights: Snapshot | None) -> ModelFile:
+        if own_weights is None:
+            return read_model_file(model_file_path(self.spec)) or self._rebuild_model_file()
+        from greedw_p2p.pytorch.export import live_weights  # noqa: PLC0415
+
+        self._frozen_stride = live_weights.FROZEN_STRIDE
+        return live_weights.read_model(own_weights)
 
     def _rebuild_model_file(self) -> ModelFile:
         """Rebuild the model file of a job that this machine never opened, or opened with 0.2.0."""
@@ -123,7 +134,8 @@ class TrainedProgram:
         try:
             if self.data_error is not None:
                 raise self.data_error
-            check_data(self.spec, program, self.host.warn)
+            if self.spec.data_digest:  # a script's own weights have none
+                check_data(self.spec, program, self.host.warn)
         except DataSetError as error:
             cause = str(error).partition("\n")[0]
             self.host.warn(
@@ -156,7 +168,7 @@ class TrainedProgram:
             ):  # sets ``ModelFile.flags``, as in training
                 collate = program.collate or torch.utils.data.default_collate
                 program.loss(model, to_device(collate(dry_run_samples(program, recipe)), device))
-        restore(program, model, self.file, self.rows[0], self.rounds)
+        restore(program, model, self.file, self.rows[0], self.rounds, self._frozen_stride)
         return place_model(program, model, device).eval()
 
     def state_dict(self) -> dict[str, Any]:

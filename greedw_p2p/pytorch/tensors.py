@@ -103,14 +103,14 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
     ``listed`` are the tensors that ``param_groups()`` lists.
     """
     slots, shapes = (
-        list(_module_slots(model, "")),
+        list(module_slots(model, "")),
         {p.shape for p in model.parameters() if not torch.nn.parameter.is_lazy(p)},
     )
     for variable in variables_of(program, model):
         value, kind = variable.value, type(variable.value)  # pyright: ignore[reportUnknownVariableType]
         where = variable.owner, variable.key, value
         if issubclass(kind, torch.nn.Module):
-            slots += _module_slots(value, variable.name)
+            slots += module_slots(value, variable.name)
         elif issubclass(kind, torch.Tensor) and value.requires_grad and value.is_leaf:
             slots.append(TensorSlot(variable.name, Role.PARAMETER, *where, is_in_model=False))
         elif kind in {torch.Tensor, torch.nn.Parameter} and not value.requires_grad:
@@ -139,7 +139,8 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
     return list(by_name.values())
 
 
-def _module_slots(root: Module, prefix: str) -> Iterator[TensorSlot]:
+def module_slots(root: Module, prefix: str) -> Iterator[TensorSlot]:
+    """Yield a module's parameters and buffers. The model has no ``prefix``."""
     for path, module in root.named_modules(prefix=prefix):
         caches = getattr(module, "_non_persistent_buffers_set", ())
         named = [(Role.PARAMETER, key, p) for key, p in module.named_parameters(recurse=False)]

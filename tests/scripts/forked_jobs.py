@@ -255,6 +255,9 @@ class ForkedRun:
     def record_resume_point(self, step, path):
         pass
 
+    def save_weights(self, recipe, step):
+        pass
+
     def end_job(self, _own_steps, _total):
         if self.pending is not None:
             self.withdraw()

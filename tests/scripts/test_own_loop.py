@@ -26,6 +26,14 @@ from greedw_cli.scripts.script_process.training_call import WAITING_VARIABLE  # 
 pytestmark = pytest.mark.slow
 
 HANDED_OVER = re.compile(r"The job continues the training after step (\d+)")
+BIAS_PROGRAM = """
+import torch
+from torch import nn
+def model(): return nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 2))
+def data(): return [torch.zeros(8)] * 4, [torch.ones(8)]
+def loss(model, batch): return model(batch).mean()
+def predict(model, batch): return model[2].bias[None]
+"""
 
 
 class Home:
@@ -92,6 +100,14 @@ class Home:
         torch.testing.assert_close(*saved, rtol=0, atol=1e-4)
         return errors
 
+    def check_export(self, *words, output="out"):
+        """Check that export gives exactly the weights that the script has saved."""
+        exported = self.greedw("export", *words, "-o", "model.pt")
+        assert (exported.code, exported.err) == (0, "")
+        assert "after round 320 of 320" in exported.out
+        weights = torch.load("model.pt"), torch.load(f"{output}/final.pt")
+        torch.testing.assert_close(*weights, rtol=0, atol=0)
+
     def attach(self):
         return self._start(
             "--state-dir", self.desk.state_dir, "run", "--attach", self.run.read().id
@@ -148,8 +164,26 @@ def test_script_that_ends_before_the_members_are_ready_needs_no_worker(home):
     (run,) = home.wait(lambda: [r for r in home.member.status()["runs"] if r["is_closed"]], "end")
     assert (run["state"], run["own_steps"]) == ("finished", {"done": 320, "total": 320})
     assert not home.jobs()
-    assert "has computed the steps itself" in home.greedw("export", "-o", "model.pt").err
     home.wait(lambda: not home.member.children(), "the workers' end")
+
+    (entry,) = home.greedw("jobs", "--json").json()["jobs"]
+    assert (entry["id"], entry["state"], entry["round"]) == (run["id"], "finished", 320)
+    assert "320/320" in home.greedw("jobs").out
+    assert home.greedw("jobs", "paced", "--follow", "--json").json()["job"] == entry
+    assert home.greedw("clean", "caches").code == 0
+    assert home.run.program_directory().exists()
+    home.check_export()
+    whole = home.greedw("export", "paced", "--optimizer-state", "--json", "-o", "all.safetensors")
+    assert "optimizer.1.state.0.exp_avg" in whole.json()["arrays"]
+    Path("bias.py").write_text(BIAS_PROGRAM)
+    (bias,) = home.greedw("predict", "--program", "bias.py", "--json").json()["predictions"]
+    assert bias == pytest.approx(torch.load("out/320.pt").tolist())
+    elsewhere = home.greedw("export", "-o", "model.pt", "--state-dir", home.member.state_dir)
+    assert "only desk can have them" in elsewhere.err
+    assert "final weights" in home.greedw("clean", "paced").err
+    assert home.greedw("clean", "paced", "--yes").code == 0
+    assert not list(home.desk.state_dir.glob("weights/*"))
+    assert "are not here" in home.greedw("export", "-o", "model.pt").err
 
 
 def test_failed_check_is_a_warning_with_its_remedy(home):

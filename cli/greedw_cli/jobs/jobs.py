@@ -4,6 +4,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from types import MappingProxyType
 from typing import Annotated, Any, Final
 
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
-from greedw_cli.daemon import AsJson, StateDir, connect, read_status
+from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect, read_status
 from greedw_cli.jobs.credentials import with_credentials
 from greedw_cli.jobs.job_choice import choose_job
 from greedw_cli.jobs.job_table import job_lines
@@ -26,14 +27,18 @@ from greedw_cli.jobs.job_text import (
 )
 from greedw_cli.jobs.mode_text import choice_lines
 from greedw_cli.jobs.progress import Reporter, follow
+from greedw_cli.jobs.run_entries import trains_without_job, with_run_entries
+from greedw_cli.jobs.run_text import run_note
 from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.jobs.time_text import job_comparison_text
 from greedw_cli.lazy_commands import LazyCommand, LazyGroup
 from greedw_cli.status_details import JobDetails
+from greedw_daemon.checkpoints.own_weights import list_own_weights
 from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import SubmitPageRank, SubmitResume, SubmitTraining
 from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
+from greedw_daemon.runs.status import RunStatus
 from greedw_daemon.system.clock import process_age_s
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
@@ -46,6 +51,7 @@ STOP_TIMEOUT_S: Final = 60.0
 """Timeout of a stop, which waits for the current round."""
 
 SCHEMA: Final = 1
+_RUN_POLL_S: Final = 0.5
 
 _EPOCHS: Final = typer.Option(min=1, max=1_000_000, help="Passes over the data.")
 _BATCH: Final = typer.Option(
@@ -124,13 +130,15 @@ def jobs(
     if context.invoked_subcommand is not None:
         return
     client = connect(context, state_dir)
-    known = read_status(client)
+    node = read_status(client)
+    directory = chosen_state_dir(context, state_dir).expanduser()
+    known = with_run_entries(node, list_own_weights(directory))
     listed, runs = known.jobs, known.runs
     if job is not None:
         runs = tuple(filter(None, [known.run_named(job)]))
         job = next((run.job for run in runs if run.job and run.id.startswith(job)), job)
     if follow_it:
-        reattach(client, choose_job(listed, job), as_json=as_json)
+        _follow_entry(client, directory, choose_job(listed, job), as_json=as_json)
         return
     if job is not None and runs and runs[0].job is None:
         listed = ()
@@ -138,7 +146,7 @@ def jobs(
         chosen = choose_job(listed, job)
         follows_by_default = follow_it is None and not as_json and sys.stdout.isatty()
         if follows_by_default and not chosen.state.has_ended:
-            reattach(client, chosen, as_json=False)
+            _follow_entry(client, directory, chosen, as_json=False)
             return
         listed = (chosen,)
     if as_json:
@@ -148,6 +156,41 @@ def jobs(
             print_line(line)
     else:
         print_line("No job has been started here. Next: greedw run SCRIPT")
+
+
+def _follow_entry(
+    client: ControlClient, directory: Path, job: JobDetails, *, as_json: bool
+) -> None:
+    """Follow an entry of the list. A run's entry is watched until it ends or a job takes over."""
+    note = ""
+    while job.run is not None:
+        node = read_status(client)
+        if (run := node.run_named(job.run)) is None:
+            break
+        is_alone = trains_without_job(node, run)
+        if note or is_alone:
+            known = with_run_entries(node, list_own_weights(directory))
+            job = known.continuation_of(run.id) or known.job_of(run) or job
+        if not is_alone:
+            break
+        if job.state.has_ended:
+            _report_run_end(job, run, as_json=as_json)
+            return
+        if note != (note := f"{run.id}: {run_note(run)}"):
+            print_stderr(note)
+        time.sleep(_RUN_POLL_S)
+    reattach(client, job, as_json=as_json)
+
+
+def _report_run_end(job: JobDetails, run: RunStatus, *, as_json: bool) -> None:
+    if as_json:
+        print_json({"schema": SCHEMA, "job": msgspec.to_builtins(job)})
+    if job.state is not JobStage.FINISHED:
+        raise DaemonError(
+            f"the run {run.id} is {run.state} after step {job.round:,}", hint=run_note(run)
+        )
+    if not as_json:
+        print_line(f"Trained: {formatting.plural(job.round, 'step')}. {run_note(run)}".rstrip())
 
 
 def reattach(client: ControlClient, job: JobDetails, *, as_json: bool) -> None:

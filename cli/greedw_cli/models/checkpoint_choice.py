@@ -8,6 +8,13 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.console import print_stderr
+from greedw_cli.models.own_trainings import (
+    OwnTraining,
+    named_training,
+    newest_training,
+    open_weights,
+    own_trainings,
+)
 from greedw_daemon.checkpoints.store import READ_ATTEMPTS, STATE, CheckpointStore, StoredCheckpoint
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
@@ -20,6 +27,7 @@ from greedw_p2p.description.kinds import is_benchmark, training_kinds
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.jobs.model_labels import ModelLabels
+from greedw_p2p.log.history import RunState
 from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.snapshot import Snapshot
 
@@ -33,9 +41,11 @@ class LoadedCheckpoint:
     ``model_labels`` holds a built-in model's labels and vocabulary; it is None for other jobs and
     for older checkpoints. ``snapshot`` is the open state file if the job's program defines
     ``optimizer()``, because ``state`` lacks that optimizer's state.
+
+    A script's own weights have no ``stored`` checkpoint, and are all in ``snapshot``.
     """
 
-    stored: StoredCheckpoint
+    stored: StoredCheckpoint | None
     job: JobState
     state: bytearray
     model_labels: ModelLabels | None
@@ -45,15 +55,29 @@ class LoadedCheckpoint:
 def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
     """Load the newest intact checkpoint of ``job``, or of any job if ``job`` is None.
 
+    For a run whose script has computed the last steps, load the weights that it has stored.
+
     Raises:
         DaemonError: there is no checkpoint, or the job id is ambiguous.
         CheckpointError: the checkpoint cannot be read.
     """
     damaged: dict[str, str] = {}
     store, known = CheckpointStore(directory), _known_jobs(directory)
-    _require_job_weights(directory, job, known)
-    job = job and _resolve(job, known, store.jobs())
-    loaded = _load_newest(store, ResumeRequest(job=job or ""), damaged)
+    trainings = own_trainings(directory)
+    checkpoints = list(store.list_checkpoints(on_damaged=lambda _path, _error: None))
+    saved = [state for one in checkpoints if (state := one.checkpoint.entry.job)]
+    if job:
+        runs: dict[str, str] = {one.spec.id: one.spec.run or one.spec.id for one in saved}
+        training = named_training(trainings, job, runs)
+    else:
+        training = newest_training(trainings, checkpoints)
+    if training is None:
+        chosen = job and _resolve(job, known, store.jobs())
+    else:
+        chosen = _substitute_for(training, saved)
+    if training is not None and chosen is None:
+        return _load_own_weights(directory, training, known, is_named=bool(job))
+    loaded = _load_newest(store, ResumeRequest(job=chosen or ""), damaged)
     for reason in damaged.values():
         print_stderr(f"warning: skipped a damaged checkpoint: {reason}")
     state = loaded.job
@@ -65,27 +89,52 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
                 f"has no checkpoint here yet; to wait for it: greedw jobs {running}"
             )
     warnings = list(outdated_warnings(state, known, is_named=bool(job)))
+    if (own := trainings.get(state.spec.run or "")) and not _has_overtaken(state, own):
+        remedy = own.absence or f"to use them, name the run {own.run}"
+        warnings.append(
+            f"these weights are from step {state.spec.steps_before(state.next_round):,}, but the "
+            f"script has reached step {own.step:,} and has newer ones; {remedy}"
+        )
     for warning in warnings or uncommitted_warnings(directory, state):
         print_stderr(f"warning: {warning}")
     return loaded
 
 
-def _require_job_weights(directory: Path, given: str | None, known: Sequence[JobStatus]) -> None:
-    """Raise DaemonError if the user means a run whose script has computed all its steps."""
-    records = sorted((one for _, one in RunDirectory.all(directory)), key=lambda r: r.started_s)
-    if given is not None:
-        is_job = any(job.id.startswith(given) for job in known)
-        records = [] if is_job else [one for one in records if one.id.startswith(given)]
-    if not records or (record := records[-1]).own_steps is None:
-        return
-    checkpoints = CheckpointStore(directory).list_checkpoints(on_damaged=lambda _path, _error: None)
-    if given is None and any(one.manifest.written_s >= record.started_s for one in checkpoints):
-        return
-    raise DaemonError(
-        f"greedw has no weights of {record.id}, because its script has computed the steps itself",
-        hint="use the files that the script has saved, or name another job. With greedw run "
-        "--together, a job computes the steps",
-    )
+def _substitute_for(training: OwnTraining, saved: Sequence[JobState]) -> str | None:
+    """Return the job of the same run whose checkpoint is the best that this machine has, if any."""
+    job = next((one for one in saved if one.spec.run == training.run), None)
+    if job is not None and (training.absence or _has_overtaken(job, training)):
+        return job.spec.id
+    return None
+
+
+def _has_overtaken(job: JobState, training: OwnTraining) -> bool:
+    """Return whether the members have continued a training beyond its script's last step."""
+    is_continued = job.spec.id == training.pending_job and training.state is not RunState.FINISHED
+    return is_continued and job.spec.steps_before(job.next_round) > training.step
+
+
+def _load_own_weights(
+    directory: Path, training: OwnTraining, known: Sequence[JobStatus], *, is_named: bool
+) -> LoadedCheckpoint:
+    run, weights = training.run, training.weights
+    if weights is None or weights.error:
+        raise DaemonError(
+            f"the weights of {run} are not here: {training.absence}",
+            hint="use the files that the script has saved, or name another job; greedw jobs "
+            "lists them",
+        )
+    snapshot = open_weights(directory, run)
+    if weights.job.phase is JobPhase.STOPPED and training.state is not RunState.FINISHED:
+        print_stderr(
+            f"warning: the script of {run} has left its training after step {training.step:,}. If "
+            "it was interrupted, these weights may include a part of the next step"
+        )
+    for later in () if is_named else known[-1:]:
+        is_other = later.id not in weights.earlier_jobs and later.run != run
+        if is_other and (later.round or later.state.is_busy) and not is_benchmark(later.kind):
+            print_stderr(f"warning: using the older run {run}: {later.id} has no checkpoint here")
+    return LoadedCheckpoint(None, weights.job, bytearray(), None, snapshot)
 
 
 def uncommitted_warnings(directory: Path, saved: JobState) -> Iterator[str]:
@@ -93,17 +142,13 @@ def uncommitted_warnings(directory: Path, saved: JobState) -> Iterator[str]:
     if (run := saved.spec.run) is None:
         return
     records = [record for _, record in RunDirectory.all(directory) if record.id == run]
-    steps = [max(one.resume_step, one.own_steps.done if one.own_steps else 0) for one in records]
+    if any(one.own_steps for one in records):  # ``load_checkpoint`` tells of these steps
+        return
     released = ScriptFiles(directory, run).released_step()
-    is_alone = any(one.own_steps for one in records)
-    if not is_alone and saved.spec.result_number(saved.spec.rounds) < released < ALL_STEPS:
+    if saved.spec.result_number(saved.spec.rounds) < released < ALL_STEPS:
         return  # the steps are those of a later job, of which ``outdated_warnings`` tells
-    seen = max(
-        [
-            *steps,
-            released - saved.spec.result_offset if released < ALL_STEPS and not is_alone else 0,
-        ]
-    )
+    released_step = released - saved.spec.result_offset if released < ALL_STEPS else 0
+    seen = max([released_step, *(one.resume_step for one in records)])
     if seen > (step := saved.spec.steps_before(saved.next_round)):
         yield f"these weights are from step {step:,}, but the script has reached step {seen:,}"
 

@@ -99,6 +99,7 @@ def export(
     elif device is not None:
         raise typer.BadParameter(f"{state.spec.id} does not train a program", param_hint="--device")
     else:
+        assert loaded.stored is not None, "only a script has its own weights"
         notes: Notes = []
         arrays = write_export(
             loaded.stored,

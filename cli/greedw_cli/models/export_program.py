@@ -157,8 +157,8 @@ def _optimizer_arrays(snapshot: Snapshot, form: Format) -> dict[str, Any]:
     names = [name for name in snapshot.arrays if name.startswith(f"{_OPTIMIZER}.")]
     if not names:
         print_warning(
-            "this checkpoint has no arrays of optimizer(): the optimizer keeps none, or with local "
-            "steps they are only on the machines that trained"
+            "this checkpoint has no arrays of optimizer(): the optimizer keeps none, the script "
+            "could not store them, or with local steps they are only on the machines that trained"
         )
     if form is not Format.SAFETENSORS:
         print_warning(

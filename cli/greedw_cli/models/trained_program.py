@@ -29,6 +29,7 @@ from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
 from greedw_p2p.ids import ContentDigest
+from greedw_p2p.snapshot import Snapshot
 
 if TYPE_CHECKING:
     from greedw_p2p.inference.trained import TrainedProgram
@@ -74,6 +75,9 @@ class ProgramRequest(msgspec.Struct, frozen=True, kw_only=True):
     digest: str = ""
     """The stored program's digest in hexadecimal."""
 
+    own_weights: int | None = None
+    """The descriptor of a script's own weights, which replace the state."""
+
 
 class ProgramResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The subprocess's response; if ``error`` is set, it carries no result."""
@@ -104,6 +108,7 @@ def request_fields(
         client = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0)
         allowed = client.send(calls.UpdatePermissions()).programs is ProgramPolicy.MEMBERS
     program = loaded.job.spec.program
+    own_weights = loaded.snapshot if loaded.stored is None else None
     with contextlib.ExitStack() as stack:
         try:
             file = stack.enter_context(open(memfd_create("checkpoint", MFD_CLOEXEC), "wb", 0))
@@ -119,6 +124,7 @@ def request_fields(
             "state_bytes": len(loaded.state),
             "device": device,
             "digest": "" if program is None else program.digest.hex(),
+            "own_weights": None if own_weights is None else own_weights.descriptor,
         }
 
 
@@ -168,6 +174,8 @@ def run_request(
     state_dir = Path(request.state_dir)
     owner = None if request.program else state_dir
     pass_fds = (request.checkpoint, *pass_fds)
+    if request.own_weights is not None:
+        pass_fds = (request.own_weights, *pass_fds)
     environment = daemon_environment(state_dir, as_owner=owner is not None) or os.environ
     environment = {**environment, **_credentials(state_dir, request.digest, environment)}
     avoids_gpu = not request.device and PROGRAM in running_jobs(state_dir).values()
@@ -246,4 +254,5 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
         job.next_round,
         prepare,
         host,
+        None if request.own_weights is None else Snapshot(os.dup(request.own_weights)),
     )

@@ -155,6 +155,8 @@ def _losses(item: StoredItem) -> list[str]:
         )
     if "checkpoints" in item.parts and not item.copies:
         losses.append(f"no connected member has the last checkpoint of {item.name}")
+    if "weights" in item.parts:
+        losses.append(f"no other member has the final weights of {item.name}")
     return losses
 
 
@@ -166,8 +168,9 @@ def _print_items(directory: Path, items: Sequence[StoredItem]) -> None:
         table.add_column(heading, overflow="fold")
     for item in items:
         parts = (f"{part.replace('_', ' ')} {formatting.size(n)}" for part, n in item.parts.items())
-        copies = f"also on {_holders(item)}" if item.copies else "only known copy"
-        note = item.refusal or (copies if "checkpoints" in item.parts else "")
+        has_copies = item.copies and "weights" not in item.parts
+        copies = f"also on {_holders(item)}" if has_copies else "only known copy"
+        note = item.refusal or (copies if item.parts.keys() & {"checkpoints", "weights"} else "")
         table.add_row(
             item.name, formatting.size(_total([item])), ", ".join(parts), item.kept_for, note
         )

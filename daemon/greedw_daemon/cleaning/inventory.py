@@ -13,6 +13,8 @@ from typing import Final
 
 import msgspec
 
+from greedw_daemon.checkpoints.own_weights import DIRECTORY as WEIGHTS_DIRECTORY
+from greedw_daemon.checkpoints.own_weights import OwnWeightFiles
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_daemon.cleaning.stored_item import StoredItem
 from greedw_daemon.cluster.state_dir import IDENTITY, Identity, StateDir
@@ -111,7 +113,8 @@ class StorageInventory:
         for path in (state_dir / METRICS_DIRECTORY).glob("[!.]*"):
             self._metrics[path.name.partition(".")[0]].append(path)
         stored = (Path(entry).name for entry in list_entries(state_dir, Kind.QUEUE, Kind.SCRIPT))
-        self._jobs = sorted({*checkpoints.jobs(), *self._runs, *self._metrics, *stored})
+        own = (path.name for path in (state_dir / WEIGHTS_DIRECTORY).glob("*"))
+        self._jobs = sorted({*checkpoints.jobs(), *self._runs, *self._metrics, *stored, *own})
 
     def items(self) -> list[StoredItem]:
         """Return the items that have files: the jobs, then ``SHARED`` and ``CACHES``."""
@@ -165,6 +168,7 @@ class StorageInventory:
         purposes = {
             "completing its script": job in self._incomplete,
             "export and resume": bool(rounds),
+            "export": "weights" in parts and not rounds,
             "a restart of the cluster": is_restart,
         }
         kept_for = "; ".join(text for text, applies in purposes.items() if applies)
@@ -185,13 +189,15 @@ class StorageInventory:
             path for path in store.path(script_entry(job)).glob("*") if path.name != RELEASED
         }
         states = {path for path in results if path.suffix == ".safetensors"}
+        own = OwnWeightFiles(store.state_dir, job)
         return {
             "checkpoints": list((self._checkpoints_root / job).glob("*")),
+            "weights": [own.state],
             "kept_states": list(states),
             "initial_state": [store.path(queue_entry(job))],
             "program": [] if program is None else [store.path(program_entry(program))],
             "metrics": [*self._metrics[job], *(results - states)],
-            "output": [run.path for run in self._runs.get(job, ())],
+            "output": [own.path, *(run.path for run in self._runs.get(job, ()))],
         }
 
     def _remove_job(self, job: str) -> None:

@@ -1,6 +1,7 @@
 """Pins that follow from other files in the state directory, so they hold across restarts.
 
 - A job's checkpoints pin its program and its model file, for export and resume.
+- A script's own weights pin its program, for export.
 - A script's results pin themselves and the same files, until all their states are released.
 - A run that was started on this machine also pins its data, until its script has ended.
 
@@ -13,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from greedw_daemon.checkpoints.own_weights import list_own_weights
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.store.entries import (
     ALL_STEPS,
@@ -40,11 +42,14 @@ def implied_pins(state_dir: Path) -> dict[str, set[Entry]]:
             pins[job] |= program_entries(program, job)
         elif job in unreleased or job in checkpointed:
             pins.setdefault(job, set()).update((program_entry(program), model_entry(program, job)))
+    for run, weights in list_own_weights(state_dir).items():
+        if weights.program and not weights.error:
+            pins.setdefault(run, set()).add(program_entry(weights.program))
     return pins
 
 
 def programs_by_job(state_dir: Path) -> dict[str, bytes]:
-    """Return the program of each job that has a model file or a checkpoint."""
+    """Return the program of each job that has a model file, a checkpoint or own weights."""
     programs: dict[str, bytes] = {}
     for entry in list_entries(state_dir, Kind.MODEL):
         _, program, _, job = entry.split("/")
@@ -55,7 +60,8 @@ def programs_by_job(state_dir: Path) -> dict[str, bytes]:
         for stored in checkpoints.list_checkpoints(job, on_damaged=lambda _path, _error: None):
             if (state := stored.checkpoint.entry.job) and state.spec.program:
                 programs[job] = state.spec.program.digest
-    return programs
+    own = {run: one.program for run, one in list_own_weights(state_dir).items() if one.program}
+    return own | programs
 
 
 def unreleased_jobs(state_dir: Path) -> set[str]:

@@ -103,7 +103,11 @@ class TrainerRestarts:
                 is_complete = not trainer.control.should_epoch_stop
             if is_complete and remote_training.is_at_kept_step:
                 remote_training.save_restart(lambda: self._parts(recipe, float(unlogged_loss)))
+            if has_ended and trainer.control.should_training_stop:
+                remote_training.save_result()  # the trainer may load its best checkpoint next
 
+        if self._state.get("is_finished"):
+            remote_training.save_result()
         handler = trainer.callback_handler
         replacements.enter_context(followed_by(handler, "on_epoch_end", after_epoch))
         replacements.enter_context(followed_by(trainer, "_maybe_log_save_evaluate", after_saving))

@@ -70,6 +70,7 @@ class RemoteTraining:
         """Functions that compute the gradients of the current step's batches so far."""
 
         self._begun_step = -1
+        self._result_step = 0
         self._update_steps: Final[dict[int, list[int]]] = {}
         self._is_catching_up = self._is_finished = self._has_followed = False
         self.is_skipped = False
@@ -263,6 +264,12 @@ class RemoteTraining:
         if self._follower is not None:
             self._follower.unlock()
 
+    def save_result(self) -> None:
+        """Store the weights of the last step, unless a job has them. ``finish`` includes this."""
+        if self._follower is None and self.step != self._result_step:
+            self._result_step = self.step
+            self._run.save_weights(self._recipe, self.step)
+
     def finish(self) -> None:
         """End the training. Outdated weights are brought up to date if the script uses them."""
         self._is_finished = True
@@ -270,7 +277,10 @@ class RemoteTraining:
         for key in self._averages:
             INTERCEPTORS.pop(key, None)
         self._own.finish()
-        self._run.end_job(None if self._follower else self.step, self._recipe.settings.steps)
+        try:
+            self.save_result()
+        finally:
+            self._run.end_job(None if self._follower else self.step, self._recipe.settings.steps)
         DEVICE_TURN.take()
         if self._follower is not None:
             self._follower.forget_gradients()

@@ -149,6 +149,10 @@ class ScriptRun(Protocol):
         """Record that a restarted script can continue after a step, and release earlier states."""
         ...
 
+    def save_weights(self, recipe: Recipe, step: int) -> None:
+        """Store the weights after the script's own last step for export, or print a warning."""
+        ...
+
     def end_job(self, own_steps: int | None, total: int) -> None:
         """Note the end of a training call, and stop its job unless a restart may need it.
 

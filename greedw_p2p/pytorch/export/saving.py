@@ -35,6 +35,7 @@ def describe_model(
     locations: Mapping[TensorSlot, ArrayLocation],
     round_counters: Collection[TensorSlot],
     set_once: Mapping[str, object],
+    frozen_stride: int = 1,
 ) -> ModelFile:
     """Build a model's ``ModelFile``. ``locations`` locates its tensors in the state."""
     keys, is_plain = _keys(model, slots)
@@ -66,7 +67,8 @@ def describe_model(
     needs_program = not is_plain or not all(tensor.is_stored for tensor in tensors)
     flags = {n: v for n, v in set_once.items() if isinstance(v, int | float) and abs(v) < 2**63}
     flags = {name: float(v) if isinstance(v, float) else v for name, v in flags.items()}
-    return ModelFile(True, tensors, keys, needs_program, _frozen_projection(slots, tensors), flags)  # noqa: FBT003
+    frozen = _frozen_projection(slots, tensors, frozen_stride)
+    return ModelFile(True, tensors, keys, needs_program, frozen, flags)  # noqa: FBT003
 
 
 def describe_model_0_2(program: Program, model: Module, checksum: int) -> ModelFile | None:
@@ -109,10 +111,13 @@ def _keys(model: Module, slots: Sequence[TensorSlot]) -> tuple[dict[str, str], b
     return keys | {name: name for name in own if name not in listed}, False
 
 
-def _frozen_projection(slots: Sequence[TensorSlot], tensors: Sequence[StoredTensor]) -> float:
+def _frozen_projection(
+    slots: Sequence[TensorSlot], tensors: Sequence[StoredTensor], stride: int
+) -> float:
     missing = {tensor.name for tensor in tensors if not tensor.is_stored}
     compared = (slot for slot in slots if slot.name in missing and slot.is_dense)
-    return projection(slot.tensor for slot in compared if not slot.tensor.is_complex())
+    real = (slot.tensor.detach() for slot in compared if not slot.tensor.is_complex())
+    return projection(tensor.reshape(-1)[::stride] for tensor in real)
 
 
 def _bytes_of(tensor: Tensor) -> bytes:
@@ -130,7 +135,14 @@ def tensor_of(stored: StoredTensor, row: Floats, rounds: int) -> Tensor:
     return torch.frombuffer(bytearray(stored.content), dtype=dtype).reshape(stored.shape)
 
 
-def restore(program: Program, model: Module, file: ModelFile, row: Floats, rounds: int) -> None:
+def restore(
+    program: Program,
+    model: Module,
+    file: ModelFile,
+    row: Floats,
+    rounds: int,
+    frozen_stride: int = 1,
+) -> None:
     """Load a job's trained values into a new model and the program's other modules.
 
     Raises:
@@ -182,9 +194,8 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
     for slot in by_name.values():
         if slot.is_in_model and slot.role is Role.PARAMETER:
             raise _mismatch_error(program, slot.name)
-    if not math.isclose(
-        _frozen_projection(slots, file.tensors), file.frozen_projection, abs_tol=FROZEN_TOLERANCE
-    ):
+    frozen = _frozen_projection(slots, file.tensors, frozen_stride)
+    if not math.isclose(frozen, file.frozen_projection, abs_tol=FROZEN_TOLERANCE):
         raise DataSetError(
             f"the frozen parameters of {program.name} are not those that the job was trained with",
             hint="load them from the same file or the same revision",

@@ -37,6 +37,9 @@ _POLL_S: Final = 0.02
 _TURN_WAIT_S: Final = 5.0
 """Time for a reservation to enter the log. After that, an ordinary submission reports the cause."""
 
+_UPLOAD_WAIT_S: Final = 3.0
+"""Time that a script waits at its end for its files to be stored. Most exports do not need them."""
+
 _PROGRESS_INTERVAL_S: Final = 10.0
 _RELOAD_AFTER_S: Final = 120.0
 """Time before this machine loads a job again, after its forecast has stopped promising a gain."""
@@ -146,6 +149,15 @@ class RemotePendingJob:
         with DEVICE_TURN.released():
             reply = client.send(job_calls.HandOver(self.id, state))
         return self.on_start(step, reply)
+
+    def wait_for_upload(self) -> str:
+        """Return the digest of the job's files; empty unless they are stored soon."""
+        deadline_s = time.monotonic() + _UPLOAD_WAIT_S
+        while self._thread is not None and self._thread.is_alive():
+            if self.program or time.monotonic() > deadline_s:
+                break
+            time.sleep(_POLL_S)
+        return self.program
 
     def withdraw(self) -> None:
         """End the job, also if the members have started it."""

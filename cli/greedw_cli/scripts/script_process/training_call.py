@@ -23,6 +23,7 @@ from greedw_cli.console import print_stderr
 from greedw_cli.jobs.jobs import reply_lines
 from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_cli.scripts.script_clock import ScriptClock
+from greedw_cli.scripts.script_process.final_weights import describe_training, store_weights
 from greedw_cli.scripts.script_process.pending_job import RemotePendingJob
 from greedw_cli.scripts.script_process.preemption import PreemptibleJob
 from greedw_cli.scripts.script_process.submission import (
@@ -42,6 +43,7 @@ from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.log.hand_over import LOADING_US
 from greedw_p2p.log.history import OwnSteps
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.record import pack
 
 WAITING_VARIABLE: Final = "GREEDW_TEST_SCRIPTS_WAIT"
@@ -71,6 +73,9 @@ class RunJobs:
     """The ids of the parameters that earlier trainings have changed."""
 
     jobs: list[RemoteJob] = field(default_factory=list[RemoteJob])
+    trained: set[int] = field(default_factory=set[int])
+    """The ids of the parameters that were unfrozen in any job. ``trained_before`` has more."""
+
     start_s: float = _ASSUMED_START_S
     is_terminated: bool = False
     has_had_job: bool = False
@@ -102,6 +107,10 @@ class TrainingCall:
         self._job: RemoteJob | None = None
         self._pending: tuple[RemotePendingJob, RecipeSummary] | None = None
         self._submitted = self._forecast_us = 0
+        self._offered: RemotePendingJob | None = None
+        self._program = run.directory.read().program if is_restartable else ""
+        """The files of the newest job that is known to be stored."""
+
         self._restart_fields: dict[str, object] = {}
         """The record's fields that describe the newest job, once it has a resume point."""
 
@@ -247,6 +256,19 @@ class TrainingCall:
 
     # -- the end of a job --------------------------------------------------------------------------
 
+    def save_weights(self, recipe: Recipe, step: int) -> None:
+        """Store the weights after the script's own last step for export, or print a warning."""
+        record = self._directory.read()
+        if record.shared:  # the state directory ends with the Slurm job
+            return
+        with self.excluding_time():
+            DEVICE_TURN.take()
+            offered = "" if self._offered is None else self._offered.wait_for_upload()
+            job = describe_training(recipe, record.id, offered or self._program, step)
+            unfrozen = (one for one in recipe.model.parameters() if one.requires_grad)
+            self._run.trained.update(map(id, (*unfrozen, *recipe.trained, *recipe.optimizer.state)))
+            store_weights(self._directory.state_dir, job, recipe, self._run.trained)
+
     def end_job(self, own_steps: int | None, total: int) -> None:
         """Stop the job if it is still running, unless a restart may need it."""
         if self._job is not None:
@@ -295,6 +317,7 @@ class TrainingCall:
     def _summary_of(self, recipe: Recipe) -> RecipeSummary:
         """Summarize a new job's recipe, and give it unused result numbers."""
         before = self._directory.read()
+        self._run.trained.update(map(id, recipe.trained))
         summary = RecipeSummary.of(recipe, ignores_checks=before.ignores_checks)
         settings = with_kept_steps(summary.settings, before.keep_every)
         offset = before.results_end if self._is_further else 0
@@ -311,6 +334,7 @@ class TrainingCall:
         name, program = "", before.program
         if is_further or not 0 < before.resume_step == settings.steps:
             name, program = self._run.submission().submit(recipe, summary, changes)
+        self._program = program
         fields = {"recipe_summary": pack(summary), "program": program}
         own_job = before.own_job if self._is_restartable else None
         directory.update(job=name, own_steps=None, own_job=own_job, **fields)
@@ -360,6 +384,9 @@ class TrainingCall:
         pending.error_us = max(measured_us - self._forecast_us, 0) if self._forecast_us else 0
         pending.changes, pending.on_start = changes, partial(self._follow, pending, summary)
         pending.offer(packed, waits=waits)
+        if self._offered is not None:
+            self._program = self._offered.program or self._program
+        self._offered = pending
         self._pending, self._run.has_had_job = (pending, summary), True
         self._run.is_trained_alone, self._run.clock.machine = False, pending.status.machine
 

@@ -20,6 +20,7 @@ from greedw_cli.scripts.script_process.pending_job import RemotePendingJob
 from greedw_cli.scripts.script_process.preemption import PLAIN_SUFFIX
 from greedw_cli.scripts.script_process.submission import EarlierTrainings, ScriptSubmission
 from greedw_cli.scripts.script_process.training_call import RunJobs, TrainingCall, changes_path
+from greedw_daemon.checkpoints.own_weights import OwnWeightFiles
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import WithdrawPendingJob
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
@@ -104,6 +105,7 @@ class TrainingProcess:
         # The script may now outlive the command, so only ``sys.stdin`` may read the terminal.
         if self._execution.settings.stdin == stdin_identity():
             os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        OwnWeightFiles(self._directory.state_dir, self._record.id).remove()  # they become outdated
         self.has_begun = True
         self._trained.update({id(parameter): parameter for parameter in recipe.optimized})
         return training
