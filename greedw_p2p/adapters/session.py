@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -62,6 +63,9 @@ class ScriptSession:
     earlier_trainings: list[bytes] = field(default_factory=list[bytes])
     """The states of the global generators after each earlier training call. A member skips these
     calls."""
+
+    checking: Callable[[], AbstractContextManager[None]] = nullcontext
+    """Returns a context for an adapter's own checks, whose time is not the script's."""
 
     is_training: bool = False
     _libraries: LibraryCheck | None = None

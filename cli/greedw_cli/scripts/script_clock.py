@@ -2,9 +2,10 @@
 
 The estimate is the command's time, minus the time that only greedw causes, plus the best machine's
 time for the same steps. The script's loading, evaluations and saving therefore count on both sides.
-Left out are the submission, the script's loop between kept steps, whose batches the step time
-includes, and the script's waits for a CPU core, which it shares with the worker. This machine's
-time per step is that of the script's own steps, if it has computed some.
+Left out are greedw's imports and checks, the submission, the script's loop between kept steps,
+whose batches the step time includes, and the script's waits for a CPU core, which it shares with
+the worker from its first import on. This machine's time per step is that of the script's own steps,
+if it has computed some.
 
 The run's time budget is the sum of its jobs' budgets. Its start-up lasts until the first job has
 been submitted, and its end has the rest. A script that has left a job or has had several also works
@@ -37,11 +38,19 @@ class ScriptClock:
         self._paused_ns: int | None = None
         self._submitted_ns: int | None = None
         self.queued_s = 0.0
-        """The wait for a place in a full queue."""
+        """The wait in the queue that no job has measured."""
 
         self._depth = self._own_steps = 0
         self.machine, self.step_s = "", 0.0
         """This machine's name, and the script's own time per step; empty and 0 if unknown."""
+
+    def exclude_set_up(self, cpu_s: float) -> None:
+        """Leave out greedw's CPU time before this clock, and the waits for a core until then."""
+        self._excluded_ns += round(1e9 * cpu_s) + self._run_queue.earlier_ns
+
+    def note_start(self) -> None:
+        """Note that a training begins. The first one ends the run's start-up."""
+        self._submitted_ns = self._submitted_ns or time.monotonic_ns()
 
     def own_time_s(self) -> float:
         """Return a clock that counts only the script's own time."""
@@ -73,8 +82,6 @@ class ScriptClock:
             self._depth -= 1
             if not self._depth:
                 self.resume()
-            if self._submitted_ns is None and not self._depth:  # the first one starts the training
-                self._submitted_ns = time.monotonic_ns()
 
     def times(
         self, jobs: Sequence[JobStatus], steps: Sequence[tuple[str, int]], *, is_restart: bool
@@ -123,8 +130,9 @@ class ScriptClock:
     def _times_alone(self) -> RunTimes | None:
         """Return the times of a script that has computed all its steps."""
         self.resume()
-        greedw_us = (self._excluded_ns + self._run_queue_ns()) // 1_000
-        return RunTimes(greedw_us, 0, 0, self.machine) if self.machine else None
+        queued_us = int(1e6 * self.queued_s)
+        greedw_us = max((self._excluded_ns + self._run_queue_ns()) // 1_000 - queued_us, 0)
+        return RunTimes(greedw_us, 0, queued_us, self.machine) if self.machine else None
 
     def _with_script(
         self, parts: TimeParts, first: JobTiming, queued_us: int, *, has_own_steps: bool

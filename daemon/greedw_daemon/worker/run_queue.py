@@ -68,6 +68,8 @@ class ProgramRunQueueWait(RunQueueWait):
     def __init__(self, pool_waits_ns: Sequence[int] = (0,)) -> None:
         super().__init__(pool_waits_ns)
         self._counted_ns, self._last = 0, self._clocks()
+        self.earlier_ns = self._last[2]
+        """The thread's wait before this object, which ``total_ns`` omits."""
 
     def total_ns(self) -> int:
         """Return the total wait that has delayed the program. Each call ends an interval."""

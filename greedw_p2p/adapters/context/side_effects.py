@@ -3,6 +3,7 @@
 import json
 import operator
 import random
+from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -22,6 +23,9 @@ _ITEMS_MAX: Final = 10_000
 
 _TENSOR_ELEMENTS_MAX: Final = 2**22
 """A larger tensor is assumed to be data or a cache, and its values are not restored."""
+
+_TABLES: Final[Any] = (dict, OrderedDict)
+_SCALARS: Final = (bool, int, float, str, type(None))
 
 
 def saved_generators() -> Callable[[], None]:
@@ -131,7 +135,12 @@ def _undo_actions(value: Any, depth: int) -> Iterator[Callable[[], object]]:  # 
             yield partial(_restore_container, container, content)
             items: Any = content.values() if isinstance(value, dict) else content
             for item in items:
-                yield from _undo_actions(item, depth + 1)
+                # Most items are numbers, or the dozen empty tables of hooks that each module has.
+                kind: Any = type(item)  # pyright: ignore[reportUnknownVariableType]
+                if kind in _TABLES and not item and depth < _DEPTH_MAX:
+                    yield item.clear
+                elif kind not in _SCALARS:
+                    yield from _undo_actions(item, depth + 1)
 
 
 def _restore_tensor(tensor: Any, values: Any) -> None:  # noqa: ANN401

@@ -172,7 +172,7 @@ class _TrainerAdapter:
         if not self._has_begun:
             self._has_begun = True
             model.train()
-            with without_breakpoints():
+            with self._session.checking(), without_breakpoints():
                 self._measure_scaling(self._recipe, inputs)
                 if not self._session.is_member:
                     self._values.discover(self._recipe, inputs)

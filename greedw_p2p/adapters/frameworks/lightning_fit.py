@@ -292,7 +292,8 @@ class _FitAdapter:
                     hint="move that code to on_after_batch_transfer or training_step",
                 )
             if not self._session.is_member:
-                self._values.discover(self._recipe, batch)
+                with self._session.checking():
+                    self._values.discover(self._recipe, batch)
             if self.remote_training is None:
                 self._follow(self._recipe)
                 if self.remote_training is not None and not self.remote_training.is_following:

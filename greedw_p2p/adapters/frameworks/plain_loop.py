@@ -105,7 +105,7 @@ def step_losses(
         return _steps(recipe)
     if (restart := session.restart_checkpoint) is not None and restart.has(_OPTIMIZER):
         restore_optimizer_settings(recipe, restart.read(_OPTIMIZER))
-    with torch.random.fork_rng(devices=[]):
+    with session.checking(), torch.random.fork_rng(devices=[]):
         _draw_loader_seed()
         recipe.initialize()
     session.watch_optimizer(optimizer)

@@ -41,6 +41,7 @@ class ScriptChanges:
         sent_apart = {id(tensor) for _, tensor in recipe.state_tensors()}
         changed = {one.path: one for one in self._inputs.changes()}
         changes = {one.path: one for one in self._inputs.direct_numbers()} | changed
+        paths = self._known_paths()
         edits: list[_Edit] = []
         for change in changes.values():
             is_written = change.path in self.ignored
@@ -51,14 +52,14 @@ class ScriptChanges:
             # A member may lack an unnamed variable, or a number that the script has not changed.
             is_required = change.path in changed and not (change.unnamed or is_written)
             try:
-                value = self._dump(change.value())
+                value = _dump(change.value(), paths)
             except Exception as error:  # the value's own class decides what is raised
                 if is_required:
                     raise ProgramError(f"{change.name} cannot be sent: {error}") from error
                 continue
             edits.append((change.input.path, change.key, is_required, value))
         try:
-            orders = self._dump(recipe.orders.state())
+            orders = _dump(recipe.orders.state(), paths)
         except Exception as error:
             if recipe.orders.first_epoch:
                 raise ProgramError(f"the sampler cannot be sent: {error}") from error
@@ -66,12 +67,16 @@ class ScriptChanges:
         flags = {name: one.requires_grad for name, one in recipe.model.named_parameters()}
         return pickle.dumps((edits, orders, flags, group_names(recipe)))
 
-    def _dump(self, value: object) -> bytes:
+    def _known_paths(self) -> dict[int, Path]:
         inputs = self._inputs.inputs
         known = {id(one.value): one.path for one in inputs if not is_a(one.value, CONTAINERS)}
         known[id(self._recipe.roots[DATA_ROOT])] = (DATA_ROOT,)
-        _PathPickler(buffer := io.BytesIO(), known).dump(value)
-        return buffer.getvalue()
+        return known
+
+
+def _dump(value: object, paths: Mapping[int, Path]) -> bytes:
+    _PathPickler(buffer := io.BytesIO(), paths).dump(value)
+    return buffer.getvalue()
 
 
 class _PathPickler(pickle.Pickler):

@@ -9,6 +9,7 @@ from greedw_cli.jobs.time_text import comparison_text, machines_text
 from greedw_cli.scripts import script_clock
 from greedw_daemon.history.job_timer import JobTimer, timing_of
 from greedw_daemon.runs.run_times import read_times, write_times
+from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.node.status import JobTiming, TimeBudget
 from tests.node.consensus.test_solo_trainer_selection import SECOND_US, training
@@ -85,6 +86,7 @@ def test_budget_of_a_run_adds_up_to_its_time(
     clock = script_clock.ScriptClock()
     with clock.excluding():
         spent_s.append(15)
+    clock.note_start()
     spent_s.append(120)
     timing = replace(TIMING, queued_seconds=0, budget=TimeBudget(10, 40, 5, 3, 0, 2, 0))
     job = SimpleNamespace(id="job", timing=timing, first_round=0, steps=100)
@@ -94,6 +96,22 @@ def test_budget_of_a_run_adds_up_to_its_time(
     times = read_times(tmp_path)
     assert astuple(TimeBudget.of(times.parts)) == expected
     assert sum(astuple(times.parts)) == times.total_us
+
+
+def test_estimate_omits_greedws_start_and_the_set_ups_wait_for_a_core(monkeypatch, tmp_path):
+    spent_s = [10, 4, 1]  # the script loads, it waits for a core, and greedw is imported
+    now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
+    monkeypatch.setattr(script_clock, "time", now)
+    monkeypatch.setattr(RunQueueWait, "total_ns", lambda _: 4 * 10**9)
+    clock = script_clock.ScriptClock()
+    clock.machine, clock.queued_s = "desk", 30
+    clock.exclude_set_up(cpu_s=1)
+    with clock.excluding():
+        spent_s += 3, 30  # the checks and the queue
+    spent_s.append(50)
+    write_times(tmp_path, clock.times([], [], is_restart=False))
+    script_clock.finish_times(tmp_path, tmp_path, launch_s=0, started_s=0)
+    assert astuple(read_times(tmp_path))[:3] == (68 * SECOND_US, 60 * SECOND_US, 30 * SECOND_US)
 
 
 def test_compression_is_named_only_while_rounds_use_it():

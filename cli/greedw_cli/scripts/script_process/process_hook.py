@@ -8,6 +8,7 @@ library.
 import contextlib
 import os
 import sys
+import time
 import warnings
 from collections.abc import Callable, Generator
 from functools import partial, reduce, wraps
@@ -104,6 +105,9 @@ class _CommandProcess:
         self._session = ScriptSession(
             False, self._begin, on_claim=self._claim, on_release=self._release
         )
+        self._start_cpu_s = time.thread_time()
+        """Mostly the import of this module, as the interpreter itself starts within 20 ms."""
+
         self._recorder: FileRecorder | None = None
         self._submitted: SubmittedFiles | None = None
         self._training: TrainingProcess | None = None
@@ -170,6 +174,7 @@ class _CommandProcess:
 
     def _claim(self, call: str) -> bool:
         """Become the training process, unless another one has; raises ProgramError."""
+        claimed_cpu_s = time.thread_time()
         from greedw_cli.scripts.script_process.training_process import TrainingProcess  # noqa: PLC0415
 
         if self._training is not None and os.getpid() == self._id:
@@ -203,6 +208,7 @@ class _CommandProcess:
         self._training = TrainingProcess(
             self._execution, self._invocation, self._seed, self._recorder, self._session
         )
+        self._training.exclude_set_up(self._start_cpu_s + time.thread_time() - claimed_cpu_s)
         return True
 
     def _warn_of_second_process(self, call: str) -> None:

@@ -24,6 +24,7 @@ from greedw_cli.jobs.jobs import reply_lines
 from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.script_process.final_weights import describe_training, store_weights
+from greedw_cli.scripts.script_process.full_collections import deferring_full_collections
 from greedw_cli.scripts.script_process.pending_job import RemotePendingJob
 from greedw_cli.scripts.script_process.preemption import PreemptibleJob
 from greedw_cli.scripts.script_process.submission import (
@@ -83,6 +84,12 @@ class RunJobs:
 
     is_trained_alone: bool | None = None
     """Whether the script has taken its last step itself; None while it follows a job."""
+
+    @contextmanager
+    def own_work(self) -> Generator[None]:
+        """Return a context for work that the script would not do under ``python``."""
+        with self.clock.excluding(), deferring_full_collections():
+            yield
 
 
 def changes_path(directory: RunDirectory, result_offset: int) -> Path:
@@ -189,7 +196,7 @@ class TrainingCall:
 
     def excluding_time(self) -> AbstractContextManager[None]:
         """Return a context whose time is greedw's."""
-        return self._run.clock.excluding()
+        return self._run.own_work()
 
     def note_own_steps(self, count: int, step_s: float) -> None:
         """Note steps that the script has computed, and its time per step; 0 if that is unknown."""
@@ -275,7 +282,8 @@ class TrainingCall:
             self._job.end()
         if self._pending is not None:
             pending, self._pending = self._pending[0], None
-            pending.close() if self._run.is_terminated else pending.withdraw()
+            with self.excluding_time():
+                pending.close() if self._run.is_terminated else pending.withdraw()
         if own_steps is not None and self.prefers_own_steps:
             self._run.is_trained_alone = own_steps == total
             with suppress(StateDirError):

@@ -63,6 +63,7 @@ class TrainingProcess:
         submission = None if execution.settings.submitted else self._submission
         self._trained: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
         self._run = RunJobs(self._directory, ScriptClock(), submission, self._trained)
+        session.checking = self._run.own_work
         self._is_restart = execution.settings.is_restart and not self._record.has_trained_again
         self._notes: set[str] = set()
         self.has_begun = self._has_exited = False
@@ -76,12 +77,16 @@ class TrainingProcess:
                 after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
             )
 
+    def exclude_set_up(self, cpu_s: float) -> None:
+        """Note greedw's CPU time in this process so far."""
+        self._run.clock.exclude_set_up(cpu_s)
+
     def begin(self, recipe: Recipe) -> RemoteTraining:
         """Submit a training call's job, or find it again; raises GreedwError."""
         self._print_library_notes()
         is_first = not (self.has_begun or self._record.has_trained_again)
         call = TrainingCall(self._run, is_restartable=is_first)
-        with self._run.clock.excluding():
+        with self._run.own_work():
             if is_first and self._record.resume_step and not self._is_restart:
                 self._load_checkpoint(recipe)  # a new job continues a run of an earlier Slurm job
             changes = ScriptChanges(recipe)
@@ -102,6 +107,7 @@ class TrainingProcess:
                 training.follow(job)
             elif is_first:
                 training.watch_own_steps()
+        self._run.clock.note_start()
         # The script may now outlive the command, so only ``sys.stdin`` may read the terminal.
         if self._execution.settings.stdin == stdin_identity():
             os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
