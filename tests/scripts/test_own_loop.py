@@ -6,6 +6,7 @@
 import os
 import random
 import re
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -17,6 +18,7 @@ from greedw_daemon.runs.directory import RunDirectory
 from tests.scripts.compositions import seeds
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S, Reference
 from tests.shell.conftest import closing
+from tests.shell.test_upgrades import KERNELS, PACKAGES, install_next, run_from
 from tests.support.forked_process import ForkedPopen
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -80,9 +82,10 @@ class Home:
     def wait_for_published_state(self):
         self.wait(lambda: list(self.member.state_dir.glob("scripts/*/own-*")), "a published state")
 
-    def kill_script(self):
-        os.killpg(int((self.run.path / "process").readlink().name), signal.SIGKILL)
-        self.wait(lambda: not self.run.is_running(), "the script's end")
+    def kill_script(self, run=None):
+        run = run or self.run
+        os.killpg(int((run.path / "process").readlink().name), signal.SIGKILL)
+        self.wait(lambda: not run.is_running(), "the script's end")
 
     def restart(self, daemon):
         self.cluster.start(daemon.name)
@@ -108,9 +111,9 @@ class Home:
         weights = torch.load("model.pt"), torch.load(f"{output}/final.pt")
         torch.testing.assert_close(*weights, rtol=0, atol=0)
 
-    def attach(self):
+    def attach(self, run=None):
         return self._start(
-            "--state-dir", self.desk.state_dir, "run", "--attach", self.run.read().id
+            "--state-dir", self.desk.state_dir, "run", "--attach", (run or self.run).read().id
         )
 
 
@@ -198,16 +201,52 @@ def test_failed_check_is_a_warning_with_its_remedy(home):
     assert not home.jobs()
 
 
-def test_second_run_waits_in_the_queue_and_takes_its_steps_back_from_the_worker(home):
+def test_queued_run_begins_its_own_steps_at_its_turn_and_a_job_takes_over(home):
+    home.set("second", "third")
+    first = home.submit()
+    home.wait_for_message("trains by itself")
+    directory = home.run
+    second = home.submit(output="later")
+    home.wait(lambda: any(job["state"] == "queued" for job in home.jobs(home.desk)), "the queue")
+    assert home.jobs(home.desk)[0]["position"] == 1
+    assert directory.is_running()
+    assert not Path("later/20.pt").exists()
+
+    directory.stop()
+    first.communicate(timeout=WAIT_S)
+    home.wait(Path("later/20.pt").exists, "steps without the members")
+    home.clear("second", "third")
+    home.wait_for_message("The job continues the training")
+    errors = home.finish(second, "later")
+
+    assert [(job["state"], job["round"]) for job in home.jobs()] == [
+        ("stopped", 0),
+        ("finished", 320),
+    ]
+    assert "in the queue. Estimate for" in errors
+    assert "warning" not in errors
+    home.check_export(output="later")
+    stopped = home.greedw("export", directory.read().id, "-o", "stopped.pt")
+    assert (stopped.code, "has left its training after step" in stopped.err) == (0, True)
+
+
+def test_queued_job_outlasts_its_script_which_then_takes_its_steps_back(home):
     home.framework = "steady"
     home.set("second", "third", "slow")
     first = home.submit()
     home.wait_for_message("trains by itself")
     directory = home.run
     second = home.submit(output="later")
-    home.wait(lambda: any(job["position"] for job in home.jobs(home.desk)), "a queued job")
-    assert directory.is_running()
-    assert not Path("later/20.pt").exists()
+    (later,) = home.wait(
+        lambda: [
+            one for one, _ in RunDirectory.all(home.desk.state_dir) if one.path != directory.path
+        ],
+        "the second run",
+    )
+    home.wait(lambda: later.read().job, "a queued job")
+    home.kill_script(later)
+    second.communicate(timeout=WAIT_S)
+    second = home.attach(later)
 
     home.finish(first)
     home.clear("second", "third")
@@ -217,6 +256,40 @@ def test_second_run_waits_in_the_queue_and_takes_its_steps_back_from_the_worker(
     assert job["state"] == "stopped"
     assert f"note: after step {job['round']} the script computes its own steps" in errors
     assert "warning" not in errors
+    home.check_export(output="later")
+    shutil.rmtree(home.desk.state_dir / "weights")
+    assert "the script has reached step 320" in home.greedw("export", "-o", "older.pt").err
+
+
+def test_job_takes_over_after_an_upgrade_while_it_was_pending(
+    fork_scripts, project, prepare, tmp_path, monkeypatch, greedw, start_greedw
+):
+    monkeypatch.delenv(WAITING_VARIABLE)
+    installed, gates = tmp_path / "installed", tmp_path / "gates"
+    gates.mkdir()
+    for package in PACKAGES:
+        shutil.copytree(package, installed / package.name, ignore=shutil.ignore_patterns("*.nb?"))
+    cluster = prepare("second", "desk")
+    run_from(cluster, installed, KERNELS)
+    for daemon in cluster.daemons.values():
+        daemon.environment.update(ENVIRONMENT)
+    cluster.start()
+    cluster.form()
+    home = Home(cluster, gates, greedw, start_greedw)
+    home.set("pace", "second")
+    viewer = home.submit()
+    try:
+        home.wait_for_message("Files sent with the job")
+        home.set("hold")
+        build = home.desk.status()["build"]
+        install_next(installed)
+        target = home.greedw("upgrade", "--json").json()["target"]
+        assert home.desk.status()["build"] == home.member.status()["build"] == target != build
+        home.clear("second", "hold")
+        home.wait_for_message("The job continues the training")
+        assert "warning" not in home.finish(viewer)
+    finally:
+        home.run.stop()
 
 
 def test_stopped_script_resumes_from_its_own_state(home):

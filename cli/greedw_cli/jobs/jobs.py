@@ -42,6 +42,7 @@ from greedw_daemon.runs.status import RunStatus
 from greedw_daemon.system.clock import process_age_s
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.log.history import RunState
 from greedw_p2p.node.status import JobStage
 
 PREPARE_TIMEOUT_S: Final = 300.0
@@ -171,14 +172,26 @@ def _follow_entry(
         if note or is_alone:
             known = with_run_entries(node, list_own_weights(directory))
             job = known.continuation_of(run.id) or known.job_of(run) or job
-        if not is_alone:
+        # A script stops its queued job shortly before it begins its own steps.
+        is_undecided = job.state is JobStage.QUEUED or (
+            bool(note)
+            and job.state in {JobStage.PREPARING, JobStage.STOPPED}
+            and job.round == job.first_round
+        )
+        if not is_alone and (
+            run.has_ended or run.state is RunState.INTERRUPTED or not is_undecided
+        ):
             break
-        if job.state.has_ended:
+        if is_alone and job.state.has_ended:
             _report_run_end(job, run, as_json=as_json)
             return
-        if note != (note := f"{run.id}: {run_note(run)}"):
+        if note != (note := f"{run.id}: {run_note(run) or run.state}"):
             print_stderr(note)
-        time.sleep(_RUN_POLL_S)
+        try:
+            time.sleep(_RUN_POLL_S)
+        except KeyboardInterrupt:
+            _print_still_running(job.id)
+            raise typer.Exit(Exit.INTERRUPTED) from None
     reattach(client, job, as_json=as_json)
 
 

@@ -66,10 +66,10 @@ class ScriptClock:
             self._paused_ns = self._now_ns()
 
     def resume(self) -> None:
-        """Count the time as the script's own again."""
-        if self._paused_ns is not None:
+        """Count the time as the script's own again, except within ``excluding``."""
+        if self._paused_ns is not None and not self._depth:
             self._excluded_ns += self._now_ns() - self._paused_ns
-        self._paused_ns = None
+            self._paused_ns = None
 
     @contextmanager
     def excluding(self) -> Generator[None]:
@@ -80,8 +80,7 @@ class ScriptClock:
             yield
         finally:
             self._depth -= 1
-            if not self._depth:
-                self.resume()
+            self.resume()
 
     def times(
         self, jobs: Sequence[JobStatus], steps: Sequence[tuple[str, int]], *, is_restart: bool

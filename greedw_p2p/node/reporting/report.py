@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import msgspec
 
 from greedw_p2p.config import Member
+from greedw_p2p.description.kinds import SCRIPT_TURN
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
@@ -268,7 +269,9 @@ def _waiting_jobs(context: Context, submission: JobSubmission) -> dict[JobId, Jo
     """Describe the waiting jobs in order, followed by local submissions that are not queued yet."""
     jobs: dict[JobId, JobStatus] = {}
     waiting = context.queue if context.ledger is None else context.ledger.waiting_jobs
-    for position, job in enumerate(waiting, start=1):
+    # A script's reservation belongs to a run that is training, or to the job before it.
+    counted = (job for job in waiting if job.spec.kind != SCRIPT_TURN)
+    for position, job in enumerate(counted, start=1):
         state, reason = JobStage.QUEUED, f"position {position} in the queue"
         if job.is_immediate or job.is_reservation:
             continue  # it is listed as a starting job, or as a run

@@ -3,7 +3,8 @@
 In the directory GATES, the file ``pace`` slows the script's own process down. A member's set-up
 waits while a file has the name of its state directory, and builds other weights for ``other``.
 With ``slow``, only the member ``desk`` computes at a useful speed. The script changes a weight
-after step 3, except with the framework ``steady``, which is otherwise ``loop``.
+after step 3, except with the framework ``steady``, which is otherwise ``loop``. With ``hold``,
+it waits after its current step.
 """
 
 import os
@@ -29,6 +30,8 @@ def is_set(name):
 def after_step(number):
     if is_set("pace"):
         time.sleep(0.5)
+    while is_set("hold"):
+        time.sleep(0.1)
     # A job must not start from a state that lacks this change, and keep the result.
     if number == 3 and FRAMEWORK != "steady":
         with torch.no_grad():

@@ -85,6 +85,20 @@ class RemotePendingJob:
             time.sleep(_POLL_S)
         return self.status.has_turn
 
+    def wait_in_queue(self) -> bool:
+        """Wait for the turn of the job to be replaced, and return whether this one is behind it."""
+        # The job may be the head already, while the reservation is entering the log.
+        deadline_s = time.monotonic() + _TURN_WAIT_S
+        while self.status.is_queued or not (
+            self.status.is_next or self.status.must_wait or time.monotonic() > deadline_s
+        ):
+            time.sleep(_INTERVAL_S)
+            try:
+                self._call()
+            except DaemonError:  # the job's follower waits for the daemon, and says so
+                return False
+        return self.status.is_next
+
     def offer(self, packed: PackedJob, *, waits: bool) -> None:
         """Upload the job in the background. If the script ``waits``, this machine loads it too."""
         self._packed, self._is_waiting, self._wants_worker = packed, waits, waits

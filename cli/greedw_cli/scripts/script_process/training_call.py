@@ -2,7 +2,8 @@
 
 A job is either *pending*, while the script computes its own steps, or submitted while the script
 waits. The script waits if an option asks for the cluster's way of computing, under Slurm, and if
-another run is ahead of it in the queue.
+another run is ahead of it in the queue. In the last case, a pending job replaces the queued one
+when its turn comes, if the script is still alive.
 """
 
 import math
@@ -10,7 +11,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Container, Generator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -42,6 +43,7 @@ from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_
 from greedw_p2p.adapters.restart.own_states import expected_bytes
 from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.errors import StateDirError
+from greedw_p2p.ids import JobId
 from greedw_p2p.log.hand_over import LOADING_US
 from greedw_p2p.log.history import OwnSteps
 from greedw_p2p.programs.device_turn import DEVICE_TURN
@@ -74,6 +76,9 @@ class RunJobs:
     """The ids of the parameters that earlier trainings have changed."""
 
     jobs: list[RemoteJob] = field(default_factory=list[RemoteJob])
+    replaced: set[str] = field(default_factory=set[str])
+    """The queued jobs that have been stopped before their start, and therefore have no times."""
+
     trained: set[int] = field(default_factory=set[int])
     """The ids of the parameters that were unfrozen in any job. ``trained_before`` has more."""
 
@@ -138,18 +143,18 @@ class TrainingCall:
         try:
             summary = self._summary_of(recipe)
             if has_turn := pending.wait_for_turn():
-                transfer_us, options = (
-                    pending.status.transfer_us,
-                    self._directory.read().job_options,
-                )
-                waits = bool(options.get("fastest")) and transfer_us > LOADING_US
-                self._offer(pending, recipe, summary, changes, waits=waits)
+                self._offer(pending, recipe, summary, changes, waits=self._pays_to_wait(pending))
         except BaseException:
             pending.withdraw()
             raise
         if not has_turn:
             pending.withdraw()
-            return self._submit(recipe, summary, changes, started_s)
+            job = self._submit(recipe, summary, changes, started_s)
+            if self._pays_to_wait(pending):
+                return job
+            if (replacement := self._replace_queued(job, recipe, summary, changes)) is None:
+                return job
+            pending, started_s = replacement, time.monotonic()
         self._note_offer(started_s)
         text = (
             f"Job {pending.id}: {summary.settings.steps:,} steps of {batch_of(recipe):,} samples."
@@ -324,9 +329,12 @@ class TrainingCall:
 
     def _summary_of(self, recipe: Recipe) -> RecipeSummary:
         """Summarize a new job's recipe, and give it unused result numbers."""
-        before = self._directory.read()
         self._run.trained.update(map(id, recipe.trained))
-        summary = RecipeSummary.of(recipe, ignores_checks=before.ignores_checks)
+        ignores_checks = self._directory.read().ignores_checks
+        return self._numbered(RecipeSummary.of(recipe, ignores_checks=ignores_checks))
+
+    def _numbered(self, summary: RecipeSummary) -> RecipeSummary:
+        before = self._directory.read()
         settings = with_kept_steps(summary.settings, before.keep_every)
         offset = before.results_end if self._is_further else 0
         self._directory.update(results_end=offset + settings.steps + 1)
@@ -363,11 +371,39 @@ class TrainingCall:
         self._run.start_s = min(time.monotonic() - started_s, _START_S_MAX)
         return job
 
-    def _reserve(self, recipe: Recipe) -> RemotePendingJob:
+    def _pays_to_wait(self, pending: RemotePendingJob) -> bool:
+        """Return whether sending the state later would take longer than the members' start."""
+        is_fastest = bool(self._directory.read().job_options.get("fastest"))
+        return is_fastest and pending.status.transfer_us > LOADING_US
+
+    def _replace_queued(
+        self, job: RemoteJob, recipe: Recipe, summary: RecipeSummary, changes: bytes
+    ) -> RemotePendingJob | None:
+        """Wait for a job's turn, and offer a pending job in its place; None if the job stays."""
+        name = JobId(self._directory.read().job)
+        queued_s = time.monotonic()
+        pending = self._reserve(recipe, replaces=name)
+        with ExitStack() as unless_offered:
+            unless_offered.callback(pending.withdraw)
+            with DEVICE_TURN.released():
+                if not pending.wait_in_queue():
+                    return None
+                job.end()
+            self._run.replaced.add(name)
+            self._run.clock.queued_s += time.monotonic() - queued_s
+            if self._is_restartable:
+                self._directory.update(own_job="", own_points=(), request=b"")
+            self._offer(pending, recipe, self._numbered(summary), changes, waits=False)
+            unless_offered.pop_all()
+        return pending
+
+    def _reserve(self, recipe: Recipe, replaces: JobId | None = None) -> RemotePendingJob:
         record, settings = self._directory.read(), recipe.settings
         name = new_job_id(record.id.rpartition("-")[0]) if self._is_further else record.id
         without, nbytes = tuple(record.job_options.get("without") or ()), expected_bytes(recipe)
-        update = PendingUpdate(name, record.id, without, nbytes, steps_done=settings.first_step)
+        update = PendingUpdate(
+            name, record.id, without, nbytes, steps_done=settings.first_step, replaces=replaces
+        )
         return RemotePendingJob(self._directory, update, settings.steps)
 
     def _offer(

@@ -176,7 +176,9 @@ class TrainingProcess:
         if self._load_own_state(recipe):
             job.start_after(recipe.settings.first_step)
         elif offset := job.settings.result_offset:
-            apply_changes(recipe, changes_path(self._directory, offset).read_bytes())
+            changes = changes_path(self._directory, offset).read_bytes()
+            if changes:  # the replacement of a queued job may have none
+                apply_changes(recipe, changes)
         recipe.average_rules[:] = job.recipe_summary.average_rules
         self._check_restart(job.recipe_summary, recipe)
         self._recorder.stop()
@@ -278,12 +280,18 @@ class TrainingProcess:
         return outcome
 
     def _write_times(self) -> None:
-        steps, jobs = [job.followed_steps for job in self._run.jobs], list[JobStatus]()
+        followed = (job.followed_steps for job in self._run.jobs)
+        steps = [(job, count) for job, count in followed if job not in self._run.replaced]
+        jobs: list[JobStatus] = []
         if steps:
             node = read_status(
                 ControlClient(self._directory.state_dir, CALL_TIMEOUT_S, starting_s=0)
             )
-            jobs += (job for job in node.jobs if job.run == self._record.id)
+            jobs += (
+                job
+                for job in node.jobs
+                if job.run == self._record.id and job.id not in self._run.replaced
+            )
             self._run.clock.machine = node.name
         if times := self._run.clock.times(jobs, steps, is_restart=self._is_restart):
             write_times(self._execution.path, times)

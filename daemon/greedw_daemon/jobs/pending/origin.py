@@ -9,6 +9,8 @@ Rules:
 4. The script publishes a state only when all members have the previous one. A member therefore has
    one of the last two, whose resume points the script keeps.
 5. If the script dies, its newest state is published, and a member starts the job.
+6. A run that has to wait queues an ordinary job, which needs neither its script nor its machine.
+   The reservation is behind that job, and becomes the head if the script stops the job.
 """
 
 import asyncio
@@ -35,6 +37,7 @@ from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, DataSetError, Exit
 from greedw_p2p.ids import ContentDigest, JobId, MemberId, NodeId
+from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.log.hand_over import publication_us, transfer_us
 from greedw_p2p.log.history import RunState
 from greedw_p2p.log.job_queue import has_turn, turn_id
@@ -98,6 +101,8 @@ class PendingOrigin:
         if (job := self._jobs.get(update.job)) is None:
             excluded = services.submissions.resolve_excluded(update.without)
             if services.me.node in excluded:
+                return PendingStatus(services.me.name, must_wait=True)
+            if update.replaces is not None and not self._has_spare_place():
                 return PendingStatus(services.me.name, must_wait=True)
             for earlier in [n for n, one in self._jobs.items() if one.update.run == update.run]:
                 self._drop(earlier)
@@ -187,6 +192,11 @@ class PendingOrigin:
         for job in self._jobs.values():
             job.pins.close()
 
+    def _has_spare_place(self) -> bool:
+        """Return whether a run may take a second place in the queue. Other jobs need them more."""
+        ledger = self._services.node.ledger
+        return ledger is not None and 2 * len(ledger.entry.queue) <= QUEUE_LENGTH_MAX
+
     def _accept(self, job: _Job, request: JobRequest) -> None:
         context = self._services.context
         job.pins.enter_context(context.programs.submitting(request))
@@ -262,6 +272,7 @@ class PendingOrigin:
         is_due = now_us - job.published_us > publication_us(sending_us, len(receivers), nbytes)
         is_due &= job.publication is None or job.publication.done()
         ahead = ledger.running_job or next(iter(ledger.waiting_jobs), None)
+        order = [one.spec.id for one in (ledger.running_job, *ledger.waiting_jobs) if one]
         return PendingStatus(
             services.me.name,
             has_turn=has_turn(ledger.entry.queue, update.job) and ledger.running_job is None,
@@ -273,6 +284,9 @@ class PendingOrigin:
             forecast=job.forecast[1],
             has_worker=answers.own is not None,
             wants_state=is_due and answers.have_fetched(0 if job.state is None else job.state.step),
+            is_queued=update.replaces in order[1:],
+            is_next=ledger.running_job is None
+            and order[:2] == [update.replaces, turn_id(update.job)],
         )
 
     def _drop(self, name: JobId) -> None:

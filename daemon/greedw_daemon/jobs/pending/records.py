@@ -27,6 +27,7 @@ class PendingUpdate(msgspec.Struct, frozen=True):
         step_us: the script's time per step; 0 if it is not measured yet.
         state: the newest state from which the job could start.
         wants_worker: whether this machine is to load the job too.
+        replaces: the run's queued job, which the script stops when its turn comes.
     """
 
     job: JobIdField
@@ -38,6 +39,7 @@ class PendingUpdate(msgspec.Struct, frozen=True):
     step_us: Annotated[int, msgspec.Meta(ge=0, lt=2**40)] = 0
     state: SavedState | None = None
     wants_worker: bool = False
+    replaces: JobIdField | None = None
 
 
 class Forecast(msgspec.Struct, frozen=True):
@@ -59,6 +61,8 @@ class PendingStatus(msgspec.Struct, frozen=True):
         forecast: None until enough members have loaded the job.
         wants_state: whether the members are due to get a newer state.
         has_started: whether the members have started the job, because the script seemed dead.
+        is_queued: whether the job to be replaced waits for others.
+        is_next: whether that job's turn has come, and the reservation is directly behind it.
     """
 
     machine: str = ""
@@ -72,3 +76,5 @@ class PendingStatus(msgspec.Struct, frozen=True):
     has_worker: bool = False
     wants_state: bool = False
     has_started: bool = False
+    is_queued: bool = False
+    is_next: bool = False
