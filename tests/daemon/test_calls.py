@@ -69,6 +69,7 @@ WIRE_FORMAT = {
                 "step_us": 3,
                 "state": {"step": 2, "path": "/w==", "is_published": True},
                 "wants_worker": False,
+                "replaces": "b",
             }
         },
         "has_turn must_wait transfer_us refusal forecast has_worker wants_state has_started",
