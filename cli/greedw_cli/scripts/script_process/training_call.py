@@ -25,7 +25,6 @@ from greedw_cli.jobs.jobs import reply_lines
 from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.script_process.final_weights import describe_training, store_weights
-from greedw_cli.scripts.script_process.full_collections import deferring_full_collections
 from greedw_cli.scripts.script_process.pending_job import RemotePendingJob
 from greedw_cli.scripts.script_process.preemption import PreemptibleJob
 from greedw_cli.scripts.script_process.submission import (
@@ -89,12 +88,6 @@ class RunJobs:
 
     is_trained_alone: bool | None = None
     """Whether the script has taken its last step itself; None while it follows a job."""
-
-    @contextmanager
-    def own_work(self) -> Generator[None]:
-        """Return a context for work that the script would not do under ``python``."""
-        with self.clock.excluding(), deferring_full_collections():
-            yield
 
 
 def changes_path(directory: RunDirectory, result_offset: int) -> Path:
@@ -201,7 +194,7 @@ class TrainingCall:
 
     def excluding_time(self) -> AbstractContextManager[None]:
         """Return a context whose time is greedw's."""
-        return self._run.own_work()
+        return self._run.clock.excluding()
 
     def note_own_steps(self, count: int, step_s: float) -> None:
         """Note steps that the script has computed, and its time per step; 0 if that is unknown."""

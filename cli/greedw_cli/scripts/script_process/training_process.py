@@ -63,7 +63,7 @@ class TrainingProcess:
         submission = None if execution.settings.submitted else self._submission
         self._trained: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
         self._run = RunJobs(self._directory, ScriptClock(), submission, self._trained)
-        session.checking = self._run.own_work
+        session.checking = self._run.clock.excluding
         self._is_restart = execution.settings.is_restart and not self._record.has_trained_again
         self._notes: set[str] = set()
         self.has_begun = self._has_exited = False
@@ -86,7 +86,7 @@ class TrainingProcess:
         self._print_library_notes()
         is_first = not (self.has_begun or self._record.has_trained_again)
         call = TrainingCall(self._run, is_restartable=is_first)
-        with self._run.own_work():
+        with self._run.clock.excluding():
             if is_first and self._record.resume_step and not self._is_restart:
                 self._load_checkpoint(recipe)  # a new job continues a run of an earlier Slurm job
             changes = ScriptChanges(recipe)
