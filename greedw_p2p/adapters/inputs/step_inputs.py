@@ -12,7 +12,7 @@ inputs only if the step turns out to use them (``step_guards.py``).
 
 import inspect
 import sys
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from operator import is_
 from types import CellType, FunctionType, ModuleType
@@ -53,6 +53,7 @@ from greedw_p2p.adapters.inputs.input_tables import InputTables
 from greedw_p2p.pytorch.tensors import torch
 
 _UNNAMED_DEPTH_MAX: Final = 3
+_TABLES: Final[Any] = (dict, OrderedDict, set)
 
 
 OBJECTS_MAX: Final = 200_000
@@ -204,6 +205,11 @@ class StepInputs:
             found, depth = pending.popleft()
             value, earlier = found.value, seen.get(id(found.value))
             is_known = earlier is not None and _relevance(earlier) >= _relevance(found)
+            # Most objects of a model are the empty tables of its modules' hooks.
+            if earlier is None and _is_empty_table(found):
+                found.parts, seen[id(value)] = {}, found
+                yield found
+                continue
             if is_known or not is_searched(found, self.roots.get(OPTIMIZER_ROOT)):
                 continue
             is_new = earlier is None or (earlier.parts is None and not is_compared(earlier))
@@ -270,6 +276,11 @@ class StepInputs:
             for index, base in enumerate(kind.__mro__):
                 if is_own_module(base.__module__):
                     yield Input((*found.path, ("__mro__", index)), base, True)  # noqa: FBT003
+
+
+def _is_empty_table(found: Input) -> bool:
+    is_table = class_of(found.value) in _TABLES
+    return is_table and not found.value and is_a(found.holder, torch.nn.Module)
 
 
 def _relevance(found: Input) -> tuple[bool, bool, bool]:
