@@ -36,6 +36,7 @@ def describe_model(
     locations: Mapping[TensorSlot, ArrayLocation],
     round_counters: Collection[TensorSlot],
     set_once: Mapping[str, object],
+    frozen_stride: int = 1,
 ) -> ModelFile:
     """Build a model's ``ModelFile``. ``locations`` locates its tensors in the state."""
     keys, is_plain = _keys(model, slots)
@@ -67,7 +68,7 @@ def describe_model(
     needs_program = not is_plain or not all(tensor.is_stored for tensor in tensors)
     flags = {n: v for n, v in set_once.items() if isinstance(v, int | float) and abs(v) < 2**63}
     flags = {name: float(v) if isinstance(v, float) else v for name, v in flags.items()}
-    frozen = _frozen_summary(slots, tensors)
+    frozen = _frozen_summary(slots, tensors, frozen_stride)
     return ModelFile(True, tensors, keys, needs_program, frozen.projection, flags, frozen=frozen)  # noqa: FBT003
 
 
@@ -111,10 +112,13 @@ def _keys(model: Module, slots: Sequence[TensorSlot]) -> tuple[dict[str, str], b
     return keys | {name: name for name in own if name not in listed}, False
 
 
-def _frozen_summary(slots: Sequence[TensorSlot], tensors: Sequence[StoredTensor]) -> WeightSummary:
+def _frozen_summary(
+    slots: Sequence[TensorSlot], tensors: Sequence[StoredTensor], stride: int
+) -> WeightSummary:
     missing = {tensor.name for tensor in tensors if not tensor.is_stored}
     compared = (slot for slot in slots if slot.name in missing and slot.is_dense)
-    return summarize(slot.tensor for slot in compared if not slot.tensor.is_complex())
+    real = (slot.tensor for slot in compared if not slot.tensor.is_complex())
+    return summarize(real if stride == 1 else (one.detach().reshape(-1)[::stride] for one in real))
 
 
 def _bytes_of(tensor: Tensor) -> bytes:
@@ -132,7 +136,14 @@ def tensor_of(stored: StoredTensor, row: Floats, rounds: int) -> Tensor:
     return torch.frombuffer(bytearray(stored.content), dtype=dtype).reshape(stored.shape)
 
 
-def restore(program: Program, model: Module, file: ModelFile, row: Floats, rounds: int) -> None:
+def restore(
+    program: Program,
+    model: Module,
+    file: ModelFile,
+    row: Floats,
+    rounds: int,
+    frozen_stride: int = 1,
+) -> None:
     """Load a job's trained values into a new model and the program's other modules.
 
     Raises:
@@ -184,7 +195,7 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
     for slot in by_name.values():
         if slot.is_in_model and slot.role is Role.PARAMETER:
             raise _mismatch_error(program, slot.name)
-    frozen = _frozen_summary(slots, file.tensors)
+    frozen = _frozen_summary(slots, file.tensors, frozen_stride)
     is_same = math.isclose(frozen.projection, file.frozen_projection, abs_tol=FROZEN_TOLERANCE)
     if not (is_same or frozen.is_cast_of(file.frozen)):
         raise DataSetError(

@@ -20,6 +20,7 @@ from greedw_cli.scripts.script_process.pending_job import RemotePendingJob
 from greedw_cli.scripts.script_process.preemption import PLAIN_SUFFIX
 from greedw_cli.scripts.script_process.submission import EarlierTrainings, ScriptSubmission
 from greedw_cli.scripts.script_process.training_call import RunJobs, TrainingCall, changes_path
+from greedw_daemon.checkpoints.own_weights import OwnWeightFiles
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import WithdrawPendingJob
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
@@ -62,6 +63,7 @@ class TrainingProcess:
         submission = None if execution.settings.submitted else self._submission
         self._trained: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
         self._run = RunJobs(self._directory, ScriptClock(), submission, self._trained)
+        session.checking = self._run.clock.excluding
         self._is_restart = execution.settings.is_restart and not self._record.has_trained_again
         self._notes: set[str] = set()
         self.has_begun = self._has_exited = False
@@ -74,6 +76,10 @@ class TrainingProcess:
             os.register_at_fork(
                 after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
             )
+
+    def exclude_set_up(self, cpu_s: float) -> None:
+        """Note greedw's CPU time in this process so far."""
+        self._run.clock.exclude_set_up(cpu_s)
 
     def begin(self, recipe: Recipe) -> RemoteTraining:
         """Submit a training call's job, or find it again; raises GreedwError."""
@@ -101,9 +107,11 @@ class TrainingProcess:
                 training.follow(job)
             elif is_first:
                 training.watch_own_steps()
+        self._run.clock.note_start()
         # The script may now outlive the command, so only ``sys.stdin`` may read the terminal.
         if self._execution.settings.stdin == stdin_identity():
             os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        OwnWeightFiles(self._directory.state_dir, self._record.id).remove()  # they become outdated
         self.has_begun = True
         self._trained.update({id(parameter): parameter for parameter in recipe.optimized})
         return training
@@ -168,7 +176,9 @@ class TrainingProcess:
         if self._load_own_state(recipe):
             job.start_after(recipe.settings.first_step)
         elif offset := job.settings.result_offset:
-            apply_changes(recipe, changes_path(self._directory, offset).read_bytes())
+            changes = changes_path(self._directory, offset).read_bytes()
+            if changes:  # the replacement of a queued job may have none
+                apply_changes(recipe, changes)
         recipe.average_rules[:] = job.recipe_summary.average_rules
         self._check_restart(job.recipe_summary, recipe)
         self._recorder.stop()
@@ -270,12 +280,18 @@ class TrainingProcess:
         return outcome
 
     def _write_times(self) -> None:
-        steps, jobs = [job.followed_steps for job in self._run.jobs], list[JobStatus]()
+        followed = (job.followed_steps for job in self._run.jobs)
+        steps = [(job, count) for job, count in followed if job not in self._run.replaced]
+        jobs: list[JobStatus] = []
         if steps:
             node = read_status(
                 ControlClient(self._directory.state_dir, CALL_TIMEOUT_S, starting_s=0)
             )
-            jobs += (job for job in node.jobs if job.run == self._record.id)
+            jobs += (
+                job
+                for job in node.jobs
+                if job.run == self._record.id and job.id not in self._run.replaced
+            )
             self._run.clock.machine = node.name
         if times := self._run.clock.times(jobs, steps, is_restart=self._is_restart):
             write_times(self._execution.path, times)

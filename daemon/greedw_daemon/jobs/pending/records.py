@@ -27,6 +27,7 @@ class PendingUpdate(msgspec.Struct, frozen=True):
         step_us: the script's time per step; 0 if it is not measured yet.
         state: the newest state from which the job could start.
         wants_worker: whether this machine is to load the job too.
+        replaces: the run's queued job, which the script stops when its turn comes.
     """
 
     job: JobIdField
@@ -38,6 +39,7 @@ class PendingUpdate(msgspec.Struct, frozen=True):
     step_us: Annotated[int, msgspec.Meta(ge=0, lt=2**40)] = 0
     state: SavedState | None = None
     wants_worker: bool = False
+    replaces: JobIdField | None = None
 
 
 class Forecast(msgspec.Struct, frozen=True):
@@ -60,6 +62,8 @@ class PendingStatus(msgspec.Struct, frozen=True):
         wants_state: whether the members are due to get a newer state.
         has_started: whether the members have started the job, because the script seemed dead.
         activities: the current steps of the machines that are loading the job.
+        is_queued: whether the job to be replaced waits for others.
+        is_next: whether that job's turn has come, and the reservation is directly behind it.
     """
 
     machine: str = ""
@@ -74,3 +78,5 @@ class PendingStatus(msgspec.Struct, frozen=True):
     wants_state: bool = False
     has_started: bool = False
     activities: str = ""
+    is_queued: bool = False
+    is_next: bool = False
