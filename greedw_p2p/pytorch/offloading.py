@@ -114,7 +114,7 @@ class OffloadedTensors:
         if not self._has_searched:  # the set-up and its checks leave tensors in reference cycles
             self._has_searched = True
             gc.collect()
-        tensors, state, frozen = dict[int, list[Tensor]](), list[Tensor](), list[Tensor]()
+        tensors, state, frozen = dict[int, list[Tensor]](), list[Any](), list[Any]()
         bases, resident = (torch.Tensor, torch.optim.Optimizer, torch.jit.ScriptModule), {0}
         kinds = {kind for base in bases for kind in _with_subclasses(base)}
         for one in [one for one in gc.get_objects() if type(one) in kinds]:
@@ -135,14 +135,15 @@ class OffloadedTensors:
 
     def _key_of(self, tensor: Tensor) -> int:
         """Return the identity of a tensor's storage; 0 if it cannot be offloaded."""
-        is_wrapper = tensor.__class__.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+        kind: Any = type(tensor)
+        is_wrapper = kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
         if is_wrapper or tensor.device != self._device or tensor.layout != torch.strided:
             return 0
         try:
             storage = tensor.untyped_storage()
         except RuntimeError:  # a tensor of torch.func has none
             return 0
-        return int(storage._cdata) if storage.resizable() else 0  # noqa: SLF001
+        return int(storage._cdata) if storage.resizable() else 0  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
     def _bytes_of(self, storage: object) -> Tensor:
         return torch.empty(0, dtype=torch.uint8, device=self._device).set_(storage)
@@ -154,7 +155,7 @@ def _store(
     pieces: list[Tensor | StoredPiece] = []
     for first in range(0, len(values), PIECE_BYTES):
         on_host = values[first : first + PIECE_BYTES].to("cpu", copy=True)
-        stored = WEIGHT_FILE.store(memoryview(on_host.numpy()), frozen_bytes)
+        stored = WEIGHT_FILE.store(on_host.numpy().data, frozen_bytes)
         pieces.append(on_host if stored is None else stored)
         on_progress()
     return pieces
@@ -167,7 +168,7 @@ def _load(
         target = values[first : first + PIECE_BYTES]
         if isinstance(piece, StoredPiece):
             on_host = torch.empty_like(target, device="cpu")
-            WEIGHT_FILE.read(piece, memoryview(on_host.numpy()))
+            WEIGHT_FILE.read(piece, on_host.numpy().data)
             target.copy_(on_host)
         else:
             target.copy_(piece)

@@ -62,7 +62,7 @@ def checksum(tensor: Tensor) -> int:
     reduced = len(bits) - len(bits) % _ROW_ELEMENTS
     if reduced:
         factors = torch.from_numpy(_ROW_FACTORS).to(bits.device)
-        pieces = bits[:reduced].split(_PIECE_ELEMENTS)
+        pieces = torch.split(bits[:reduced], _PIECE_ELEMENTS)
         sums = [(piece.view(-1, _ROW_ELEMENTS) * factors).sum(1) for piece in pieces]
         state.update(torch.cat(sums).cpu().numpy().tobytes())
     state.update(bits[reduced:].cpu().numpy().tobytes())
@@ -74,7 +74,7 @@ def _sums_and_norm(tensor: Tensor) -> tuple[NDArray[np.float64], float]:
     width = 2 * WEIGHT_SUMS
     has_float64 = widest_float(tensor.device) is torch.float64
     rows: list[Tensor] = []
-    for piece in tensor.detach().reshape(-1).split(_PIECE_ELEMENTS // width * width):
+    for piece in torch.split(tensor.detach().reshape(-1), _PIECE_ELEMENTS // width * width):
         values = (piece if has_float64 else piece.cpu()).double()
         whole_rows, rest = divmod(len(values), width)
         columns = values[: whole_rows * width].reshape(whole_rows, width).sum(0)

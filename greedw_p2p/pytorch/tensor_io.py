@@ -85,9 +85,9 @@ def read_tensor(snapshot: Snapshot, name: str, on_piece: OnPiece, device: object
 
 def _split(tensor: Tensor) -> tuple[Tensor, ...]:
     elements = PIECE_BYTES // tensor.element_size()
-    return tuple(tensor.view(-1).split(elements)) if tensor.numel() else ()
+    return tuple(tensor.view(-1).split(elements)) if tensor.numel() else ()  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
 
 
 def _bytes_of(piece: Tensor) -> memoryview:
     # A tensor of one element counts as contiguous with any stride, which ``view`` would reject.
-    return memoryview(piece.as_strided(piece.shape, (1,)).view(torch.uint8).numpy())
+    return piece.as_strided(piece.shape, (1,)).view(torch.uint8).numpy().data

@@ -6,13 +6,15 @@ from enum import Enum, auto
 from functools import cache
 from typing import Any, Final
 
+from torch import Tensor as Tensor
+from torch import dtype
+
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 from greedw_p2p.pytorch.variables import torch as torch
 from greedw_p2p.pytorch.variables import variables_of
 
-Tensor = Any
 Module = Any
 
 _ATTRIBUTE_ELEMENTS_MAX: Final = 2**22
@@ -54,8 +56,8 @@ class TensorSlot:
         self.is_dense = bool(is_plain and not tensor.is_quantized and not tensor.is_meta)
 
     @property
-    def current(self) -> Tensor:
-        """The tensor that the attribute currently holds."""
+    def current(self) -> Any:  # noqa: ANN401
+        """The attribute's current value, which a loss may have replaced by any object."""
         return self.tensor if self.owner is None else getattr(self.owner, self.key, None)
 
     @property
@@ -165,7 +167,7 @@ def are_same(one: Tensor, other: Tensor) -> bool:
 
 
 @cache
-def widest_float(device: object) -> object:
+def widest_float(device: object) -> dtype:
     """Return float64, or float32 for a device that lacks it, such as Apple's GPUs."""
     try:
         torch.zeros(1, dtype=torch.float64, device=device)
@@ -174,7 +176,7 @@ def widest_float(device: object) -> object:
     return torch.float64
 
 
-def flatten_arguments(value: object) -> Iterator[object]:
+def flatten_arguments(value: object) -> Iterator[Any]:
     """Yield the leaves of a call's nested arguments."""
     if is_mapping(value):
         value = list(value.values())

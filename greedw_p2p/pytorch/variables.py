@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
-import torch as _torch  # pyright: ignore[reportMissingImports]
+import torch as _torch
 
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.type_guards import attributes_of, is_mapping
 
 torch: Any = _torch
-"""Typed as ``Any`` because PyTorch need not be installed where greedw is type-checked."""
+"""Typed as ``Any`` because its private and optional names differ between releases."""
 
 _DEPTH_MAX: Final = 4
 _ITEMS_MAX: Final = 1024

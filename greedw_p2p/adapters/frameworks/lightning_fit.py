@@ -328,7 +328,7 @@ class _FitAdapter:
         def backward(factor: float) -> None:
             with torch.enable_grad():
                 if (own := self._loss(batch, BatchPosition(step, index))) is not None:
-                    recipe.scaled(own * factor).backward()
+                    recipe.scaled(own * factor).backward()  # pyright: ignore[reportUnknownMemberType]
 
         def skip_backward(gradient: Tensor) -> None:
             factor, self._awaits_backward = float(gradient), False

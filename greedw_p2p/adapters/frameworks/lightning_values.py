@@ -134,9 +134,8 @@ class LightningValues(StepValues):
                 named = self._metrics.by_name.items()
                 metric = next((name for name, known in named if known is one), "")
             record(leaf_key, 1.0 if metric and is_metric(one) else scalar_or_none(one))
-            if isinstance(one, torch.Tensor) and self._is_discovering:
-                tensor: Tensor = one
-                one = tensor.detach().clone() if tensor.numel() == 1 else None
+            if isinstance(one, Tensor) and self._is_discovering:
+                one = one.detach().clone() if one.numel() == 1 else None
             leaves.append(_Leaf(leaf_key, one, metric, is_cumulative))
             return leaves[-1]
 
@@ -360,10 +359,9 @@ class LightningValues(StepValues):
             if is_metric(example):
                 return metric
             return metric.compute() if leaf.is_cumulative else metric._forward_cache  # noqa: SLF001
-        if isinstance(example, torch.Tensor):
-            tensor: Tensor = example
-            number = numbers[0] if tensor.is_floating_point() else round(numbers[0])
-            return torch.full_like(tensor, number)
+        if isinstance(example, Tensor):
+            number = numbers[0] if example.is_floating_point() else round(numbers[0])
+            return torch.full_like(example, number)
         kind: Any = type(example)
         return kind(round(numbers[0]) if type(scalar_or_none(example)) is int else numbers[0])
 
@@ -375,7 +373,7 @@ def loss_in(output: Any) -> Tensor:  # noqa: ANN401
         ProgramError: it has no loss.
     """
     loss = output.get("loss") if is_mapping(output) else output
-    if not isinstance(loss, torch.Tensor):
+    if not isinstance(loss, Tensor):
         raise ProgramError(
             "training_step has returned no loss",
             hint='return a tensor, a dict with the key "loss", or None to skip the batch',

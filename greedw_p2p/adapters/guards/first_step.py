@@ -76,7 +76,7 @@ def check_first_step(
 
     with _enlarged_gradients(recipe), recipe.undoing(), ExitStack() as hooks:
         for parameter in recipe.trained:
-            hooks.enter_context(parameter.register_post_accumulate_grad_hook(record_norm))
+            hooks.enter_context(parameter.register_post_accumulate_grad_hook(record_norm))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
         batches = compute(recipe.optimizer)
     expected = _Gradient(_pop_gradients(recipe), math.hypot(*norms.values()))
     if projection(recipe.trained) != weights:
@@ -107,7 +107,7 @@ def _enlarged_gradients(recipe: Recipe) -> Generator[None]:
     with ExitStack() as hooks:
         for parameter in recipe.trained:
             if parameter.dtype is not torch.float16:
-                hooks.enter_context(parameter.register_hook(lambda one: one * _ENLARGEMENT))  # pyright: ignore[reportUnknownLambdaType]
+                hooks.enter_context(parameter.register_hook(lambda one: one * _ENLARGEMENT))  # pyright: ignore[reportUnknownArgumentType, reportUnknownLambdaType, reportUnknownMemberType]
         yield
 
 
@@ -129,9 +129,9 @@ def _own_gradient(
             if is_pair(loss):  # a sum over tokens could overflow in half precision
                 weights.append(float(loss[1]))
                 divisor = divisor or weights[-1] * len(batches)
-                recipe.scaled(loss[0] * (factor / (divisor or 1))).backward()
+                recipe.scaled(loss[0] * (factor / (divisor or 1))).backward()  # pyright: ignore[reportUnknownMemberType]
             else:
-                recipe.scaled(loss * (factor * recipe.batch_factor(len(batches)))).backward()
+                recipe.scaled(loss * (factor * recipe.batch_factor(len(batches)))).backward()  # pyright: ignore[reportUnknownMemberType]
     for parameter in recipe.trained:
         if parameter.grad is not None:
             parameter.grad *= (divisor / sum(weights) if divisor else 1) / factor
@@ -153,4 +153,4 @@ def _difference(one: Tensor | None, other: Tensor | None) -> Tensor | None:
 
 def _norm(tensors: Sequence[Tensor | None]) -> float:
     dense = (t.to_dense() if t.is_sparse else t for t in tensors if t is not None)
-    return math.hypot(*(float(tensor.float().norm()) for tensor in dense))
+    return math.hypot(*(float(tensor.float().norm()) for tensor in dense))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]

@@ -239,7 +239,7 @@ class InputGuard:
                 self._accept_unused(change)
         return ""
 
-    def are_overwritten(self, tensors: Sequence[Tensor]) -> bool:
+    def are_overwritten(self, tensors: Sequence[Tensor | None]) -> bool:
         """Return whether each step replaces these tensors unread, as ``weight_norm`` does."""
         written = {id(current_of(one)): one for one in self._recipe.writes.tensors}
         if not all(id(one) in written for one in tensors):

@@ -61,7 +61,7 @@ class ObservedCall:
     @contextmanager
     def observing(self) -> Generator[None]:
         """Return the context of the call."""
-        aliases: list[tuple[int, Tensor]] = []
+        aliases: list[tuple[int, Tensor | None]] = []
 
         def watch(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
             result = function(*args, **kwargs)

@@ -324,7 +324,7 @@ class ScriptProgram(Program):
             if isinstance(batch, BatchSlice):
                 return self._slice_loss(batch)
             loss = self._scaled_loss(batch)
-            is_whole_mean = self._is_whole_batch and not self._is_dry_run and not is_pair(loss)
+            is_whole_mean = self._is_whole_batch and not self._is_dry_run and torch.is_tensor(loss)
             return label_means.without_empty_mean(loss) if is_whole_mean else loss
         except SlicingError as error:
             error.hint = f"to keep batches whole, use --micro-batch {self.batch_size}"
@@ -356,7 +356,7 @@ class ScriptProgram(Program):
             self._parts[self._part.start] = values._replace(tokens=tokens, loss_weight=weight)
         return weighted
 
-    def _scaled_loss(self, batch: Batch) -> Loss:
+    def _scaled_loss(self, batch: Batch) -> Any:  # noqa: ANN401 - the caller knows its form
         recipe, position = self._recipe, self._position
         batch = recipe.prepare(batch, position)
         tokens = recipe.values.count_tokens(batch)  # the loss may remove the labels
@@ -407,7 +407,7 @@ class ScriptProgram(Program):
 
 def gradient_norm_in(snapshot: Snapshot, step: int) -> float | None:
     """Return the gradient norm of the step after which a snapshot was taken, if it is known."""
-    state = decode_tree(snapshot.metadata[OPTIMIZER], lambda _: None)[0]
+    state = decode_tree(snapshot.metadata[OPTIMIZER], lambda _: torch.empty(0))[0]
     return state["norm"] if state.get("step") == step else None
 
 

@@ -45,12 +45,12 @@ class LossScale:
             return None if gradient is None else gradient / scale
 
         def begin(gradient: Tensor) -> Tensor:
-            hooks = _Hooks(one.register_hook(unscale) for one in parameters if one.requires_grad)
+            hooks = _Hooks(one.register_hook(unscale) for one in parameters if one.requires_grad)  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
             torch.autograd.Variable._execution_engine.queue_callback(hooks.remove_all)  # noqa: SLF001
             return gradient * scale
 
         if scale != 1 and loss.requires_grad:
-            loss.register_hook(begin)
+            loss.register_hook(begin)  # pyright: ignore[reportUnknownMemberType]
         return loss
 
 

@@ -60,7 +60,7 @@ def compute_gradient(
             loss, total = found[0] / (weight or 1.0), total * factor
         else:
             loss = found / divisor
-        recipe.scaled(loss).backward()
+        recipe.scaled(loss).backward()  # pyright: ignore[reportUnknownMemberType]
         total += float(loss.detach())
     recipe.clip()
     return total

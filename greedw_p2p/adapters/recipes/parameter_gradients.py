@@ -28,9 +28,9 @@ def gradient_norm(loss: Tensor, model: Module, optimized: Sequence[Tensor]) -> f
                 stack.callback(setattr, parameter, "grad", parameter.grad)
                 parameter.grad = None
                 if key in trained:
-                    stack.enter_context(parameter.register_post_accumulate_grad_hook(measure))
+                    stack.enter_context(parameter.register_post_accumulate_grad_hook(measure))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
         if loss.requires_grad:
-            loss.backward()
+            loss.backward()  # pyright: ignore[reportUnknownMemberType]
     return math.hypot(*map(float, norms))
 
 
@@ -40,7 +40,7 @@ def gradient_hooks(parameters: Sequence[Tensor]) -> list[object]:
         tables = [
             table
             for one in parameters
-            for table in (one._backward_hooks, one._post_accumulate_grad_hooks)  # noqa: SLF001
+            for table in (one._backward_hooks, one._post_accumulate_grad_hooks)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
             if table
         ]
     hooks = (hook for table in tables for hook in table.values())

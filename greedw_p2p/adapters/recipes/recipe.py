@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import starmap
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from greedw_p2p.adapters.context.contents import is_a, version_of
 from greedw_p2p.adapters.context.debugging import without_breakpoints
@@ -340,7 +340,7 @@ class Recipe:
             with self.dry_run():
                 found = self._first_loss(self.dry_run_batches(step, data_seed, batched=batched))
                 observe()
-            loss: Tensor = found[0] if is_pair(found) else found
+            loss = found[0] if isinstance(found, tuple) else found
             return float(loss.detach())
 
         try:
@@ -408,7 +408,7 @@ class Recipe:
         if found is None or not (found[0] if is_pair(found) else found).isfinite().all():
             found = self._first_loss(self.dry_run_batches(step, data_seed, first=first))
         if not is_pair(found):
-            return found
+            return cast("Tensor", found)
         return found[0] / (found[1] or 1) if is_mean else found[0]
 
     def dry_run_batches(

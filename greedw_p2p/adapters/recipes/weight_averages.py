@@ -10,11 +10,12 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from functools import wraps
 from types import SimpleNamespace
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-# This module is imported during the import of PyTorch, so it cannot use ``pytorch.tensors``.
+if TYPE_CHECKING:  # this module is imported during the import of PyTorch
+    from greedw_p2p.pytorch.tensors import Tensor
+
 Module = Any
-Tensor = Any
 
 _CREATED: Final[list[tuple[Callable[[], Any], Callable[[], Any]]]] = []
 """Weak references to each average of this process and to its model, in the order of creation."""
@@ -55,7 +56,7 @@ def track_averages(_session: object, module: Any) -> None:  # noqa: ANN401
     kind.__init__, kind.update_parameters = initialize_and_record, update_or_defer
 
 
-def averages_of(parameters: Sequence[Tensor]) -> Iterator[tuple[int, Module, Module]]:
+def averages_of(parameters: Sequence["Tensor"]) -> Iterator[tuple[int, Module, Module]]:
     """Yield the number, the average and the model of each average of some of these parameters."""
     known = set(map(id, parameters))
     for number, references in enumerate(_CREATED):
@@ -100,12 +101,12 @@ class AverageUpdates:
         load_average(self._average, state["tensors"])
 
 
-def tensors_of(average: Module) -> list[Tensor]:
+def tensors_of(average: Module) -> list["Tensor"]:
     """Return an average's parameters and buffers."""
     return [*average.parameters(), *average.buffers()]
 
 
-def load_average(average: Module, tensors: Sequence[Tensor]) -> None:
+def load_average(average: Module, tensors: Sequence["Tensor"]) -> None:
     """Load the values of ``tensors_of``."""
     for target, values in zip(tensors_of(average), tensors, strict=True):
         target.detach().copy_(values)

@@ -110,7 +110,7 @@ class MetricStates:
                 continue
             # The metrics of a collection may share their tensors, so none is changed in place.
             update: dict[str, object] = {_UPDATES: getattr(metric, _UPDATES) + 1, "_computed": None}
-            alone = {**_initial_state(metric), _UPDATES: 1}
+            alone: dict[str, Any] = {**_initial_state(metric), _UPDATES: 1}
             for state, change in changes.items():
                 merge = _EXTREMES.get(_reduction_of(metric, state), torch.add)
                 own = getattr(metric, state)

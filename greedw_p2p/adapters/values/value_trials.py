@@ -100,9 +100,8 @@ def within_limit(columns: Sequence[ValueColumn], accumulate: int) -> list[ValueC
 
 def scalar_or_none(value: object) -> Value:
     """Return a value if it is a single real number."""
-    if isinstance(value, torch.Tensor):
-        tensor: Tensor = value
-        return tensor if tensor.numel() == 1 and not tensor.is_complex() else None
+    if isinstance(value, Tensor):
+        return value if value.numel() == 1 and not value.is_complex() else None
     if isinstance(value, np.integer | np.floating):
         return cast("float", cast("Any", value).item())
     return value if isinstance(value, int | float) else None

@@ -122,7 +122,7 @@ def _load_adapters(untrained: Module, directory: Path) -> Module:
     return untrained
 
 
-def _tensor_at(module: Module, name: str) -> Tensor:
+def _tensor_at(module: Module, name: str) -> Tensor | None:
     """Return the initialized tensor with a dotted name, or None."""
     try:
         value = attrgetter(name)(module)
@@ -141,7 +141,9 @@ def _tensors(module: Module, file: ModelFile, path: str = "") -> dict[str, Tenso
     return {name: tensor for name in names if (tensor := _tensor_at(module, name)) is not None}
 
 
-def _compare(model: Module, file: ModelFile, pairs: list[tuple[str, Tensor, Tensor]]) -> list[str]:
+def _compare(
+    model: Module, file: ModelFile, pairs: list[tuple[str, Tensor, Tensor | None]]
+) -> list[str]:
     """Return the names of the tensors whose loaded counterpart differs or is missing.
 
     Raises:

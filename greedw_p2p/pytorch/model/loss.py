@@ -100,7 +100,7 @@ class LossFunction:
         """Compute the gradients of a loss."""
         with self._wrap_errors("the gradient of loss()"):
             if loss.requires_grad:
-                loss.backward()
+                loss.backward()  # pyright: ignore[reportUnknownMemberType]
 
     def correct(self, batch: Batch, samples: int) -> int:
         """Return the number of correct predictions, or 0 if ``correct()`` is not defined."""
@@ -144,7 +144,7 @@ def leaves_of(loss: Tensor) -> list[Tensor]:
     leaves: list[Tensor] = []
     pending, seen = [loss.grad_fn], {None, loss.grad_fn}
     while pending and pending[-1] is not None:
-        node = pending.pop()
+        node: Any = pending.pop()
         if hasattr(node, "variable"):
             leaves.append(node.variable)
         following = {after for after, _ in node.next_functions} - seen

@@ -325,8 +325,9 @@ class ProgramOptimizer:
             torch.nn.utils.clip_grad_norm_(self._parameters[::-1], clip_norm)
         for optimizer in self._optimizers:
             if isinstance(optimizer, torch.optim.SparseAdam):
-                for parameter in (p for p in _parameters_of(optimizer) if p.grad is not None):
-                    parameter.grad = parameter.grad.to_sparse(1)
+                for parameter in _parameters_of(optimizer):
+                    if parameter.grad is not None:
+                        parameter.grad = parameter.grad.to_sparse(1)
 
     def _step_parts(self, *, with_schedulers: bool, scale: float = 1.0) -> None:
         for part in self._parts:

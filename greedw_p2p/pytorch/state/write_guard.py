@@ -60,7 +60,7 @@ class WriteGuard:
     def _slots_with_changed_elements(self) -> Iterator[TensorSlot]:
         for group, reference in zip(self._groups.values(), self._samples, strict=True):
             if not are_same(_joined(group), reference):
-                parts = reference.split([sample.numel() for sample in group.values()])
+                parts = reference.split_with_sizes([sample.numel() for sample in group.values()])
                 for (slot, sample), part in zip(group.items(), parts, strict=True):
                     if not are_same(sample.reshape(-1), part):
                         yield slot

@@ -5,6 +5,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from torch.types import Device
+
 from greedw_p2p.limits import TIMED_MATRIX_RANK
 from greedw_p2p.programs.factor_layout import matrix_shape
 from greedw_p2p.programs.flat_layout import ArrayLocation
@@ -18,7 +20,7 @@ from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotArray
 class Compressor:
     """Converts between gradients and the arrays of ``factor_layout``."""
 
-    def __init__(self, locations: Sequence[ArrayLocation], rank: int, device: object) -> None:
+    def __init__(self, locations: Sequence[ArrayLocation], rank: int, device: Device) -> None:
         by_shape = defaultdict[tuple[int, int], list[int]](list)
         for number, location in enumerate(locations):
             if shape := matrix_shape(location, rank):
@@ -99,7 +101,7 @@ class Compressor:
             yield from ((f"{name}.left", group.left), (f"{name}.right", group.right))
 
 
-def compression_pass(locations: Sequence[ArrayLocation], device: object) -> Callable[[], None]:
+def compression_pass(locations: Sequence[ArrayLocation], device: Device) -> Callable[[], None]:
     """Return a function that does a round's compression at ``TIMED_MATRIX_RANK``, for timing."""
     compressor = Compressor(locations, TIMED_MATRIX_RANK, device)
     shapes = {

@@ -20,6 +20,7 @@ from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
+from torch.types import Device
 
 from greedw_p2p.pytorch.tensors import Tensor, torch, widest_float
 
@@ -46,7 +47,7 @@ class Bases:
     ``factors`` and ``energies`` are the state, and the bases are derived from them.
     """
 
-    def __init__(self, count: int, length: int, rank: int, device: object) -> None:
+    def __init__(self, count: int, length: int, rank: int, device: Device) -> None:
         self._device = device
         self._wide_device = device if widest_float(device) is torch.float64 else "cpu"
         # The legacy generator gives the same numbers in all versions of numpy.
@@ -91,14 +92,14 @@ class Bases:
 class MatrixGroup:
     """The compression of matrices of equal shape, whose bases are updated in one batch."""
 
-    def __init__(self, count: int, rows: int, columns: int, rank: int, device: object) -> None:
+    def __init__(self, count: int, rows: int, columns: int, rank: int, device: Device) -> None:
         self.left: Final = Bases(count, rows, rank, device)
         self.right: Final = Bases(count, columns, rank, device)
         self._lengths = [rows, columns]
 
     def compress(self, index: int, matrix: Tensor, out: Tensor) -> None:
         """Write a matrix's factors B and A, one below the other, and leave its residual in it."""
-        b, a = out.split(self._lengths)
+        b, a = out.split_with_sizes(self._lengths)
         p, q = self.left.reconstruction[index], self.right.reconstruction[index]
         # Autocast may be active in a backward pass, but it ignores ``out=`` and in-place calls.
         torch.mm(matrix.T, self.left.projection[index], out=a)

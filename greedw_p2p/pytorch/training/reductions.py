@@ -5,9 +5,10 @@ Each bucket crosses between host and device once in each direction. On the CPU, 
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, cast
 
 import numpy as np
+from torch import dtype
 
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.formats.exact import RANGE, fraction_bits, mean_divisor
@@ -132,7 +133,7 @@ class FixedPointSink:
         fits, self._fits = self._fits, []
         if fits and not isinstance(fits[0], bool):
             stacked = torch.stack(fits)
-            fits = list[Tensor]() if stacked.all() else stacked.tolist()
+            fits = list[Tensor | bool]() if stacked.all() else stacked.tolist()
         return fits.index(False) % len(self._state.flat.buckets) if False in fits else None
 
     def means(self, round_number: int) -> Iterator[Tensor]:
@@ -150,7 +151,7 @@ def split_result(
     buckets: Iterable[Tensor],
     *,
     must_copy: bool,
-    dtypes: Sequence[object] = (),
+    dtypes: Sequence[dtype] = (),
 ) -> tuple[Tensor, list[Tensor | None]]:
     """Return the mean change of the buffers, and each parameter's gradient on the device.
 
@@ -161,7 +162,7 @@ def split_result(
         must_copy: whether the gradients must not share memory with the buckets.
         dtypes: the dtype of each gradient, if not all are float32.
     """
-    dtype_at = {one.start: dtype for one, dtype in zip(flat.trained, dtypes, strict=False)}
+    dtype_at = {one.start: kind for one, kind in zip(flat.trained, dtypes, strict=False)}
     change, has_halves = state.buffers.stored, torch.bfloat16 in dtypes
     gradients: dict[int, Tensor] = {}
     for bucket, values in enumerate(buckets):
@@ -170,7 +171,7 @@ def split_result(
             continue
         first, arrays = flat.slice_of(bucket).start, flat.bucket_arrays[bucket]
         indices = torch.from_numpy(flat.metadata_indices[bucket][: len(arrays) + 1] - first)
-        *counts, weight = values[indices].tolist()
+        *counts, weight = cast("list[float]", values[indices].tolist())  # pyright: ignore[reportUnknownMemberType]
         moved = to_device(values, state.device)
         is_shared = moved is values
         for location, count in zip(arrays, counts, strict=True):
@@ -180,6 +181,6 @@ def split_result(
             elif count:
                 gradients[location.start] = part.clone() if is_shared and must_copy else part
             if count and has_halves:  # no view may keep the float32 bucket on the device
-                dtype = dtype_at[location.start]
-                gradients[location.start] = gradients[location.start].to(dtype, copy=True)
+                kind = dtype_at[location.start]
+                gradients[location.start] = gradients[location.start].to(kind, copy=True)
     return change, [gradients.get(location.start) for location in flat.trained]

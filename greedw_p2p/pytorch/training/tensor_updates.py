@@ -43,7 +43,9 @@ class TensorUpdate:
         """Update flat float32 parameters and their moments in place. The gradient is only read."""
         tensors = parameters, gradient, *moments
         if not parameters.is_cpu:
-            for pieces in zip(*(t.split(_DEVICE_PIECE_ELEMENTS) for t in tensors), strict=True):
+            for pieces in zip(
+                *(torch.split(t, _DEVICE_PIECE_ELEMENTS) for t in tensors), strict=True
+            ):
                 self._run_operations(*pieces)
             return
         arrays, pool = [tensor.numpy() for tensor in tensors], PROCESS_DEFAULTS.thread_pool

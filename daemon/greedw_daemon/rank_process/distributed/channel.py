@@ -29,6 +29,8 @@ from functools import cache, wraps
 from importlib import import_module
 from typing import Any, Final, NoReturn
 
+from torch import Tensor as Tensor
+
 from greedw_daemon.rank_process.distributed.usage import UsageMeter
 from greedw_daemon.ranks.connection import RankConnection, SumConnection
 from greedw_daemon.ranks.protocol import RankSettings
@@ -38,7 +40,6 @@ from greedw_p2p.limits import KIB
 from greedw_p2p.ranks.sums import SumKind
 
 torch: Any = import_module("torch")
-Tensor = Any
 
 DEFAULT_TIMEOUT_S: Final = 1800.0
 """PyTorch's default for gloo."""

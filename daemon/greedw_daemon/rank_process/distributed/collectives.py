@@ -135,7 +135,7 @@ class Collective:
         for at, row in enumerate(counts):
             row[at] = 0  # a rank's part for itself is not sent
         sent = sources[0].new_zeros(max(map(sum, counts)))
-        parts = sent[: sum(counts[self._rank])].split(counts[self._rank])
+        parts = sent[: sum(counts[self._rank])].split_with_sizes(counts[self._rank])
         for at, (part, source) in enumerate(zip(parts, sources, strict=True)):
             if at != self._rank:
                 _copy(part, _flat(source))
@@ -213,13 +213,15 @@ class Collective:
         total = torch.sparse_coo_tensor(indices.t(), values, own.shape, check_invariants=True)
         tensor.copy_(total.coalesce())
 
-    def _gathered(self, source: Tensor) -> _Pieces:
+    def _gathered(self, source: Tensor) -> Iterator[tuple[int, list[Tensor]]]:
         for start, rows in self._moved({self._rank: source}, self._size, source):
             for rank in self._lost:
                 rows[self._ranks.index(rank)] = rows[self._ranks.index(0)]
             yield start, rows
 
-    def _moved(self, own: dict[int, Tensor], row_count: int, like: Tensor) -> _Pieces:
+    def _moved(
+        self, own: dict[int, Tensor], row_count: int, like: Tensor
+    ) -> Iterator[tuple[int, list[Tensor]]]:
         """Share a matrix in which one rank supplies each row. Yield lists of the rows' pieces."""
         sources = {at: _flat(one) for at, one in own.items()}
         for start, count in _spans(like.numel(), row_count * like.itemsize):

@@ -96,7 +96,7 @@ def _map_factories() -> None:
     defaults = import_module("torch.utils._device")
     # This call also caches the original functions, which a default device must recognize.
     factories = defaults._device_constructors()
-    names = [one.__name__ for one in factories if vars(torch).get(one.__name__) is one]
+    names = [one.__name__ for one in factories if torch.__dict__.get(one.__name__) is one]
     for name in {*names, *_FURTHER_FACTORIES}:
         mapped = _with_own_device(getattr(torch, name), "device")
         mapped.__module__, mapped.__qualname__ = "torch", name  # for pickle
@@ -131,7 +131,7 @@ def _map_generators() -> None:
 
 
 def _map_device_module(module: Any) -> None:
-    for name, value in tuple(vars(module).items()):
+    for name, value in tuple(module.__dict__.items()):
         if name in {"device", "device_index", "Stream"}:
             _map_parameters(value, "__new__" if name == "Stream" else "__init__", "device")
         elif not name.startswith("_") and inspect.isfunction(value):

@@ -265,7 +265,7 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
                 f"all_to_all_single cannot divide {rows:,} rows among {count} ranks "
                 + (f"with the split sizes {parts}" if sizes else "equally. Give the split sizes")
             )
-        return list(_aliases([whole])[0].split(parts))
+        return list(_aliases([whole])[0].split(parts))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
 
     def _start(
         self,

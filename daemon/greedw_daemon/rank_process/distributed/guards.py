@@ -114,7 +114,7 @@ class TrainingGuard:
 
         def check() -> None:
             difference = tensor.flatten()[::stride].float() - expected
-            if difference.norm() < _EQUAL_GRADIENTS * expected.norm():
+            if difference.norm() < _EQUAL_GRADIENTS * expected.norm():  # pyright: ignore[reportUnknownMemberType]
                 self._channel.notify(
                     "warning: all ranks have computed the same gradient, so they probably train on "
                     f"the same samples. {_RANK_HINT}"

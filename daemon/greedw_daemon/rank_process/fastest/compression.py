@@ -57,6 +57,7 @@ class BucketCompressor:
         for group, numbers in self._groups:
             means = group.expand([parts[number].view(-1, rank) for number in numbers])
             for number, mean in zip(numbers, means, strict=True):
+                assert mean is not None, "every matrix has a gradient"
                 parts[number] = mean
         for gradient, part in zip(gradients, parts, strict=True):
             gradient.copy_(part.view(gradient.shape))
