@@ -88,7 +88,8 @@ def models_use_the_only_device(directory):
     check = "transformers.modeling_utils.check_and_set_device_map"
     with mock.patch(check, return_value=None) as checked:
         model = transformers.AutoModel.from_pretrained(directory, device_map={"": 2})
-    checked.assert_called_once_with({"": 0})
+        transformers.AutoModel.from_pretrained(directory, device_map="cuda")
+    assert checked.mock_calls == [mock.call({"": 0}), mock.call("cuda:0")]
 
     torch.distributed.init_process_group(
         "gloo", store=torch.distributed.HashStore(), rank=0, world_size=1
@@ -109,12 +110,22 @@ def shifted(values):
     return values.to(torch.float64) + torch.ones_like(values) + values.new_zeros(2) + offsets
 
 
+class Container:
+    @classmethod
+    def __torch_function__(cls, function, *_):
+        return function
+
+
 def mapped_functions_keep_their_other_uses():
     map_indices()
 
     compiled = torch.compile(shifted, backend="aot_eager", fullgraph=True)
     for function in compiled, torch.jit.script(shifted):
         assert function(torch.ones(2)).tolist() == [3, 4]
+    with torch.device("meta"):
+        create = torch.compile(lambda: torch.ones_like(torch.zeros(2)), backend="aot_eager")
+        assert create().is_meta
+    assert torch.zeros_like(Container()) is torch.zeros_like
     assert pickle.loads(pickle.dumps(torch.tensor)) is torch.tensor  # noqa: S301
     generator = torch.Generator(device="cpu").manual_seed(1)
     assert isinstance(generator, torch.Generator)

@@ -99,10 +99,26 @@ def _map_factories() -> None:
     names = [one.__name__ for one in factories if vars(torch).get(one.__name__) is one]
     for name in {*names, *_FURTHER_FACTORIES}:
         mapped = _with_own_device(getattr(torch, name), "device")
+        if name in names:
+            factories.add(mapped)  # torch.compile passes this function to the default device
+        else:
+            mapped = _overridable(mapped)
         mapped.__module__, mapped.__qualname__ = "torch", name  # for pickle
         torch.jit._builtins._register_builtin(mapped, f"aten::{name}")
         setattr(torch, name, mapped)
     _map_parameters(defaults.DeviceContext, "__init__", "device")
+
+
+def _overridable(function: Callable[..., Any]) -> Any:
+    """Pass the public function to ``__torch_function__``, which selects its handler by identity."""
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if not torch.overrides.has_torch_function(args):
+            return function(*args, **kwargs)
+        return torch.overrides.handle_torch_function(call, args, *args, **kwargs)
+
+    return call
 
 
 def _map_tensor_methods() -> None:
@@ -168,4 +184,12 @@ def _map_safetensors(module: Any) -> None:
 def _map_pretrained_models(module: Any) -> None:
     """Accelerate refuses a quantized model whose ``device_map`` names another device."""
     load = module.PreTrainedModel.from_pretrained.__func__
-    module.PreTrainedModel.from_pretrained = classmethod(_with_own_device(load, "device_map"))
+
+    @wraps(load)
+    def load_with_index(*args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("device_map") == "cuda":  # transformers would append LOCAL_RANK
+            kwargs["device_map"] = "cuda:0"
+        return load(*args, **kwargs)
+
+    mapped = _with_own_device(load_with_index, "device_map")
+    module.PreTrainedModel.from_pretrained = classmethod(mapped)
