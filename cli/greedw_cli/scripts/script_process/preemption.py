@@ -29,6 +29,7 @@ from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_
 from greedw_p2p.adapters.restart.start_state import save_start
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import DaemonError, StateDirError
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.snapshot import Snapshot
 
@@ -101,6 +102,7 @@ class PreemptibleJob(RemoteJob):
 
     def _stop(self, step: int) -> int | None:
         """Stop the job. Return the first step from ``step`` on with a state; None if it is open."""
+        DEVICE_TURN.release()  # the worker may need the whole device to finish its round
         with contextlib.suppress(DaemonError):  # the job may have ended by itself
             self._client.send(calls.Stop(self._job, "the Slurm job is ending"))
         if (job := self._status()) is None or not job.state.has_ended:
