@@ -56,6 +56,17 @@ def test_process_sees_one_of_several_amd_gpus_unless_the_owner_has_chosen(tmp_pa
     assert gpus.isolate_gpu("auto", {}) == ("auto", {})
 
 
+def test_amd_gpu_is_found_alone_and_an_integrated_one_gets_no_node(tmp_path):
+    assert not gpus.may_have_gpu({})
+    for units, version in (192, 110000), (4, 100306):
+        node = tmp_path / str(version)
+        node.mkdir()
+        (node / "properties").write_text(f"simd_count {units}\ngfx_target_version {version}\n")
+
+        assert gpus.may_have_gpu({})
+        assert gpus.visible_gpus({}) == []
+
+
 @pytest.mark.slow
 def test_pytorch_of_a_job_says_why_it_uses_no_gpu(tmp_path, monkeypatch):
     pytest.importorskip("torch")

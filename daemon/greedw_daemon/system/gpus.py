@@ -88,15 +88,35 @@ def isolate_gpu(device: str, environment: Mapping[str, str]) -> tuple[str, dict[
     return kind, {GPUS_VARIABLE: gpus[int(index or 0)]}
 
 
+def may_have_gpu(environment: Mapping[str, str]) -> bool:
+    """Return whether a driver reports a GPU, even one of AMD that is not counted."""
+    return bool(visible_gpus(environment) or _amd_architectures())
+
+
 def _amd_gpus() -> int:
-    """Count AMD's GPUs if there are several. One needs no isolation, and is often integrated."""
-    if not os.access(_AMD_DEVICE, os.W_OK) or any(name in os.environ for name in _AMD_VARIABLES):
+    """Count AMD's GPUs if there are several of one architecture.
+
+    A single GPU needs no isolation. One of another architecture is usually part of the processor,
+    and PyTorch has no kernels for it.
+    """
+    if any(name in os.environ for name in _AMD_VARIABLES):
         return 0
-    count = 0
+    found = _amd_architectures()
+    return len(found) if len(found) > 1 and len(set(found)) == 1 else 0
+
+
+def _amd_architectures() -> list[bytes]:
+    """Return the architecture of each accessible GPU of AMD. Old kernels give an empty one."""
+    if not os.access(_AMD_DEVICE, os.W_OK):
+        return []
+    architectures: list[bytes] = []
     for path in _AMD_NODES.glob("*/properties"):
         with suppress(OSError):  # a container has no access to this GPU
-            count += bool(re.search(rb"(?m)^simd_count [1-9]", path.read_bytes()))
-    return count if count > 1 else 0
+            properties = path.read_bytes()
+            if re.search(rb"(?m)^simd_count [1-9]", properties):
+                version = re.search(rb"(?m)^gfx_target_version (\d+)", properties)
+                architectures.append(version[1] if version else b"")
+    return architectures
 
 
 def _output_of(*command: str) -> str:

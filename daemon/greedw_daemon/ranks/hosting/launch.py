@@ -25,7 +25,7 @@ from greedw_daemon.ranks.hosting.socket_server import Client
 from greedw_daemon.ranks.hosting.summation import Summation, input_region, load_kernels
 from greedw_daemon.store.local import remove_tree
 from greedw_daemon.system.clock import monotonic_us
-from greedw_daemon.system.gpus import is_cpu_only, isolate_gpu
+from greedw_daemon.system.gpus import installed_gpus, is_cpu_only, isolate_gpu
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_daemon.worker.duty_cycle import PAUSED_PERCENT, SLEEP_US_MAX
@@ -216,12 +216,14 @@ class HostedLaunch:
         except (OSError, DaemonError) as error:
             self._notify(f"warning: the test of the GPU on {self._name} has failed: {error}")
             return
-        if obstacle:
+        if not obstacle:
+            return
+        if installed_gpus():  # an uncounted GPU is often only the processor's graphics unit
             self._notify(
                 f"warning: {self._name} cannot use its GPU: {obstacle}. Check the GPU driver and "
                 "the PyTorch build there"
             )
-            self._report(self._participant.gpu_unusable)
+        self._report(self._participant.gpu_unusable)
 
     async def _benchmark(self) -> None:
         assert self.program is not None, "the benchmark follows the preparation"
