@@ -47,6 +47,13 @@ def test_backward_passes_that_train_no_parameter_are_not_refused(reports):
     assert list(map(len, reports)) == [1, 0]
 
 
+def test_backward_pass_is_not_inspected_during_the_capture_of_a_cuda_graph(reports, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+    torch.nn.Linear(2, 1).weight.sum().backward()
+    assert reports == ([], [])
+
+
 CALL = "ProgramError: *greedw.train(model, batches, sgd, loss_fn, epochs=epochs"
 RANKS = "NeedsRanksError: * only\nIt uses {}, so it runs unchanged with"
 REMEDIES = {

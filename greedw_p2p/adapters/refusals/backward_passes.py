@@ -27,7 +27,7 @@ def watch_backward(before: Callable[[list[Any]], None]) -> Callable[[], None]:
 
     @wraps(run)
     def run_watched(outputs: object, *args: object, **kwargs: object) -> object:
-        if not torch.compiler.is_compiling():
+        if not (torch.compiler.is_compiling() or _is_capturing()):
             before(list(islice(_parameters_of(outputs), _PARAMETERS_WATCHED)))
         return run(outputs, *args, **kwargs)
 
@@ -66,6 +66,14 @@ class UpdateCounter:
             return 0
         norms.add(norm)
         return len(norms) - 1
+
+
+def _is_capturing() -> bool:
+    """Return whether a CUDA graph is being captured, which reading a value would invalidate."""
+    cuda = import_module("torch").cuda
+    with suppress(RuntimeError):  # a build without CUDA
+        return bool(cuda.is_initialized() and cuda.is_current_stream_capturing())
+    return False
 
 
 def _parameters_of(outputs: object) -> Iterator[Any]:
