@@ -334,7 +334,16 @@ class _CommandProcess:
             open(self._settings.stderr, "a", errors="backslashreplace") as file,
             contextlib.redirect_stderr(file),
         ):
+            if _ends_within_line(self._settings.stderr):  # such as a loop's progress bar
+                file.write("\n")
             yield
+
+
+def _ends_within_line(path: str) -> bool:
+    with contextlib.suppress(OSError), open(path, "rb") as file:  # an empty file raises too
+        file.seek(-1, os.SEEK_END)
+        return file.read(1) != b"\n"
+    return False
 
 
 def _launcher_error(text: str) -> ProgramError:
