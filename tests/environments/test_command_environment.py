@@ -1,12 +1,14 @@
 """A program runs in the environment of its command, but only on the command's machine."""
 
 import asyncio
+import json
 import subprocess
 import sys
 import venv
 
 import pytest
 
+from greedw_cli.models.interpreter_choice import training_interpreter
 from greedw_daemon.cluster.state_dir import IDENTITY, SECONDARIES
 from greedw_daemon.jobs.job_environment import JobEnvironment
 from greedw_daemon.programs.environments import cache
@@ -23,6 +25,22 @@ from tests.programs.tiny import TINY
 
 PACKED = packed_of(TINY)
 DIGEST = digest_of(PACKED)
+NOTEBOOK_CELL = """
+%matplotlib inline
+import greedw, only_here, torch
+
+class Model(torch.nn.Linear):
+    def get_extra_state(self):  # export must run the notebook for this
+        return torch.tensor(width)
+
+width = int(open("width.txt").read())
+model = Model(width, 1)
+loader = torch.utils.data.DataLoader(torch.randn(16, width), batch_size=4)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in greedw.train(model, loader, optimizer, lambda model, x: model(x).mean(), epochs=2):
+    pass
+torch.save(model.state_dict(), "saved.pt")
+"""
 
 
 def interpreter(directory, code=""):
@@ -31,6 +49,14 @@ def interpreter(directory, code=""):
     python.write_text(f"#!/bin/sh\n{code}\n")
     python.chmod(0o700)
     return str(python)
+
+
+def second_environment(directory):
+    venv.create(directory, symlinks=True)
+    site = cache.site_directory_of(directory)
+    (site / "first.pth").write_text(cache.base_site_code())
+    install(site, "only_here", "1")
+    return site, cache.python_of(directory)
 
 
 def environment_on(state_dir, python, *, is_local=True, setting=None):
@@ -77,6 +103,21 @@ def test_unusable_interpreter_is_named_in_the_warning_and_in_a_refusal(tmp_path,
     assert not refusal.hint
 
 
+def test_export_uses_the_trainings_interpreter_while_it_has_the_same_build(
+    tmp_path, monkeypatch, capsys
+):
+    python, job = interpreter(tmp_path), (tmp_path / "a", "job", DIGEST.hex())
+    environment_on(tmp_path / "a", python)
+    assert training_interpreter(*job, is_stored=True) == python
+    assert not training_interpreter(*job, is_stored=False)
+    with monkeypatch.context() as patch:
+        patch.setenv("GREEDW_PYTHON", sys.executable)
+        assert not training_interpreter(*job, is_stored=True)
+    interpreter(tmp_path, "echo build: 0.1")
+    assert not training_interpreter(*job, is_stored=True)
+    assert "has greedw 0.1 instead of" in capsys.readouterr().err
+
+
 def test_upgrade_is_refused_until_a_jobs_environment_has_the_new_build(tmp_path, monkeypatch):
     monkeypatch.setattr(upgrader, "installed_build", lambda: "new")
     jobs = {"job-1": interpreter(tmp_path)}
@@ -97,11 +138,8 @@ def test_upgrade_is_refused_until_a_jobs_environment_has_the_new_build(tmp_path,
 
 @pytest.mark.slow
 def test_job_keeps_its_environment_after_a_restart_of_the_daemon(prepare, greedw, tmp_path):
-    second, program = tmp_path / "second", tmp_path / "project" / "tiny.py"
-    venv.create(second, symlinks=True)
-    site, python = cache.site_directory_of(second), cache.python_of(second)
-    (site / "first.pth").write_text(cache.base_site_code())
-    install(site, "only_here", "1")
+    site, python = second_environment(tmp_path / "second")
+    program = tmp_path / "project" / "tiny.py"
     program.parent.mkdir()
     program.write_text(f"import only_here\n{TINY}")
     cluster = prepare("a")
@@ -128,3 +166,28 @@ def test_job_keeps_its_environment_after_a_restart_of_the_daemon(prepare, greedw
     (site / "greedw_p2p-0.0.dist-info" / "METADATA").write_text("Name: greedw-p2p\nVersion: 0.0\n")
     done = subprocess.run(train, check=True, timeout=WAIT_S, capture_output=True, text=True)
     assert f"instead of {python}, which has greedw 0.0" in done.stderr, done
+
+
+@pytest.mark.slow
+def test_notebook_without_a_job_is_exported_from_another_environment(
+    prepare, greedw, tmp_path, monkeypatch
+):
+    torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+    monkeypatch.delenv("GREEDW_TEST_SCRIPTS_WAIT", raising=False)
+    _, python = second_environment(tmp_path / "second")
+    directory = tmp_path / "project" / "notebooks"
+    directory.mkdir(parents=True)
+    cells = [{"cell_type": "code", "source": NOTEBOOK_CELL}]
+    (directory / "a.ipynb").write_text(json.dumps({"cells": cells}))
+    (directory / "width.txt").write_text("3")
+    cluster = prepare("a")
+    cluster.start()
+    cluster.form()
+    at_a = "--state-dir", cluster.first.state_dir
+    run = [python, "-P", "-m", "greedw_cli", *at_a, "run", "notebooks/a.ipynb"]
+    subprocess.run(run, check=True, timeout=WAIT_S, cwd=directory.parent)
+
+    exported = greedw("export", "-o", tmp_path / "model.pt", *at_a, limit_s=WAIT_S)
+    assert (exported.code, exported.err) == (0, "")
+    weights = torch.load(tmp_path / "model.pt"), torch.load(directory / "saved.pt")
+    torch.testing.assert_close(*weights, rtol=0, atol=0)

@@ -15,13 +15,14 @@ import typer
 from greedw_cli.console import print_stderr
 from greedw_cli.isolation import configured_device, daemon_environment, run_isolated
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, running_jobs
+from greedw_cli.models.interpreter_choice import training_interpreter
 from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
 from greedw_daemon.configuration.settings import collect_raw_settings, parse_device
 from greedw_daemon.configuration.sources import RawSetting
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.datasets.program_data import ProgramData, restore_stored_files
-from greedw_daemon.programs.files import DIRECTORY, ENVIRONMENT_LINK, ProgramFiles
+from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import path_of
@@ -78,6 +79,8 @@ class ProgramRequest(msgspec.Struct, frozen=True, kw_only=True):
     own_weights: int | None = None
     """The descriptor of a script's own weights, which replace the state."""
 
+    job: str = ""
+
 
 class ProgramResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The subprocess's response; if ``error`` is set, it carries no result."""
@@ -125,6 +128,7 @@ def request_fields(
             "device": device,
             "digest": "" if program is None else program.digest.hex(),
             "own_weights": None if own_weights is None else own_weights.descriptor,
+            "job": loaded.job.spec.id,
         }
 
 
@@ -142,19 +146,6 @@ def _credentials(state_dir: Path, digest: str, environment: Mapping[str, str]) -
             "needs it, export it and repeat this command on the submitting machine"
         )
     return values
-
-
-def _job_interpreter(state_dir: Path, digest: str, *, as_owner: bool) -> str:
-    """Return the interpreter of a program's job environment; empty if it has none.
-
-    Another user's directory must not supply the interpreter of this user's process.
-    """
-    link = state_dir / DIRECTORY / digest / ENVIRONMENT_LINK
-    with contextlib.suppress(OSError):
-        is_trusted = state_dir.stat().st_uid == os.geteuid() or (as_owner and os.geteuid() == 0)
-        if is_trusted and link.exists():
-            return os.readlink(link)
-    return ""
 
 
 def run_request(
@@ -189,7 +180,9 @@ def run_request(
         owner=owner,
         state_dir=state_dir,
         environment=environment,
-        python=_job_interpreter(state_dir, request.digest, as_owner=owner is not None),
+        python=training_interpreter(
+            state_dir, request.job, request.digest, is_stored=not request.program
+        ),
     )
     response = msgspec.json.decode(encoded, type=kind)
     if response.error:

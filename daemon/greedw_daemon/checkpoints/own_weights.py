@@ -34,12 +34,14 @@ class OwnWeights(Record, frozen=True):
         earlier_jobs: the jobs that this machine knew at that time. Times alone cannot order them,
             because a node may write the checkpoint of an ended job again.
         error: why there is no state; empty if there is one.
+        interpreter: the path of the script's Python, which may be that of a job environment.
     """
 
     job: JobState
     written_s: float
     earlier_jobs: tuple[str, ...]
     error: str = ""
+    interpreter: bytes = b""
 
     @property
     def program(self) -> bytes:

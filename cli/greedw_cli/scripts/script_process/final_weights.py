@@ -1,5 +1,7 @@
 """Stores the weights of a script that has computed its last steps itself."""
 
+import os
+import sys
 import time
 from collections.abc import Container
 from contextlib import suppress
@@ -56,7 +58,8 @@ def store_weights(state_dir: Path, job: JobState, recipe: Recipe, trained: Conta
     files.remove()
     earlier = {one.id for one in stored_status_entries(state_dir)}
     earlier.update(CheckpointStore(state_dir).jobs())
-    description = OwnWeights(job, time.time(), tuple(sorted(earlier)))
+    python = os.fsencode(sys.executable)
+    description = OwnWeights(job, time.time(), tuple(sorted(earlier)), interpreter=python)
     try:
         _write_state(files, recipe, trained, job.next_round)
         files.write(description)
