@@ -23,7 +23,7 @@ SKIPPED = (ROOT / "greedw_p2p/adapters/libraries/private_names.py", ROOT / "gree
 UNRELATED = {
     "the standard library": {
         "_TemporaryFileCloser", "_StringGlobber", "_asdict", "_exit", "_fields", "_find_and_load",
-        "_frozen_importlib", "_getframe", "_make", "_replace", "_typeshed",
+        "_collections_abc", "_frozen_importlib", "_getframe", "_make", "_replace", "_typeshed",
     },
     "numba": {"_cache", "_load_data", "_rebuild", "_reduce"},
     "typer": {"_usage_display_name"},
@@ -35,7 +35,7 @@ UNRELATED = {
     },
     "greedw": {
         "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_draw", "_own_modules",
-        "_undone_variables",
+        "_notebook", "_undone_variables",
     },
     "no object, as parts of longer names": {"__pycache", "_hooks", "_like", "_loss"},
 }  # fmt: skip

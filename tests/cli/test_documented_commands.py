@@ -15,7 +15,7 @@ from greedw_p2p.description.optimizer_settings import ADAPTIVE, WITH_MOMENTUM
 
 ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-BLOCK: Final = re.compile(r"^```\w*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+BLOCK: Final = re.compile(r"^```[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE: Final = re.compile(r"`(greedw [^`]+)`")
 TYPED: Final = re.compile(r"^(?:\w+\$ |sudo )?(greedw (?:--)?[a-z].*)$")
 

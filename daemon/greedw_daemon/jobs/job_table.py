@@ -563,7 +563,7 @@ class JobTable:
         except BaseException as error:
             await self.discard(job)
             if isinstance(error, TimeoutError) and timeout.when() is not None:
-                raise DaemonError(f"job {job} was stopped by a user before it began") from None
+                raise DaemonError(f"job {job} was stopped before it began") from None
             if isinstance(error, DataSetError):
                 explained = active_job.environment.explain(error)
                 message = f"{explained}{self._output_tail(job)}"

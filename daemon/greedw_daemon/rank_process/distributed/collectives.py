@@ -132,8 +132,8 @@ class Collective:
         A sum reaches all ranks, so each one gathers all others' sources and keeps its own parts.
         """
         counts = self._agreed_counts(sources, targets)
-        for at, row in enumerate(counts):
-            row[at] = 0  # a rank's part for itself is not sent
+        for at, sizes in enumerate(counts):
+            sizes[at] = 0  # a rank's part for itself is not sent
         sent = sources[0].new_zeros(max(map(sum, counts)))
         parts = sent[: sum(counts[self._rank])].split_with_sizes(counts[self._rank])
         for at, (part, source) in enumerate(zip(parts, sources, strict=True)):
