@@ -582,3 +582,17 @@ def test_home_directory_is_shared_only_as_far_as_rank_0_uses_it(run, monkeypatch
     home = Path.cwd().parent
     (refusal,) = run(source, prefix=(*HIDING, home, "env", f"HOME={home}")).messages
     assert refusal.text.startswith(f"warning: rank 1 cannot read {Path.cwd()}/letter.txt")
+
+
+@pytest.mark.slow
+def test_resolving_the_path_of_an_installed_module_needs_no_request(run):
+    source = """
+        import msgspec
+        from unittest import mock
+        client = sys.modules["greedw_daemon.rank_process.files.disk_client"].DiskClient
+        with mock.patch.object(client, "_ask") as ask:
+            found = os.path.realpath(msgspec.__file__)
+        assert not ask.called
+        assert os.path.samefile(found, msgspec.__file__)
+    """
+    assert run(source).messages == []

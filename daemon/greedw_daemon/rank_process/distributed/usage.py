@@ -21,7 +21,8 @@ from greedw_p2p.ranks.sums import RankUsage
 torch: Any = import_module("torch")
 
 _MEMORY_INTERVAL_US: Final = 200_000
-"""A query of the driver can take a millisecond."""
+_MEMORY_INTERVAL_US_MAX: Final = 10_000_000
+"""A query takes milliseconds and the peak soon settles, so the interval grows with the steps."""
 
 
 class TimedWork(Protocol):
@@ -97,7 +98,7 @@ class UsageMeter:
         busy_us = max(now_us - self._started_us - self._idle_us, 0)
         self.usage = RankUsage(steps, busy_us, usage.peak_bytes, usage.free_bytes)
         if now_us >= self._memory_due_us:
-            self._memory_due_us = now_us + _MEMORY_INTERVAL_US
+            self._memory_due_us = now_us + min(steps * _MEMORY_INTERVAL_US, _MEMORY_INTERVAL_US_MAX)
             self._measure_memory()
 
     def _measure_memory(self) -> None:

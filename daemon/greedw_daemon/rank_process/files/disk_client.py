@@ -46,6 +46,7 @@ class DiskClient:
         self._scratch, self._settings, self._rank = scratch, settings, settings.rank.rank
         self._collectives = paths.Collectives(scratch)
         self._installed = [one for one in sys.path if self._rank and paths.original(one) == one]
+        self._library_parents = _library_parents(self._installed)
         self._paths, self._has_new_caches = self._shared_paths(), False
         self._record_once = lru_cache(_RECORDED_MAX)(self._record)
         self._idle: list[socket.socket] = []
@@ -78,6 +79,8 @@ class DiskClient:
         self, given: str, use: Use, *, follows: bool = True, link: str = "", is_hard: bool = False
     ) -> Location:
         """Prepare an operation on an absolute path. The keywords are those of ``Locate``."""
+        if use is Use.TEST and not follows and given in self._library_parents:
+            return Location()
         if not self.is_shared(given):
             if Use.TEST <= use <= Use.READ_ALL:
                 self._check_home(given, use)
@@ -383,6 +386,16 @@ def _is_missing_or_empty_directory(path: str) -> bool:
             return next(entries, None) is None
     except OSError as error:
         return error.errno == errno.ENOENT
+
+
+def _library_parents(search_path: Iterable[str]) -> set[str]:
+    """Return the directories above the installed packages, whose ``lstat`` needs no request.
+
+    PyTorch's import resolves the path of every loaded module, which would take thousands of them.
+    """
+    libraries = (Path(one) for one in search_path if is_library_path(one + os.sep))
+    parents = {str(parent) for one in libraries for parent in one.parents}
+    return {one for one in parents if os.path.isdir(one) and not os.path.islink(one)}
 
 
 def _is_in_importlib() -> bool:
