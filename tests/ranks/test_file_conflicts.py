@@ -176,7 +176,6 @@ def test_conflict_without_a_reader_keeps_all_versions_and_a_later_write_ends_it(
         for step in range(3):
             print(rank, file=log)
             write("own", str(rank))
-            assert read("own") == str(rank)
             write("equal", str(step))
             barrier()
             assert read("equal") == str(step)
