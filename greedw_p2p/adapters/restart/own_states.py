@@ -18,6 +18,9 @@ _FREE_S: Final = 1.0
 _FRACTION: Final = 0.01
 """States that no job has asked for take at most ``_FREE_S`` and this part of the time."""
 
+_PUBLICATION_S_MAX: Final = 600.0
+"""The members' states take the same part of the time, unless they would get older than this."""
+
 _INTERVAL_S: Final = 60.0
 """The time after which a state is also saved between kept steps."""
 
@@ -31,6 +34,12 @@ class SavingSchedule:
     def __init__(self, recipe: Recipe) -> None:
         self._began_s = self._saved_s = time.monotonic()
         self._spent_s, self._cost_s = 0.0, expected_bytes(recipe) / _BYTES_PER_S
+        self._publication_s = self._began_s
+
+    @property
+    def allows_publication(self) -> bool:
+        """Whether a state for the members is affordable. The guards make a small one slow too."""
+        return time.monotonic() >= self._publication_s
 
     def is_due(self, *, is_kept: bool) -> bool:
         """Return whether to save the state after the current step."""
@@ -40,11 +49,13 @@ class SavingSchedule:
         )
         return is_affordable and (is_kept or now_s - self._saved_s >= _INTERVAL_S)
 
-    def add(self, started_s: float) -> None:
+    def add(self, started_s: float, *, is_published: bool) -> None:
         """Note an attempt to save a state, which has just ended."""
         self._saved_s = time.monotonic()
         self._cost_s = self._saved_s - started_s
         self._spent_s += self._cost_s
+        if is_published:
+            self._publication_s = self._saved_s + min(self._cost_s / _FRACTION, _PUBLICATION_S_MAX)
 
 
 def expected_bytes(recipe: Recipe) -> int:

@@ -172,7 +172,8 @@ class OwnLoop:
         settings, run = self._recipe.settings, self._run
         if self._pending is not None and step < settings.steps:
             pending = self._pending[0]
-            if pending.is_ready or (pending.wants_state and run.needs_own_states):
+            is_wanted = pending.wants_state and self._schedule.allows_publication
+            if pending.is_ready or (is_wanted and run.needs_own_states):
                 return True
         return run.needs_own_states and self._schedule.is_due(is_kept=settings.keeps(step))
 
@@ -181,6 +182,7 @@ class OwnLoop:
     ) -> RestartCheckpoint | None:
         """Write a restart checkpoint with the script's state, and make it the resume point."""
         started_s, self._saved_step = time.monotonic(), step
+        is_wanted = self._pending is not None and self._pending[0].wants_state
         with self._run.excluding_time(), without_breakpoints():
             try:
                 return self._save(step, parts)
@@ -193,7 +195,7 @@ class OwnLoop:
                 )
                 return None
             finally:
-                self._schedule.add(started_s)
+                self._schedule.add(started_s, is_published=is_wanted)
 
     def save_start(self, step: int, parts: Mapping[str, object]) -> RestartCheckpoint | None:
         """Write a restart checkpoint before the first step, whose state the set-up repeats."""

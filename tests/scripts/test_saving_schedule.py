@@ -1,0 +1,26 @@
+"""The time that a script spends on its states while it computes its own steps."""
+
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+
+from greedw_p2p.adapters.restart import own_states
+
+
+@pytest.mark.parametrize(("cost_s", "interval_s"), [(0.5, 50), (30, 600)])
+def test_published_states_take_a_hundredth_of_the_time(monkeypatch, cost_s, interval_s):
+    now_s = 0
+    monkeypatch.setattr(own_states, "time", SimpleNamespace(monotonic=lambda: now_s))
+    recipe = SimpleNamespace(trained=[], optimizer=SimpleNamespace(state={}))
+    schedule = own_states.SavingSchedule(recipe)
+    schedule.add(-cost_s, is_published=False)
+    assert schedule.allows_publication
+
+    schedule.add(-cost_s, is_published=True)
+
+    now_s = interval_s - 1
+    assert not schedule.allows_publication
+    now_s = interval_s
+    assert schedule.allows_publication
