@@ -87,6 +87,8 @@ class DeviceTurn:
 
         self._next_measurement_s = 0.0
         self.is_held = self.has_shared = False
+        self.waited_ns = 0
+        """The total time that this process has waited for its turns."""
 
     @property
     def is_shared(self) -> bool:
@@ -195,6 +197,7 @@ class DeviceTurn:
                 self._on_wait(time.monotonic() - started_s)
                 time.sleep(POLL_S)
         finally:
+            self.waited_ns += round(1e9 * (time.monotonic() - started_s))
             self._locks.release(DeviceLock.EVICTING)
             self._locks.release(DeviceLock.WAITING)
 

@@ -3,9 +3,9 @@
 The estimate is the command's time, minus the time that only greedw causes, plus the best machine's
 time for the same steps. The script's loading, evaluations and saving therefore count on both sides.
 Left out are greedw's imports and checks, the submission, the script's loop between kept steps,
-whose batches the step time includes, and the script's waits for a CPU core, which it shares with
-the worker from its first import on. This machine's time per step is that of the script's own steps,
-if it has computed some.
+whose batches the step time includes, and the script's waits for a CPU core and for the GPU, which
+it shares with the worker. This machine's time per step is that of the script's own steps, if it has
+computed some.
 
 The run's time budget is the sum of its jobs' budgets. Its start-up lasts until the first job has
 been submitted, and its end has the rest. A script that has left a job or has had several also works
@@ -27,6 +27,7 @@ from greedw_daemon.worker.run_queue import ProgramRunQueueWait
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.history import RunTimes, TimeParts
 from greedw_p2p.node.status import JobStatus, JobTiming, TimeComparison
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 
 
 class ScriptClock:
@@ -99,7 +100,7 @@ class ScriptClock:
         fastest = min(known, key=lambda timing: timing.alone_step_ms)
         queued_s = self.queued_s + sum(timing.queued_seconds for timing in known)
         self.resume()
-        total_s = (self._excluded_ns + self._run_queue_ns()) / 1e9 - queued_s
+        total_s = (self._excluded_ns + self._waits_ns()) / 1e9 - queued_s
         if is_restart:
             total_s = sum(timing.seconds for timing in known)
         step_ms = {job.id: job.timing.alone_step_ms for job in jobs if job.timing is not None}
@@ -130,7 +131,7 @@ class ScriptClock:
         """Return the times of a script that has computed all its steps."""
         self.resume()
         queued_us = int(1e6 * self.queued_s)
-        greedw_us = max((self._excluded_ns + self._run_queue_ns()) // 1_000 - queued_us, 0)
+        greedw_us = max((self._excluded_ns + self._waits_ns()) // 1_000 - queued_us, 0)
         return RunTimes(greedw_us, 0, queued_us, self.machine) if self.machine else None
 
     def _with_script(
@@ -148,12 +149,12 @@ class ScriptClock:
         return replace(parts, computing_us=parts.computing_us + own_us)
 
     def _now_ns(self) -> int:
-        return time.monotonic_ns() - self._run_queue_ns()
+        return time.monotonic_ns() - self._waits_ns()
 
-    def _run_queue_ns(self) -> int:
+    def _waits_ns(self) -> int:
         with suppress(OSError):  # the script has trained in a thread, which has ended
             self._waited_ns = self._run_queue.total_ns()
-        return self._waited_ns
+        return self._waited_ns + DEVICE_TURN.waited_ns
 
 
 def _summed_parts(timings: Sequence[JobTiming]) -> TimeParts | None:

@@ -17,6 +17,11 @@ from tests.node.consensus.test_solo_trainer_selection import SECOND_US, training
 TIMING = JobTiming(60, 100, 30, "desk", False, 10, 1_000, ("desk", "shed"), False, 7)
 
 
+@pytest.fixture(autouse=True)
+def _no_earlier_turns(monkeypatch):
+    monkeypatch.setattr(script_clock.DEVICE_TURN, "waited_ns", 0)
+
+
 @pytest.mark.parametrize(
     ("is_restart", "subject", "alone"),
     [(False, "Time: 76.0", 115), (True, "Training time, without the restarted script: 60.0", 100)],
@@ -98,7 +103,7 @@ def test_budget_of_a_run_adds_up_to_its_time(
     assert sum(astuple(times.parts)) == times.total_us
 
 
-def test_estimate_omits_greedws_start_and_the_set_ups_wait_for_a_core(monkeypatch, tmp_path):
+def test_estimate_omits_greedws_start_and_the_waits_for_a_core_and_a_gpu(monkeypatch, tmp_path):
     spent_s = [10, 4, 1]  # the script loads, it waits for a core, and greedw is imported
     now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
     monkeypatch.setattr(script_clock, "time", now)
@@ -108,10 +113,11 @@ def test_estimate_omits_greedws_start_and_the_set_ups_wait_for_a_core(monkeypatc
     clock.exclude_set_up(cpu_s=1)
     with clock.excluding():
         spent_s += 3, 30  # the checks and the queue
-    spent_s.append(50)
+    spent_s += 50, 18  # the steps, and the worker's turn
+    script_clock.DEVICE_TURN.waited_ns = 18 * 10**9
     write_times(tmp_path, clock.times([], [], is_restart=False))
     script_clock.finish_times(tmp_path, tmp_path, launch_s=0, started_s=0)
-    assert astuple(read_times(tmp_path))[:3] == (68 * SECOND_US, 60 * SECOND_US, 30 * SECOND_US)
+    assert astuple(read_times(tmp_path))[:3] == (86 * SECOND_US, 60 * SECOND_US, 30 * SECOND_US)
 
 
 def test_compression_is_named_only_while_rounds_use_it():

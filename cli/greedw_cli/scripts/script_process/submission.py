@@ -123,6 +123,7 @@ class ScriptSubmission:
             self._directory.update(recipe_summary=pack(recipe_summary), program=request.program)
         with DEVICE_TURN.released():
             response = self._send(client, call)
+            self._clock.note_start()  # the worker may now keep the device for a whole round
         self._directory.update(job=response.job, waits_for="")
         print_choice_note(response)
         steps = recipe_summary.settings.steps
