@@ -15,10 +15,10 @@ def test_published_states_take_a_hundredth_of_the_time(monkeypatch, cost_s, inte
     monkeypatch.setattr(own_states, "time", SimpleNamespace(monotonic=lambda: now_s))
     recipe = SimpleNamespace(trained=[], optimizer=SimpleNamespace(state={}))
     schedule = own_states.SavingSchedule(recipe)
-    schedule.add(-cost_s, is_published=False)
+    schedule.add(-cost_s)
     assert schedule.allows_publication
 
-    schedule.add(-cost_s, is_published=True)
+    schedule.published_s = now_s
 
     now_s = interval_s - 1
     assert not schedule.allows_publication

@@ -1,5 +1,6 @@
 """The states that a script saves while it computes its own steps, for a restart and for a job."""
 
+import math
 import shutil
 import time
 from collections.abc import Container, Mapping
@@ -34,12 +35,14 @@ class SavingSchedule:
     def __init__(self, recipe: Recipe) -> None:
         self._began_s = self._saved_s = time.monotonic()
         self._spent_s, self._cost_s = 0.0, expected_bytes(recipe) / _BYTES_PER_S
-        self._publication_s = self._began_s
+        self.published_s = -math.inf
+        """The time of the newest state for the pending job's members."""
 
     @property
     def allows_publication(self) -> bool:
         """Whether a state for the members is affordable. The guards make a small one slow too."""
-        return time.monotonic() >= self._publication_s
+        interval_s = min(self._cost_s / _FRACTION, _PUBLICATION_S_MAX)
+        return time.monotonic() - self.published_s >= interval_s
 
     def is_due(self, *, is_kept: bool) -> bool:
         """Return whether to save the state after the current step."""
@@ -49,13 +52,11 @@ class SavingSchedule:
         )
         return is_affordable and (is_kept or now_s - self._saved_s >= _INTERVAL_S)
 
-    def add(self, started_s: float, *, is_published: bool) -> None:
+    def add(self, started_s: float) -> None:
         """Note an attempt to save a state, which has just ended."""
         self._saved_s = time.monotonic()
         self._cost_s = self._saved_s - started_s
         self._spent_s += self._cost_s
-        if is_published:
-            self._publication_s = self._saved_s + min(self._cost_s / _FRACTION, _PUBLICATION_S_MAX)
 
 
 def expected_bytes(recipe: Recipe) -> int:

@@ -182,7 +182,6 @@ class OwnLoop:
     ) -> RestartCheckpoint | None:
         """Write a restart checkpoint with the script's state, and make it the resume point."""
         started_s, self._saved_step = time.monotonic(), step
-        is_wanted = self._pending is not None and self._pending[0].wants_state
         with self._run.excluding_time(), without_breakpoints():
             try:
                 return self._save(step, parts)
@@ -195,7 +194,7 @@ class OwnLoop:
                 )
                 return None
             finally:
-                self._schedule.add(started_s, is_published=is_wanted)
+                self._schedule.add(started_s)
 
     def save_start(self, step: int, parts: Mapping[str, object]) -> RestartCheckpoint | None:
         """Write a restart checkpoint before the first step, whose state the set-up repeats."""
@@ -223,6 +222,8 @@ class OwnLoop:
         path = Path(run.own_restart_path(step))
         checkpoint = write_own_state(recipe, path, parts(), changes, run.trained_before)
         run.record_own_state(step, str(path), is_published=is_published)
+        if is_published:
+            self._schedule.published_s = time.monotonic()
         if is_ready:
             self._for_hand_over = _SavedState(step, path / OWN_STATE, state_mark(recipe))
         return checkpoint
@@ -233,6 +234,7 @@ class OwnLoop:
         """Record the inputs of a new pending job, and return whether a job could use them."""
         guard = PendingGuard(self._recipe, self._changes.ignored)
         self._pending, self._watch = (pending, guard), None
+        self._schedule.published_s = -math.inf
         if obstacle := guard.obstacle():
             self.note_change(step, obstacle)
         return obstacle is None
