@@ -48,7 +48,16 @@ WIRE_FORMAT = {
     "jobs": ({}, "jobs"),
     "stop": ({"job": "a", "cause": "c"}, "job"),
     "printed": ({"job": "a", "after": 3}, "newest dropped lines ended"),
-    "expect_job": ({"run": "a", "modules": ["m"], "variables": {"A": "/w=="}, "without": []}, ""),
+    "expect_job": (
+        {
+            "run": "a",
+            "modules": ["m"],
+            "variables": {"A": "/w=="},
+            "without": [],
+            "may_wait": False,
+        },
+        "",
+    ),
     "open_rank_socket": ({}, ""),
     "refresh_runs": ({}, ""),
     "stop_script": ({"run": "a"}, ""),

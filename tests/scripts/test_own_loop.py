@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.directory import WAITING_VARIABLE, RunDirectory
 from tests.scripts.compositions import seeds
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S, Reference
 from tests.shell.conftest import closing
@@ -22,8 +22,6 @@ from tests.shell.test_upgrades import KERNELS, PACKAGES, install_next, run_from
 from tests.support.forked_process import ForkedPopen
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-
-from greedw_cli.scripts.script_process.training_call import WAITING_VARIABLE  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -189,14 +187,21 @@ def test_script_that_ends_before_the_members_are_ready_needs_no_worker(home):
     assert "are not here" in home.greedw("export", "-o", "model.pt").err
 
 
-def test_failed_check_is_a_warning_with_its_remedy(home):
-    home.set("other")
+@pytest.mark.parametrize(
+    ("gate", "cause"),
+    [
+        ("other", "its initial weights differ"),
+        ("other-loss", "desk cannot run it.*loss of a batch"),
+    ],
+)
+def test_failed_check_is_a_warning_with_its_remedy(home, gate, cause):
+    home.set(gate)
     viewer = home.submit()
 
     home.wait_for_message("warning: the script continues on this machine only")
     errors = home.finish(viewer)
 
-    assert "its initial weights differ" in errors
+    assert re.search(cause, errors)
     assert "--ignore-checks" in errors
     assert not home.jobs()
 

@@ -342,6 +342,8 @@ class ExpectJob(Call[EmptyReply], frozen=True):
     modules: Annotated[tuple[str, ...], msgspec.Meta(max_length=128)]
     variables: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
     without: tuple[str, ...] = ()
+    may_wait: bool = True
+    """Whether the script may wait for its job, and so needs this machine's worker at once."""
 
 
 class OpenRankSocket(Call[EmptyReply], frozen=True):

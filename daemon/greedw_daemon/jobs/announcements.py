@@ -25,14 +25,19 @@ class _Announcement:
     message: JobExpected
     without: Collection[str]
     is_valid: Callable[[], bool]
+    is_local: bool
 
 
 class Announcer:
     """Sends and repeats the announcements of this machine's jobs."""
 
-    def __init__(self, send: Callable[[JobExpected, Collection[str]], None]) -> None:
-        """``send`` delivers a message to all nodes, except those in its second argument."""
-        self._send = send
+    def __init__(
+        self,
+        send: Callable[[JobExpected, Collection[str]], None],
+        load_here: Callable[[JobExpected], None],
+    ) -> None:
+        """``send`` delivers a message to all other nodes, except those in its second argument."""
+        self._send, self._load_here = send, load_here
         self._announcements: dict[JobId, _Announcement] = {}
         self._age_us = 0
 
@@ -41,19 +46,23 @@ class Announcer:
         message: JobExpected,
         without: Collection[str],
         is_valid: Callable[[], bool] = lambda: True,
+        *,
+        is_local: bool = True,
     ) -> None:
         """Announce a job until it is submitted or withdrawn, or ``is_valid`` returns False."""
-        self._announcements[message.job] = _Announcement(message, without, is_valid)
-        self._send(message, without)
+        self._announcements[message.job] = _Announcement(message, without, is_valid, is_local)
+        self._deliver(self._announcements[message.job])
 
-    def end(self, job: JobId) -> None:
-        """Stop repeating the announcement of a job that the leader is about to ask for."""
-        self._announcements.pop(job, None)
+    def end(self, job: JobId) -> JobExpected | None:
+        """Stop repeating the announcement of a job that is about to be loaded, and return it."""
+        announcement = self._announcements.pop(job, None)
+        return None if announcement is None else announcement.message
 
     def withdraw(self, job: JobId) -> None:
         """Notify the members that a job will not start now."""
         self.end(job)
         self._send(JobExpected(job, ""), ())
+        self._load_here(JobExpected(job, ""))
 
     def tick(self, elapsed_us: int) -> None:
         """Repeat or withdraw the announcements."""
@@ -62,7 +71,12 @@ class Announcer:
             if not announcement.is_valid():
                 self.withdraw(job)
             elif periods:
-                self._send(announcement.message, announcement.without)
+                self._deliver(announcement)
+
+    def _deliver(self, announcement: _Announcement) -> None:
+        self._send(announcement.message, announcement.without)
+        if announcement.is_local:
+            self._load_here(announcement.message)
 
 
 class AnnouncedJob:

@@ -115,7 +115,7 @@ class JobTable:
         self.queue: Final = QueueStore(context, self._create_job)
         self._cache = SnapshotCache(self._load_state)
         self._output = OutputBuffer()
-        self._announcer = Announcer(self._send_announcement)
+        self._announcer = Announcer(context.announce, self.load_own_announcement)
         self._announced = AnnouncedJob(self._create_job)
         self._tasks = TaskSet()
 
@@ -197,9 +197,9 @@ class JobTable:
                 raise DaemonError(refusal_reason(error)) from error
             raise
 
-    def end_announcement(self, job: JobId) -> None:
-        """Stop announcing the imports of a script whose job is pending."""
-        self._announcer.end(job)
+    def end_announcement(self, job: JobId) -> JobExpected | None:
+        """Stop announcing the imports of a script whose job is pending, and return them."""
+        return self._announcer.end(job)
 
     async def prepare_all_reduce(
         self, request: AllReduceRequest, units: int
@@ -271,10 +271,20 @@ class JobTable:
         imports: ScriptImports,
         without: Collection[str],
         is_alive: Callable[[], bool],
+        *,
+        is_local: bool,
     ) -> None:
         """Have the workers import a run's libraries, and wait for its job while it ``is_alive``."""
         if run not in self._jobs:
-            self._announcer.announce(JobExpected(run, PROGRAM, imports), without, is_alive)
+            message = JobExpected(run, PROGRAM, imports)
+            is_local |= self._context.me.node in without  # the script then waits for its job
+            self._announcer.announce(message, without, is_alive, is_local=is_local)
+
+    def load_own_announcement(self, message: JobExpected) -> None:
+        """Start or keep the worker for an announcement of this machine."""
+        # Early imports would take a script's only core, and it may never need a local worker.
+        if message.imports is None or resolve_threads(0) > 1:
+            self.on_announcement(message, self._context.me.node)
 
     def on_announcement(self, message: JobExpected, sender: NodeId) -> None:
         """Start loading an announced job if this node is idle, or discard a withdrawn one."""
@@ -579,12 +589,6 @@ class JobTable:
         finally:
             self._announcer.end(job)
             ended.set()
-
-    def _send_announcement(self, message: JobExpected, without: Collection[str]) -> None:
-        self._context.announce(message, without)
-        # Early imports would take a script's only core, and it may never need a local worker.
-        if message.imports is None or resolve_threads(0) > 1:
-            self.on_announcement(message, self._context.me.node)
 
     def _output_tail(self, job: JobId) -> str:
         """Return the last output of a program that failed to start, for the error message.

@@ -105,8 +105,13 @@ class JobSubmitter:
         modules: Sequence[str],
         variables: Mapping[str, bytes],
         without: Sequence[str],
+        *,
+        is_local: bool,
     ) -> None:
-        """Have the members import a script's libraries while the user's process is loading it."""
+        """Have the members import a script's libraries while the user's process is loading it.
+
+        This machine does so only if ``is_local``, because its worker competes with the script.
+        """
         if any(is_secret_variable(name, os.fsdecode(value)) for name, value in variables.items()):
             return  # an import may read a credential, which members get only with the program
         unlisted_until_us = monotonic_us() + RENEWAL_US
@@ -120,7 +125,7 @@ class JobSubmitter:
         with contextlib.suppress(DaemonError, msgspec.ValidationError):
             imports = msgspec.convert((modules, tuple(variables.items())), ScriptImports)
             excluded = self.resolve_excluded(without) if without else ()
-            self._jobs.announce_script(run, imports, excluded, is_alive)
+            self._jobs.announce_script(run, imports, excluded, is_alive, is_local=is_local)
 
     async def train(
         self, request: JobRequest | PageRankRequest, *, may_queue: bool

@@ -51,7 +51,13 @@ class RunCalls:
 
     async def _expect_job(self, call: calls.ExpectJob) -> EmptyReply:
         submissions = self._require_runtime().submissions
-        submissions.expect(call.run, call.modules, call.variables, call.without)
+        submissions.expect(
+            call.run,
+            call.modules,
+            call.variables,
+            call.without,
+            is_local=call.may_wait,
+        )
         return EmptyReply()
 
     async def _open_rank_socket(self, _call: calls.OpenRankSocket) -> EmptyReply:

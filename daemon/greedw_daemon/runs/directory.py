@@ -45,6 +45,12 @@ PREEMPTED_EXIT: Final = 128 + signal.SIGTERM
 CHECKPOINT_PREFIX: Final = "greedw-step-"
 """Start of the names of the checkpoints that greedw writes to a run's shared directory."""
 
+WAITING_VARIABLE: Final = "GREEDW_TEST_SCRIPTS_WAIT"
+"""If it is set, a script waits for its jobs. Test scripts would end before any member is ready."""
+
+_NEUTRAL_OPTIONS: Final = frozenset({"fastest", "without"})
+"""The options that leave it to greedw where a step is computed."""
+
 _RESTART_PREFIX: Final = "restart-"
 _LOCK_WAIT_S: Final = 0.5
 """Time for which taking the lock is retried, because ``is_running`` also holds it briefly."""
@@ -137,6 +143,12 @@ class RunRecord(Record, frozen=True):
         """The given fields of ``JobOptions``. Version 0.3 stored each in a field of this record."""
         names = "micro_batch", "together", "without", "fastest", "local_steps"
         return json.loads(self.options) if self.options else {n: getattr(self, n) for n in names}
+
+    @property
+    def prefers_own_steps(self) -> bool:
+        """Whether the script computes its own steps unless a job is faster."""
+        given = {name for name, value in self.job_options.items() if value}
+        return given <= _NEUTRAL_OPTIONS and not (self.shared or os.environ.get(WAITING_VARIABLE))
 
     @property
     def id(self) -> JobId:

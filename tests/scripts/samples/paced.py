@@ -4,7 +4,7 @@ In the directory GATES, the file ``pace`` slows the script's own process down. A
 waits while a file has the name of its state directory, and builds other weights for ``other``.
 With ``slow``, only the member ``desk`` computes at a useful speed. The script changes a weight
 after step 3, except with the framework ``steady``, which is otherwise ``loop``. With ``hold``,
-it waits after its current step.
+it waits after its current step. With ``other-loss``, the member ``desk`` doubles the loss.
 """
 
 import os
@@ -43,7 +43,8 @@ def after_step(number):
 def loss_of(_, batch):
     if IS_MEMBER:
         time.sleep(0.02 if not is_set("slow") else 0.15 if "desk" in Path.cwd().parts else 2)
-    return (model(batch[0]) - batch[1]).square().mean()
+    factor = 2 if IS_MEMBER and is_set("other-loss") and "desk" in Path.cwd().parts else 1
+    return factor * (model(batch[0]) - batch[1]).square().mean()
 
 
 def train_in_loop():

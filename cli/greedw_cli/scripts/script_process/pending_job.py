@@ -153,7 +153,7 @@ class RemotePendingJob:
     @property
     def is_ready(self) -> bool:
         """Whether the job can take over now, and would finish sooner than the script."""
-        return self.status.has_worker and self.status.has_turn and self._promises_gain()
+        return self._is_loaded() and self.status.has_turn and self._promises_gain()
 
     def hand_over(self, step: int | None, path: str) -> RemoteJob:
         """Start the job from a saved state, or else from its own start; raises GreedwError."""
@@ -164,7 +164,7 @@ class RemotePendingJob:
         client = WaitingClient(self._directory.state_dir, SUBMIT_TIMEOUT_S)
         with DEVICE_TURN.released():
             reply = client.send(job_calls.HandOver(self.id, state))
-        return self.on_start(step, reply)
+            return self.on_start(step, reply)
 
     def wait_for_upload(self) -> str:
         """Return the digest of the job's files; empty unless they are stored soon."""
@@ -222,7 +222,8 @@ class RemotePendingJob:
         self.failure = self.status.refusal
         for warning in self.status.warnings:
             self._notify(f"warning: {warning}")
-        if (forecast := self.status.forecast) is not None and not self._wants_worker:
+        forecast = self.status.forecast
+        if forecast is not None and not (self._wants_worker or self.status.awaits_members):
             self._explain(forecast)
         if time.monotonic() >= self._next_progress_s:
             self._next_progress_s = time.monotonic() + _PROGRESS_INTERVAL_S
@@ -250,12 +251,15 @@ class RemotePendingJob:
         if not self._wants_worker:
             is_due = time.monotonic() >= self._next_load_s
             self._wants_worker = is_due and self._promises_gain(LOADING_US)
-        elif not self._promises_gain():
+        elif not (self._promises_gain() or self.status.awaits_members):
             self._wants_worker, self._next_load_s = False, time.monotonic() + _RELOAD_AFTER_S
 
     def _is_decided(self) -> bool:
+        return not self._is_waiting or self._is_loaded()
+
+    def _is_loaded(self) -> bool:
         status = self.status
-        return not self._is_waiting or (status.has_worker and status.forecast is not None)
+        return status.has_worker and status.forecast is not None and not status.awaits_members
 
     def _promises_gain(self, loading_us: int = 0) -> bool:
         if (forecast := self.status.forecast) is None:

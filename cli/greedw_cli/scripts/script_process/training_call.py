@@ -36,7 +36,7 @@ from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.jobs.pending.records import PendingUpdate
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.jobs.resumption import new_job_id
-from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory, RunRecord
+from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
 from greedw_p2p.adapters.restart.own_states import expected_bytes
@@ -47,12 +47,6 @@ from greedw_p2p.log.hand_over import LOADING_US
 from greedw_p2p.log.history import OwnSteps
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.record import pack
-
-WAITING_VARIABLE: Final = "GREEDW_TEST_SCRIPTS_WAIT"
-"""If it is set, a script waits for its jobs. Test scripts would end before any member is ready."""
-
-_NEUTRAL_OPTIONS: Final = frozenset({"fastest", "without"})
-"""The options that leave it to greedw where a step is computed."""
 
 _ASSUMED_START_S: Final = 60.0
 _START_S_MAX: Final = 300.0
@@ -95,19 +89,13 @@ def changes_path(directory: RunDirectory, result_offset: int) -> Path:
     return directory.path / f"changes-{result_offset}"
 
 
-def prefers_own_steps(record: RunRecord) -> bool:
-    """Return whether a run's script computes its own steps unless a job is faster."""
-    given = {name for name, value in record.job_options.items() if value}
-    return given <= _NEUTRAL_OPTIONS and not (record.shared or os.environ.get(WAITING_VARIABLE))
-
-
 class TrainingCall:
     """Implements :class:`greedw_p2p.adapters.user_process.script_job.ScriptRun`."""
 
     def __init__(self, run: RunJobs, *, is_restartable: bool) -> None:
         """Only a script's first training call ``is_restartable`` from a resume point."""
         self._run, self._directory, self._is_restartable = run, run.directory, is_restartable
-        self.prefers_own_steps: Final = prefers_own_steps(run.directory.read())
+        self.prefers_own_steps: Final = run.directory.read().prefers_own_steps
         self.trained_before: Final = run.trained_before
         self._job: RemoteJob | None = None
         self._pending: tuple[RemotePendingJob, RecipeSummary] | None = None
@@ -438,6 +426,7 @@ class TrainingCall:
         reply: SubmissionReply,
     ) -> RemoteJob:
         """Follow a pending job that has taken over after a step, or else at its own start."""
+        self._run.clock.note_start()
         directory, before = self._directory, self._directory.read()
         if step is not None:
             settings = msgspec.structs.replace(summary.settings, first_step=step)

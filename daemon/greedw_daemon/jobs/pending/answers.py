@@ -17,7 +17,7 @@ from greedw_p2p.plan.mode_records import ChosenMode, StepTime
 from greedw_p2p.wire.messages import PendingJobLoaded
 
 GRACE_US: Final = 5_000_000
-"""After the first answer, a forecast waits this long for the others, plus half of its delay."""
+"""After the first answer, a hand-over waits this long for the others, plus half of its delay."""
 
 _WARNING: Final = "warning: "
 
@@ -86,6 +86,10 @@ class MemberAnswers:
         """Return the names of the members without an answer."""
         return tuple(sorted(name for name, one in self._peers().values() if one is None))
 
+    def awaits_members(self, now_us: int) -> bool:
+        """Return whether further answers are expected soon, which may change the forecast."""
+        return now_us < self._complete_us and bool(self.loading())
+
     def late_nodes(self) -> tuple[NodeId, ...]:
         """Return the members that are still loading the job."""
         return tuple(sorted(node for node, (_, one) in self._peers().items() if one is None))
@@ -119,9 +123,7 @@ class MemberAnswers:
         services, spec, ledger = self._services, self.spec, self._services.node.ledger
         if spec is None or spec.script is None or ledger is None or self.refusal():
             return None
-        if now_us < self._complete_us and (
-            self.loading() or services.node.rank_facts().has_new_links
-        ):
+        if now_us < self._complete_us and services.node.rank_facts().has_new_links:
             return None
         ready = {services.me.node, *self._loaded()}
         config = config_for_job(ledger.config, self._excluded)
@@ -129,7 +131,7 @@ class MemberAnswers:
         if services.me.node not in times:
             return None
         if not config.is_quorum(member for member in config.ids if member.node in ready):
-            if self.own is None:
+            if self.own is None or self.awaits_members(now_us):
                 return None
             times = {services.me.node: times[services.me.node]}  # a waiting script must begin
         step = min(max(steps_done, spec.script.first_step), spec.script.steps - 1)

@@ -3,8 +3,9 @@
 Rules:
 
 1. The job has a reservation in the queue. While that is the head, the other members load the job.
-2. This machine loads it only when the script asks, because the forecast promises a gain.
-3. The forecast waits only briefly for members that load slowly (``answers.py``). They join
+2. This machine loads it only when the script asks, because a forecast promises a gain. Its worker
+   inspects the job again, because only it has the script's own device and packages.
+3. The hand-over waits only briefly for members that load slowly (``answers.py``). They join
    the job when they are ready.
 4. The script publishes a state only when all members have the previous one. A member therefore has
    one of the last two, whose resume points the script keeps.
@@ -41,7 +42,7 @@ from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.log.hand_over import publication_us, transfer_us
 from greedw_p2p.log.history import RunState
 from greedw_p2p.log.job_queue import has_turn, turn_id
-from greedw_p2p.wire.messages import JobPending, PendingJobLoaded, ScriptState
+from greedw_p2p.wire.messages import JobExpected, JobPending, PendingJobLoaded, ScriptState
 
 ANNOUNCEMENT_US: Final = 2_000_000
 FORECAST_US: Final = 10_000_000
@@ -63,6 +64,9 @@ class _Job:
     answers: MemberAnswers
     called_us: int = 0
     request: JobRequest | None = None
+    imports: JobExpected | None = None
+    """The libraries for this machine's worker, until the members have answered."""
+
     pins: ExitStack = field(default_factory=ExitStack)
     announced_us: int = 0
     state: ScriptState | None = None
@@ -206,7 +210,8 @@ class PendingOrigin:
         except OSError as error:
             raise DaemonError(f"the job's files are not stored: {error}") from error
         job.request = replace(request, without=job.excluded, program_bytes=nbytes)
-        self._services.jobs.end_announcement(job.update.run)
+        if (imports := self._services.jobs.end_announcement(job.update.run)) is not None:
+            job.imports = replace(imports, job=job.update.job)
 
     def _advance(self, job: _Job, now_us: int) -> None:
         """Publish a state and announce the job, if that is due."""
@@ -226,6 +231,10 @@ class PendingOrigin:
             request = json.dumps(given_fields(job.request)).encode()
             has_died = job.died_us is not None and not is_new
             self._send(JobPending(job.update.job, request, job.state, has_died), job.excluded)
+            if not job.answers.loading():
+                job.imports = None
+            if job.imports is not None and job.worker is None:
+                self._services.jobs.load_own_announcement(job.imports)
 
     def _send(self, message: JobPending, excluded: tuple[NodeId, ...]) -> None:
         for peer in self._services.peers():
@@ -288,6 +297,7 @@ class PendingOrigin:
             is_queued=update.replaces in order[1:],
             is_next=ledger.running_job is None
             and order[:2] == [update.replaces, turn_id(update.job)],
+            awaits_members=answers.awaits_members(now_us),
         )
 
     def _drop(self, name: JobId) -> None:

@@ -64,6 +64,7 @@ class PendingStatus(msgspec.Struct, frozen=True):
         activities: the current steps of the machines that are loading the job.
         is_queued: whether the job to be replaced waits for others.
         is_next: whether that job's turn has come, and the reservation is directly behind it.
+        awaits_members: whether the forecast lacks members that are expected soon.
     """
 
     machine: str = ""
@@ -80,3 +81,4 @@ class PendingStatus(msgspec.Struct, frozen=True):
     activities: str = ""
     is_queued: bool = False
     is_next: bool = False
+    awaits_members: bool = False
