@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Collection, Container
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -83,6 +84,15 @@ _SUBMIT_ELSEWHERE: Final = (
 log = get_logger()
 
 
+@dataclass(slots=True)
+class _Preparation:
+    """A job that a user's command is preparing. The timeout cancels it."""
+
+    timeout: asyncio.Timeout
+    ended: asyncio.Event
+    stop_reason: str = ""
+
+
 class JobTable:
     """Table of the jobs that have a worker on this node, by job id."""
 
@@ -91,10 +101,7 @@ class JobTable:
         self._jobs: dict[JobId, ActiveJob] = {}
         self._kinds: dict[JobId, str] = {}
         self._load_tasks: dict[JobId, asyncio.Task[None]] = {}
-        self._preparations: dict[JobId, tuple[asyncio.Timeout, asyncio.Event]] = {}
-        """Jobs that a user's command is preparing, each with a timeout that cancels the preparation
-        and an event that is set when the preparation has ended."""
-
+        self._preparations: dict[JobId, _Preparation] = {}
         self._ending_jobs: set[JobId] = set()
         self._recheck_tasks: dict[JobId, asyncio.Task[None]] = {}
         """Recheck tasks of running jobs that this node refused because the program, or the
@@ -245,14 +252,16 @@ class JobTable:
             await active_job.restore(spec, snapshot)
             return spec
 
-    async def stop_preparing(self, job: JobId) -> bool:
+    async def stop_preparing(self, job: JobId, cause: str) -> bool:
         """Cancel a job that is still being prepared; return False if there is no such job."""
         if job not in self._preparations:
             return False
-        timeout, ended = self._preparations[job]
-        if timeout.when() is None:
-            timeout.reschedule(0)
-        await ended.wait()
+        preparation = self._preparations[job]
+        if not preparation.stop_reason:
+            agent, detail = ("greedw", f": {cause}") if cause else ("a user", "")
+            preparation.stop_reason = f"job {job} was stopped by {agent} before it began{detail}"
+            preparation.timeout.reschedule(0)
+        await preparation.ended.wait()
         return True
 
     def step_time_of(self, job: JobId) -> StepTime:
@@ -560,20 +569,20 @@ class JobTable:
         if not is_pending:
             self._kinds[job] = kind
             self._announcer.announce(JobExpected(job, kind), excluded_nodes)
-        timeout, ended = asyncio.timeout(None), asyncio.Event()
+        preparation = _Preparation(asyncio.timeout(None), asyncio.Event())
         try:
-            async with timeout:
-                self._preparations[job] = timeout, ended
+            async with preparation.timeout:
+                self._preparations[job] = preparation
                 try:
                     yield active_job
                 finally:
                     del self._preparations[job]
-                if timeout.when() is not None:
+                if preparation.stop_reason:
                     raise TimeoutError  # noqa: TRY301 - stopped just as preparation ended
         except BaseException as error:
             await self.discard(job)
-            if isinstance(error, TimeoutError) and timeout.when() is not None:
-                raise DaemonError(f"job {job} was stopped before it began") from None
+            if isinstance(error, TimeoutError) and preparation.stop_reason:
+                raise DaemonError(preparation.stop_reason) from None
             if isinstance(error, DataSetError):
                 explained = active_job.environment.explain(error)
                 message = f"{explained}{self._output_tail(job)}"
@@ -588,7 +597,7 @@ class JobTable:
             raise
         finally:
             self._announcer.end(job)
-            ended.set()
+            preparation.ended.set()
 
     def _output_tail(self, job: JobId) -> str:
         """Return the last output of a program that failed to start, for the error message.

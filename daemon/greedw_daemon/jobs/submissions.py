@@ -282,7 +282,7 @@ class JobSubmitter:
                 cannot be written in time.
         """
         job_id, started_us = JobId(job), monotonic_us()
-        if await self._jobs.stop_preparing(job_id):
+        if await self._jobs.stop_preparing(job_id, cause):
             return
         if not self._last_checkpoint.status(job_id).pending:
             await self._requests.make(partial(events.StopJob, job=job_id, cause=cause))
