@@ -21,6 +21,9 @@ from greedw_p2p.view import View
 LOADING_US: Final = 20_000_000
 """The assumed time in which a machine loads a script."""
 
+CHECK_STEPS: Final = 8
+"""The steps that a script loses while its own machine's worker checks and times the job."""
+
 HAND_OVER_US: Final = 5_000_000
 COPIED_BYTES_PER_US: Final = 50
 """The costs of a job's start and end besides its transfer. A state is copied about six times."""
@@ -89,3 +92,9 @@ def is_worthwhile(alone_us: int, job_us: int, steps: int, sending_us: int, nbyte
     """Return whether a job would finish the remaining steps clearly sooner than the script."""
     cost_us = HAND_OVER_US + sending_us + nbytes // COPIED_BYTES_PER_US
     return is_faster(job_us, alone_us) and 2 * steps * (alone_us - job_us) > 3 * cost_us
+
+
+def is_worth_loading(alone_us: int, job_us: int, steps: int, sending_us: int, nbytes: int) -> bool:
+    """Return ``is_worthwhile`` for a job that the script's machine has yet to load."""
+    steps -= LOADING_US // max(alone_us, 1)
+    return is_worthwhile(alone_us, job_us, steps, sending_us + CHECK_STEPS * alone_us, nbytes)

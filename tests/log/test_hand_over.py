@@ -2,7 +2,7 @@
 
 import pytest
 
-from greedw_p2p.log.hand_over import is_worthwhile, publication_us, scaled_time
+from greedw_p2p.log.hand_over import is_worth_loading, is_worthwhile, publication_us, scaled_time
 from greedw_p2p.plan.mode_records import StepTime
 
 SECOND_US = 1_000_000
@@ -31,3 +31,11 @@ def test_machine_without_a_worker_gets_a_members_timing_at_its_scripts_speed():
 def test_states_leave_a_slow_link_idle_for_half_of_the_time():
     assert publication_us(300 * SECOND_US, 3, 32 * 10**6) == 600 * SECOND_US
     assert publication_us(0, 1, 1_000) == 10 * SECOND_US
+
+
+def test_gain_must_also_cover_the_checks_on_the_scripts_own_device():
+    # With the speeds 2:1, the job saves 0.8 s per step, and its start costs the script about 35 s.
+    times_us, state = (3_000_000, 2_200_000), (1_000_000, 8 * 10**6)
+    assert is_worthwhile(*times_us, 40, *state)
+    assert not is_worth_loading(*times_us, 40, *state)
+    assert is_worth_loading(*times_us, 88, *state)

@@ -5,7 +5,6 @@ call until the hand-over. The thread uses none of the script's objects.
 """
 
 import contextlib
-import math
 import os
 import threading
 import time
@@ -27,7 +26,7 @@ from greedw_daemon.jobs.pending.records import Forecast, PendingStatus, PendingU
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
-from greedw_p2p.log.hand_over import LOADING_US, is_worthwhile
+from greedw_p2p.log.hand_over import is_worth_loading, is_worthwhile
 from greedw_p2p.log.history import OwnSteps
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 
@@ -250,7 +249,7 @@ class RemotePendingJob:
             return
         if not self._wants_worker:
             is_due = time.monotonic() >= self._next_load_s
-            self._wants_worker = is_due and self._promises_gain(LOADING_US)
+            self._wants_worker = is_due and self._promises_gain(is_loaded=False)
         elif not (self._promises_gain() or self.status.awaits_members):
             self._wants_worker, self._next_load_s = False, time.monotonic() + _RELOAD_AFTER_S
 
@@ -261,17 +260,18 @@ class RemotePendingJob:
         status = self.status
         return status.has_worker and status.forecast is not None and not status.awaits_members
 
-    def _promises_gain(self, loading_us: int = 0) -> bool:
+    def _promises_gain(self, *, is_loaded: bool = True) -> bool:
         if (forecast := self.status.forecast) is None:
             return False
-        steps = self._steps - self._progress[0] - math.ceil(loading_us / max(forecast.alone_us, 1))
+        steps = self._steps - self._progress[0]
         is_at_start = self._is_waiting and self._progress[0] == self._update.steps_done
         state = (0, 0) if is_at_start else (self.status.transfer_us, self._update.state_bytes)
-        return is_worthwhile(forecast.alone_us, forecast.step_us + self.error_us, steps, *state)
+        rule = is_worthwhile if is_loaded else is_worth_loading
+        return rule(forecast.alone_us, forecast.step_us + self.error_us, steps, *state)
 
     def _explain(self, forecast: Forecast) -> None:
         """Say once why the script stays on this machine."""
-        if self._promises_gain(LOADING_US) or "forecast" in self._notices:
+        if self._promises_gain(is_loaded=False) or "forecast" in self._notices:
             return
         self._notices.add("forecast")
         for line in reply_lines(replace(forecast.reply, mode_choice=None)):
