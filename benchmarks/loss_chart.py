@@ -1,4 +1,4 @@
-"""Draw the README's chart of held-out loss against wall-clock time. Needs matplotlib.
+"""Draw the manual's chart of held-out loss against wall-clock time. Needs matplotlib.
 
     python benchmarks/wall_clock.py --rows lm
     python benchmarks/loss_chart.py
