@@ -1,6 +1,6 @@
 """Estimates for a pending job, which takes over the steps that a script computes itself."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ LOADING_US: Final = 20_000_000
 """The assumed time in which a machine loads a script."""
 
 CHECK_STEPS: Final = 8
-"""The steps that a script loses while its own machine's worker checks and times the job."""
+"""The passes of a worker's checks and timing, in whole steps."""
 
 HAND_OVER_US: Final = 5_000_000
 COPIED_BYTES_PER_US: Final = 50
@@ -94,7 +94,20 @@ def is_worthwhile(alone_us: int, job_us: int, steps: int, sending_us: int, nbyte
     return is_faster(job_us, alone_us) and 2 * steps * (alone_us - job_us) > 3 * cost_us
 
 
-def is_worth_loading(alone_us: int, job_us: int, steps: int, sending_us: int, nbytes: int) -> bool:
+def loading_loss_us(members: Iterable[StepTime], alone_us: int, *, has_spare_core: bool) -> int:
+    """Return the time that a script loses while a worker on its machine loads the job.
+
+    The worker's checks need the script's device. Their passes run at that device's speed, and the
+    rest takes as long as on the other members. Imports delay only a script without a spare core.
+    """
+    rests_us = (one.check_us - CHECK_STEPS * (one.solo_us or one.step_us) for one in members)
+    checks_us = CHECK_STEPS * alone_us + max(min(rests_us, default=0), 0)
+    return checks_us if has_spare_core else checks_us + LOADING_US
+
+
+def is_worth_loading(
+    alone_us: int, job_us: int, steps: int, sending_us: int, nbytes: int, loss_us: int
+) -> bool:
     """Return ``is_worthwhile`` for a job that the script's machine has yet to load."""
     steps -= LOADING_US // max(alone_us, 1)
-    return is_worthwhile(alone_us, job_us, steps, sending_us + CHECK_STEPS * alone_us, nbytes)
+    return is_worthwhile(alone_us, job_us, steps, sending_us + loss_us, nbytes)

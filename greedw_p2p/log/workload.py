@@ -70,4 +70,6 @@ def remaining_work(job: JobState | None) -> RemainingWork | None:
     rounds, intervals = spec.rounds - job.next_round, spec.script.keep_every if spec.script else ()
     steps = spec.optimizer_steps - spec.steps_before(job.next_round)
     kept_states = steps // min(intervals) if intervals else 0
-    return RemainingWork(rounds, spec.state_bytes, kept_states) if spec.allows_solo else None
+    follows_own_steps = spec.script is not None and spec.script.first_step > 0
+    work = RemainingWork(rounds, spec.state_bytes, kept_states, follows_own_steps)
+    return work if spec.allows_solo else None

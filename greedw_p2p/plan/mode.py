@@ -17,7 +17,8 @@ Rules:
 3. Otherwise a switch needs evidence: the time lost against the cheapest other mode must add up to
    ``LOST_PERCENT`` of the remaining time. Earlier gains of data-parallel rounds count against it.
 4. A prediction may be wrong. After its first measurement, a job therefore tries the other mode,
-   unless that is hopeless or the trial too expensive.
+   unless that is hopeless or the trial too expensive. A script's own steps replace the trial of
+   single-node mode.
 5. A job that has left the rounds tries them again if the prediction promises a gain, at growing
    intervals.
 6. Among solo trainers of similar speed, the one with the fastest uplink trains, because the others
@@ -100,6 +101,9 @@ class RemainingWork:
     state_bytes: int
     kept_states: int = 0
     """The number of states that a script will read on the node that has submitted the job."""
+
+    follows_own_steps: bool = False
+    """Whether the job continues a training that its script has begun."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +201,7 @@ class _Comparison:
         hoped_ns: the predicted time of a data-parallel round at the members' best speeds.
         transfer_ns: each solo trainer's time to replicate a state.
         rounds: the remaining rounds; 0 if they are unknown.
+        may_try_solo: whether no machine has trained alone yet.
     """
 
     current: Mode
@@ -207,6 +212,7 @@ class _Comparison:
     hoped_ns: int
     transfer_ns: Mapping[NodeId, int]
     rounds: int
+    may_try_solo: bool
 
     @property
     def alternative(self) -> Mode:
@@ -377,13 +383,22 @@ def _compare(
     }
     best = select(current, costs, send_costs, is_measured=measured_ns > 0)
     measured = {Mode(speed.node) for speed in speeds if speed.has_trained_solo}
+    may_try_solo = not (measured or work.follows_own_steps)
     if measured_ns:
         measured.add(Mode())
     hoped_ns = (
         steps.best_computing_ns + active.transfer_ns if steps.best_computing_ns else planned_ns
     )
     return _Comparison(
-        current, round_ns, costs, best, frozenset(measured), hoped_ns, transfer_ns, work.rounds
+        current,
+        round_ns,
+        costs,
+        best,
+        frozenset(measured),
+        hoped_ns,
+        transfer_ns,
+        work.rounds,
+        may_try_solo,
     )
 
 
@@ -414,7 +429,7 @@ def _after_round(
 def _should_try_solo(modes: _Comparison, solo: Mode) -> bool:
     assert solo.solo is not None, "the alternatives to rounds are solo trainers"
     round_ns, solo_ns = modes.round_ns[Mode()], modes.costs[solo]
-    if len(modes.measured) > 1 or is_faster(round_ns, solo_ns, HOPELESS_PERCENT):
+    if not modes.may_try_solo or is_faster(round_ns, solo_ns, HOPELESS_PERCENT):
         return False
     loss_ns = 1_000 * trial_segment_us(solo_ns) * max(solo_ns - round_ns, 0) // solo_ns
     return SWITCH_NS + loss_ns + modes.transfer_ns[solo.solo] <= modes.affordable_ns

@@ -28,7 +28,8 @@ class StepTime(Record, frozen=True):
             it was not measured.
         load_us: the time to load the program and the data, which one machine needs too.
         compression_us: the time of low-rank compression at ``TIMED_MATRIX_RANK``; 0 if it is
-        unknown.
+            unknown.
+        check_us: the time to check and time a program, without waits for a core or the device.
     """
 
     step_us: Counter = 0
@@ -36,6 +37,7 @@ class StepTime(Record, frozen=True):
     solo_us: Counter = 0
     load_us: Counter = 0
     compression_us: Counter = 0
+    check_us: Counter = 0
 
 
 class ModeOptions(Record, frozen=True):

@@ -2,7 +2,13 @@
 
 import pytest
 
-from greedw_p2p.log.hand_over import is_worth_loading, is_worthwhile, publication_us, scaled_time
+from greedw_p2p.log.hand_over import (
+    is_worth_loading,
+    is_worthwhile,
+    loading_loss_us,
+    publication_us,
+    scaled_time,
+)
 from greedw_p2p.plan.mode_records import StepTime
 
 SECOND_US = 1_000_000
@@ -37,5 +43,21 @@ def test_gain_must_also_cover_the_checks_on_the_scripts_own_device():
     # With the speeds 2:1, the job saves 0.8 s per step, and its start costs the script about 35 s.
     times_us, state = (3_000_000, 2_200_000), (1_000_000, 8 * 10**6)
     assert is_worthwhile(*times_us, 40, *state)
-    assert not is_worth_loading(*times_us, 40, *state)
-    assert is_worth_loading(*times_us, 88, *state)
+    member = StepTime(5_850_000, check_us=48 * SECOND_US)
+    loss_us = loading_loss_us([member], times_us[0], has_spare_core=True)
+    assert not is_worth_loading(*times_us, 40, *state, loss_us)
+    assert is_worth_loading(*times_us, 88, *state, loss_us)
+
+
+def test_script_on_one_core_keeps_a_training_whose_gain_is_less_than_the_measured_checks():
+    # MiniLM on two CPUs: the job would save 43 s, and its start takes 70 s.
+    times_us, state = (1_570_000, 1_210_000), (2_300_000, 273 * 10**6)
+    member = StepTime(1_600_000, check_us=24 * SECOND_US)
+    loss_us = loading_loss_us([member], times_us[0], has_spare_core=False)
+    assert not is_worth_loading(*times_us, 134, *state, loss_us)
+    assert is_worth_loading(*times_us, 1_000, *state, loss_us)
+
+
+def test_only_the_passes_of_a_members_checks_are_scaled_to_a_slow_machine():
+    gpu, cold = (StepTime(125_000, check_us=seconds * SECOND_US) for seconds in (10, 90))
+    assert loading_loss_us([cold, gpu], 10 * SECOND_US, has_spare_core=True) == 89 * SECOND_US

@@ -37,6 +37,7 @@ def train(
     state_bytes: int = 2**24,
     later_mbit: float = 0,
     is_loaded: bool = False,
+    follows_own_steps: bool = False,
 ) -> Training:
     """Train a job whose solo step was timed at ``timed_ms``, and whose shares take a third."""
     timed_us, done = 1_000 * timed_ms, Training()
@@ -46,7 +47,7 @@ def train(
     ]
     view = next_view(view_of(mbit), CONFIG, ViewDelta(), Workload())
     while (step := len(done.is_solo)) < steps:
-        remaining = RemainingWork(steps - step, state_bytes)
+        remaining = RemainingWork(steps - step, state_bytes, 0, follows_own_steps)
         links = ()
         if later_mbit and step > 50:
             links = tuple(replace(cell, version=2) for cell in view_of(later_mbit).links)
@@ -76,6 +77,17 @@ def test_failed_trial_ends_within_twenty_steps_and_keeps_the_leader():
     assert done.modes == ["rounds", "solo", "rounds"]
     assert not any(done.is_solo[20:])
     assert len(set(done.leaders[done.is_solo.index(True) :])) == 1
+
+
+def test_job_that_continues_a_scripts_own_steps_tries_no_machine_alone():
+    done = train(lambda _: 1_600, solo_ms=1_810, timed_ms=1_810, follows_own_steps=True)
+    assert done.modes == ["rounds"]
+
+
+def test_job_leaves_rounds_that_are_slower_than_the_scripts_own_steps():
+    done = train(lambda _: 2_000, solo_ms=1_810, timed_ms=1_810, follows_own_steps=True)
+    assert done.is_solo.index(True) < 20
+    assert done.is_solo[-1]
 
 
 @pytest.mark.parametrize(("timed_ms", "mbit"), [(2_200, 1_000), (1_810, 8)])

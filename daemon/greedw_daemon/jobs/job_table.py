@@ -24,7 +24,7 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.job_memory import JobMemory
-from greedw_daemon.worker.resources import resolve_threads
+from greedw_daemon.worker.resources import has_spare_core
 from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.description.kinds import ALLREDUCE, PROGRAM
 from greedw_p2p.description.program_settings import ProgramOptions
@@ -292,7 +292,7 @@ class JobTable:
     def load_own_announcement(self, message: JobExpected) -> None:
         """Start or keep the worker for an announcement of this machine."""
         # Early imports would take a script's only core, and it may never need a local worker.
-        if message.imports is None or resolve_threads(0) > 1:
+        if message.imports is None or has_spare_core():
             self.on_announcement(message, self._context.me.node)
 
     def on_announcement(self, message: JobExpected, sender: NodeId) -> None:

@@ -32,6 +32,11 @@ def threads_per_node(requested: int, nodes: int) -> int:
     return requested if nodes == 1 else max(resolve_threads(requested) // nodes, 1)
 
 
+def has_spare_core() -> bool:
+    """Return whether a worker can import its libraries without stopping a script beside it."""
+    return default_threads() > 1
+
+
 def resolve_threads(requested: int) -> int:
     """Return a worker's number of compute threads. A request of 0 selects the default."""
     return requested or default_threads()

@@ -266,8 +266,10 @@ class RemotePendingJob:
         steps = self._steps - self._progress[0]
         is_at_start = self._is_waiting and self._progress[0] == self._update.steps_done
         state = (0, 0) if is_at_start else (self.status.transfer_us, self._update.state_bytes)
-        rule = is_worthwhile if is_loaded else is_worth_loading
-        return rule(forecast.alone_us, forecast.step_us + self.error_us, steps, *state)
+        times_us = forecast.alone_us, forecast.step_us + self.error_us
+        if is_loaded:
+            return is_worthwhile(*times_us, steps, *state)
+        return is_worth_loading(*times_us, steps, *state, forecast.loading_loss_us)
 
     def _explain(self, forecast: Forecast) -> None:
         """Say once why the script stays on this machine."""

@@ -7,11 +7,12 @@ from greedw_daemon.jobs.pending.services import PendingServices
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.jobs.submissions import reply_for
 from greedw_daemon.system.clock import monotonic_us
+from greedw_daemon.worker.resources import has_spare_core
 from greedw_p2p.config import config_for_job
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import MemberId, NodeId
-from greedw_p2p.log.hand_over import after_steps, planned_job, scaled_time
+from greedw_p2p.log.hand_over import after_steps, loading_loss_us, planned_job, scaled_time
 from greedw_p2p.node.scheduling.refusals import grouped, left_out_note
 from greedw_p2p.plan.mode_records import ChosenMode, StepTime
 from greedw_p2p.wire.messages import PendingJobLoaded
@@ -138,7 +139,10 @@ class MemberAnswers:
         _, chosen, reply = self._plan(step, times)
         step_ns = chosen.default_ns if spec.mode.choice is None else chosen.mode.progress_ns
         own = times[services.me.node]
-        return Forecast(step_ns // 1_000, alone_us or own.solo_us or own.step_us, reply)
+        alone_us = alone_us or own.solo_us or own.step_us
+        others = (one.step_time for one in self._loaded().values())
+        loss_us = loading_loss_us(others, alone_us, has_spare_core=has_spare_core())
+        return Forecast(step_ns // 1_000, alone_us, reply, loss_us)
 
     def plan(self, step: int | None, alone_us: int) -> tuple[JobSpec, SubmissionReply]:
         """Return the job that starts after a step, or else at its own start, and its reply."""

@@ -48,6 +48,8 @@ class Forecast(msgspec.Struct, frozen=True):
     step_us: int
     alone_us: int
     reply: SubmissionReply
+    loading_loss_us: int = 0
+    """The time that the script would lose while its own machine loads the job."""
 
 
 class PendingStatus(msgspec.Struct, frozen=True):

@@ -127,7 +127,7 @@ class JobLoader:
         self._size_limits: dict[tuple[object, ...], int] = {}
         """The host's ``micro_batch_max`` for each of these timings."""
 
-        self._load_ns, self._run_queue = 0, RunQueueWait()
+        self._load_ns, self._check_ns, self._run_queue = 0, 0, RunQueueWait()
         self._free_bytes = 0
         """The free memory before this worker built a model, which the job's footprint includes."""
 
@@ -152,7 +152,8 @@ class JobLoader:
                 with self._timing_load():
                     self._load(request.path)
                 if request.options is not None:
-                    self._programs.prepare(request.path, request.options)
+                    with self._timing_checks():
+                        self._programs.prepare(request.path, request.options)
             except DataSetError as error:
                 self._load_error = error
 
@@ -171,7 +172,8 @@ class JobLoader:
         options = request.options if isinstance(request.options, ProgramOptions) else None
         with self._timing_load():
             self._load(request.data_dir)
-        return self._programs.inspect(request.data_dir, options)
+        with self._timing_checks():
+            return self._programs.inspect(request.data_dir, options)
 
     def open_job(self, request: OpenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
         """Open and time a job in the empty shared memory of a descriptor.
@@ -189,7 +191,8 @@ class JobLoader:
         memory = SharedMemory.allocate(descriptor, replica.layout, labels)
         memory.prefault()
         add, is_finite = self._compile(replica, spec.kind)
-        cost = self._time(replica, spec, memory.own_sum, is_finite)
+        with self._timing_checks():
+            cost = self._time(replica, spec, memory.own_sum, is_finite)
         memory.release_sum()
         if request.script_state:
             with self._programs.starting_from(Path(os.fsdecode(request.script_state))):
@@ -202,9 +205,8 @@ class JobLoader:
         warning = "; ".join(filter(None, dict.fromkeys(self._warnings)))[:TEXT_CHARS_MAX]
         guard = DeviceGuard(emulated, request.device_losses)
         opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
-        return opened, _opened_report(
-            replica, self._host, digest, cost, warning, _step_time(spec, cost, self._load_ns)
-        )
+        timing = _step_time(spec, cost, self._load_ns, self._check_ns)
+        return opened, _opened_report(replica, self._host, digest, cost, warning, timing)
 
     def reopen_job(self, request: ReopenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
         """Open a job in a dead worker's memory, without writing to that memory.
@@ -260,6 +262,12 @@ class JobLoader:
         started_ns = self._run_queue.begin()
         yield
         self._load_ns += max(self._run_queue.worked_ns(started_ns), 0)
+
+    @contextmanager
+    def _timing_checks(self) -> Generator[None]:
+        started_ns = self._run_queue.begin() - DEVICE_TURN.waited_ns
+        yield
+        self._check_ns += max(self._run_queue.worked_ns(started_ns + DEVICE_TURN.waited_ns), 0)
 
     def _begin_loading(self, kind: str) -> None:
         """Set the number of compute threads, and report the stage."""
@@ -375,7 +383,7 @@ def _run_queue_wait(spec: JobSpec) -> RunQueueWait:
     return counter(PROCESS_DEFAULTS.thread_pool.run_queue_ns)
 
 
-def _step_time(spec: JobSpec, cost: Calibration, load_ns: int) -> StepTime:
+def _step_time(spec: JobSpec, cost: Calibration, load_ns: int, check_ns: int) -> StepTime:
     """Return the time of a whole round on this machine, which is 0 if the job was not timed."""
     if not cost.sample_ns:
         return StepTime()
@@ -393,6 +401,7 @@ def _step_time(spec: JobSpec, cost: Calibration, load_ns: int) -> StepTime:
         solo_us=solo_us,
         load_us=load_ns // 1_000,
         compression_us=cost.compression_ns // 1_000,
+        check_us=check_ns // 1_000,
     )
 
 
