@@ -46,11 +46,16 @@ def after_steps(spec: JobSpec, steps: int) -> JobSpec:
 def scaled_time(reference: StepTime, alone_us: int) -> StepTime:
     """Return the timing of a machine without a worker, whose script takes ``alone_us`` per step."""
     known_us = max(reference.solo_us or reference.step_us, 1)
-    step_us, fixed_us, compression_us = (
+    step_us, fixed_us, compression_us, copy_us = (
         us * alone_us // known_us
-        for us in (reference.step_us, reference.fixed_us, reference.compression_us)
+        for us in (
+            reference.step_us,
+            reference.fixed_us,
+            reference.compression_us,
+            reference.copy_us,
+        )
     )
-    return StepTime(step_us, fixed_us, alone_us, 0, compression_us)
+    return StepTime(step_us, fixed_us, alone_us, 0, compression_us, copy_us=copy_us)
 
 
 def planned_job(

@@ -33,7 +33,10 @@ def permitted_matrix_ranks(options: ModeOptions) -> list[tuple[int, int]]:
 
 
 def with_compression(time: StepTime, rank: int) -> StepTime:
-    """Add the compression to a step's fixed time. Half of its measured time grows with the rank."""
+    """Replace the copies in a step's fixed time by the compression, which runs on the device.
+
+    Half of the compression's measured time grows with the rank.
+    """
     if not rank or not time.step_us:
         return time
     timed_us = time.compression_us or time.step_us // _ASSUMED_STEP_DIVISOR
@@ -41,6 +44,7 @@ def with_compression(time: StepTime, rank: int) -> StepTime:
         timed_us * (rank + TIMED_MATRIX_RANK) // (2 * TIMED_MATRIX_RANK),
         TIME_NS_MAX // 1_000,
     )
+    added_us -= min(time.copy_us, time.fixed_us, time.step_us - 1)
     return replace(
         time,
         step_us=min(time.step_us + added_us, limit_us),

@@ -88,14 +88,18 @@ def first_reports(
     batch: int,
     origin: NodeId | None,
     chosen: ChosenMode | None = None,
+    rank: int = 0,
 ) -> tuple[RoundReport, ...]:
     """Return the known times for ``batch`` samples as the reports of a job's first entry.
 
     With these reports, the first round already has shares in proportion to speed, or a solo
     trainer. ``chosen`` is the mode that was applied to the job after it was timed, if any.
+    Otherwise ``rank`` is the job's matrix rank, which a pending job has got after its timing.
     """
     if chosen is not None:
         times = {node: with_compression(time, chosen.mode.rank) for node, time in times.items()}
+    else:
+        times = {n: with_compression(t, rank) if t.compression_us else t for n, t in times.items()}
     if chosen is not None and chosen.mode.local_steps:
         batch *= chosen.local_steps
         times = {node: _of_local_round(time, chosen.local_steps) for node, time in times.items()}

@@ -30,6 +30,7 @@ class StepTime(Record, frozen=True):
         compression_us: the time of low-rank compression at ``TIMED_MATRIX_RANK``; 0 if it is
             unknown.
         check_us: the time to check and time a program, without waits for a core or the device.
+        copy_us: the part of ``fixed_us`` that copies the gradient to the host, and the result back.
     """
 
     step_us: Counter = 0
@@ -38,6 +39,7 @@ class StepTime(Record, frozen=True):
     load_us: Counter = 0
     compression_us: Counter = 0
     check_us: Counter = 0
+    copy_us: Counter = 0
 
 
 class ModeOptions(Record, frozen=True):

@@ -2,8 +2,9 @@
 
 from msgspec.structs import replace
 
-from greedw_p2p.limits import MATRIX_RANKS
-from greedw_p2p.plan.mode_choice import choose_mode
+from greedw_p2p.limits import MATRIX_RANKS, TIMED_MATRIX_RANK
+from greedw_p2p.plan.mode_choice import choose_mode, first_reports
+from greedw_p2p.plan.mode_records import StepTime
 from tests.plan.test_mode_choice import EXACT, HOME, SOLO, WORKLOAD, cluster_of, times_of
 
 OPTIONS = replace(
@@ -32,3 +33,20 @@ def test_shorter_jobs_are_compressed_less():
 
 def test_slow_compression_is_not_chosen():
     assert mode_of(30, compression_us=500_000).rank == 0
+
+
+def test_compression_is_chosen_if_copies_of_whole_gradients_make_rounds_slow():
+    timing = StepTime(1_900_000, 950_000, solo_us=1_000_000, compression_us=40_000)
+
+    def mode_with(copy_us):
+        times = dict.fromkeys(times_of(HOME), replace(timing, copy_us=copy_us))
+        return choose_mode(*cluster_of([30] * 4), WORKLOAD, OPTIONS, times).mode
+
+    assert mode_with(0).name is SOLO
+    assert mode_with(900_000).rank > 0
+
+
+def test_job_that_takes_over_with_compression_starts_with_the_times_of_that_mode():
+    early, late = StepTime(1_400, 450, compression_us=40, copy_us=350), StepTime(1_090, 140)
+    reports = first_reports({"a": early, "b": late}, 32, "a", rank=TIMED_MATRIX_RANK)
+    assert [(one.compute_us, one.fixed_us) for one in reports] == [(1_090, 140)] * 2

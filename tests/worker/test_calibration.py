@@ -253,10 +253,11 @@ def test_solo_time_has_the_fixed_cost_but_none_of_the_costs_of_rounds() -> None:
         layout=None,
         begin_share=lambda *_, **__: None,
         compute=compute,
-        apply=lambda *_: spend(100),
+        apply=lambda *_: spend(150 + 100),
         digest=lambda: spend(50),
         train=lambda _: spend(100 + 25 * 32 + 100),
     )
     cost = calibrate_job(replica, aligned_floats(1), spec, lambda: 1_000_000 * sum(spent_ms))
-    assert cost == Calibration(sample_ns=25e6, fixed_ns=250e6, apply_ns=150e6, solo_ns=1e9)
+    assert cost == Calibration(25e6, 250e6, 300e6, 1e9, download_ns=150e6, upload_ns=150e6)
+    assert cost.without_copies() == JobCost(sample_ns=25e6, fixed_ns=100e6, apply_ns=150e6)
     assert sum(spent_ms) < 3_500

@@ -78,6 +78,14 @@ class Calibration(JobCost):
 
     solo_ns: float = 0.0
     compression_ns: int = 0
+    download_ns: float = 0.0
+    upload_ns: float = 0.0
+    """The parts of ``fixed_ns`` and ``apply_ns`` that copy a gradient from and to the device."""
+
+    def without_copies(self) -> JobCost:
+        """Return the cost with low-rank compression, whose gradients stay on the device."""
+        fixed_ns, apply_ns = self.fixed_ns - self.download_ns, self.apply_ns - self.upload_ns
+        return JobCost(self.sample_ns, fixed_ns, apply_ns)
 
 
 class FixedCost:
@@ -299,10 +307,20 @@ def _time_solo(
     apply_ns = update_ns + timed(replica.digest)
     if count == samples:
         return Calibration(share_ns / samples, 0.0, apply_ns, solo_ns)
-    whole_ns = max(solo_ns - update_ns + copy_ns, share_ns, 1)
+    # The timed update includes the copy in the other direction, which a solo step lacks too.
+    upload_ns = min(copy_ns, update_ns)
+    whole_ns = max(solo_ns - (update_ns - upload_ns) + copy_ns, share_ns, 1)
     slope_ns = (whole_ns - share_ns) / (samples - count)
     sample_ns = min(max(slope_ns, whole_ns / (samples + SAMPLES_MAX)), whole_ns / samples)
-    return Calibration(sample_ns, max(whole_ns - samples * sample_ns, 0.0), apply_ns, solo_ns)
+    fixed_ns = max(whole_ns - samples * sample_ns, 0.0)
+    return Calibration(
+        sample_ns,
+        fixed_ns,
+        apply_ns,
+        solo_ns,
+        download_ns=min(copy_ns, fixed_ns),
+        upload_ns=upload_ns,
+    )
 
 
 def step_time(cost: JobCost, samples: int, step_us: int) -> StepTime:

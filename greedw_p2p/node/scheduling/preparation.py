@@ -141,7 +141,9 @@ class Preparation:
     def first_reports(self) -> tuple[RoundReport, ...]:
         """Return the members' timings as the reports of the entry that starts the job."""
         job, chosen = self.job, self._chosen if self.job.is_mode_open else None
-        return first_reports(self._times, job.spec.round_samples, job.origin, chosen)
+        return first_reports(
+            self._times, job.spec.round_samples, job.origin, chosen, job.spec.mode.rank
+        )
 
     def failure(self) -> str:
         """Return why the job cannot start; empty if it may still start."""

@@ -206,7 +206,9 @@ class JobLoader:
         guard = DeviceGuard(emulated, request.device_losses)
         opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
         timing = _step_time(spec, cost, self._load_ns, self._check_ns)
-        return opened, _opened_report(replica, self._host, digest, cost, warning, timing)
+        # Only a job that was timed without compression has a separate time for it.
+        shares = cost.without_copies() if spec.mode.rank and cost.compression_ns else cost
+        return opened, _opened_report(replica, self._host, digest, shares, warning, timing)
 
     def reopen_job(self, request: ReopenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
         """Open a job in a dead worker's memory, without writing to that memory.
@@ -402,6 +404,7 @@ def _step_time(spec: JobSpec, cost: Calibration, load_ns: int, check_ns: int) ->
         load_us=load_ns // 1_000,
         compression_us=cost.compression_ns // 1_000,
         check_us=check_ns // 1_000,
+        copy_us=int(cost.download_ns + cost.upload_ns) // 1_000,
     )
 
 
