@@ -22,7 +22,7 @@ LOADING_US: Final = 20_000_000
 """The assumed time in which a machine loads a script."""
 
 CHECK_STEPS: Final = 8
-"""The passes of a worker's checks and timing, in whole steps."""
+"""The assumed passes of a worker's checks and timing, in whole steps."""
 
 HAND_OVER_US: Final = 5_000_000
 COPIED_BYTES_PER_US: Final = 50
@@ -103,10 +103,11 @@ def loading_loss_us(members: Iterable[StepTime], alone_us: int, *, has_spare_cor
     """Return the time that a script loses while a worker on its machine loads the job.
 
     The worker's checks need the script's device. Their passes run at that device's speed, and the
-    rest takes as long as on the other members. Imports delay only a script without a spare core.
+    rest takes as long as on the fastest member. Imports delay only a script without a spare core.
     """
-    rests_us = (one.check_us - CHECK_STEPS * (one.solo_us or one.step_us) for one in members)
-    checks_us = CHECK_STEPS * alone_us + max(min(rests_us, default=0), 0)
+    timed = ((one.solo_us or one.step_us, one.check_us) for one in members if one.step_us)
+    step_us, check_us = min(timed, default=(0, 0))
+    checks_us = CHECK_STEPS * alone_us + max(check_us - CHECK_STEPS * step_us, 0)
     return checks_us if has_spare_core else checks_us + LOADING_US
 
 

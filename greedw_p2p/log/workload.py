@@ -70,6 +70,6 @@ def remaining_work(job: JobState | None) -> RemainingWork | None:
     rounds, intervals = spec.rounds - job.next_round, spec.script.keep_every if spec.script else ()
     steps = spec.optimizer_steps - spec.steps_before(job.next_round)
     kept_states = steps // min(intervals) if intervals else 0
-    follows_own_steps = spec.script is not None and spec.script.first_step > 0
+    follows_own_steps = bool(spec.script and spec.script.first_step) and spec.resumed_from is None
     work = RemainingWork(rounds, spec.state_bytes, kept_states, follows_own_steps)
     return work if spec.allows_solo else None

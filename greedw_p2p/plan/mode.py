@@ -18,7 +18,7 @@ Rules:
    ``LOST_PERCENT`` of the remaining time. Earlier gains of data-parallel rounds count against it.
 4. A prediction may be wrong. After its first measurement, a job therefore tries the other mode,
    unless that is hopeless or the trial too expensive. A script's own steps replace the trial of
-   single-node mode.
+   its machine, and of those with a similar speed.
 5. A job that has left the rounds tries them again if the prediction promises a gain, at growing
    intervals.
 6. Among solo trainers of similar speed, the one with the fastest uplink trains, because the others
@@ -201,7 +201,7 @@ class _Comparison:
         hoped_ns: the predicted time of a data-parallel round at the members' best speeds.
         transfer_ns: each solo trainer's time to replicate a state.
         rounds: the remaining rounds; 0 if they are unknown.
-        may_try_solo: whether no machine has trained alone yet.
+        script_ns: the solo time of a script's machine if the job follows its own steps, else 0.
     """
 
     current: Mode
@@ -212,7 +212,7 @@ class _Comparison:
     hoped_ns: int
     transfer_ns: Mapping[NodeId, int]
     rounds: int
-    may_try_solo: bool
+    script_ns: int
 
     @property
     def alternative(self) -> Mode:
@@ -383,7 +383,7 @@ def _compare(
     }
     best = select(current, costs, send_costs, is_measured=measured_ns > 0)
     measured = {Mode(speed.node) for speed in speeds if speed.has_trained_solo}
-    may_try_solo = not (measured or work.follows_own_steps)
+    script_ns = sum(round_ns.get(Mode(node), 0) for node in origins if work.follows_own_steps)
     if measured_ns:
         measured.add(Mode())
     hoped_ns = (
@@ -398,7 +398,7 @@ def _compare(
         hoped_ns,
         transfer_ns,
         work.rounds,
-        may_try_solo,
+        script_ns,
     )
 
 
@@ -429,7 +429,9 @@ def _after_round(
 def _should_try_solo(modes: _Comparison, solo: Mode) -> bool:
     assert solo.solo is not None, "the alternatives to rounds are solo trainers"
     round_ns, solo_ns = modes.round_ns[Mode()], modes.costs[solo]
-    if not modes.may_try_solo or is_faster(round_ns, solo_ns, HOPELESS_PERCENT):
+    if modes.script_ns and not is_faster(solo_ns, modes.script_ns, SOLO_MARGIN_PERCENT):
+        return False
+    if len(modes.measured) > 1 or is_faster(round_ns, solo_ns, HOPELESS_PERCENT):
         return False
     loss_ns = 1_000 * trial_segment_us(solo_ns) * max(solo_ns - round_ns, 0) // solo_ns
     return SWITCH_NS + loss_ns + modes.transfer_ns[solo.solo] <= modes.affordable_ns

@@ -59,5 +59,6 @@ def test_script_on_one_core_keeps_a_training_whose_gain_is_less_than_the_measure
 
 
 def test_only_the_passes_of_a_members_checks_are_scaled_to_a_slow_machine():
-    gpu, cold = (StepTime(125_000, check_us=seconds * SECOND_US) for seconds in (10, 90))
-    assert loading_loss_us([cold, gpu], 10 * SECOND_US, has_spare_core=True) == 89 * SECOND_US
+    gpu = StepTime(125_000, check_us=10 * SECOND_US)
+    members = StepTime(), StepTime(10 * SECOND_US, check_us=50 * SECOND_US), gpu
+    assert loading_loss_us(members, 10 * SECOND_US, has_spare_core=True) == 89 * SECOND_US

@@ -38,12 +38,15 @@ def train(
     later_mbit: float = 0,
     is_loaded: bool = False,
     follows_own_steps: bool = False,
+    origin_factor: int = 1,
 ) -> Training:
     """Train a job whose solo step was timed at ``timed_ms``, and whose shares take a third."""
     timed_us, done = 1_000 * timed_ms, Training()
+    factors = dict.fromkeys(NODES, 1) | {ORIGIN: origin_factor}
     reports = [
-        RoundReport(n, 30, timed_us, 0, 0, 0, 0, is_origin=n == ORIGIN, solo_us=timed_us)
+        RoundReport(n, 30, us, 0, 0, 0, 0, is_origin=n == ORIGIN, solo_us=us)
         for n in NODES[:3]
+        for us in [timed_us * factors[n]]
     ]
     view = next_view(view_of(mbit), CONFIG, ViewDelta(), Workload())
     while (step := len(done.is_solo)) < steps:
@@ -54,7 +57,7 @@ def train(
         view = next_view(view, CONFIG, ViewDelta(links, tuple(reports)), WORKLOAD, remaining)
         rounds, us = 1, 1_000 * round_ms(step)
         share_us = us - 20_000 if is_loaded else timed_us // 3
-        reports = [RoundReport(n, 10, share_us, 0, 0, 0, 0, us) for n in NODES[:3]]
+        reports = [RoundReport(n, 10, share_us * factors[n], 0, 0, 0, 0, us) for n in NODES[:3]]
         if (trainer := view.solo_trainer) is not None:
             us = 1_000 * solo_ms
             rounds = min(-(-segment_us(view, CONFIG, trainer, state_bytes) // us), steps - step)
@@ -82,6 +85,12 @@ def test_failed_trial_ends_within_twenty_steps_and_keeps_the_leader():
 def test_job_that_continues_a_scripts_own_steps_tries_no_machine_alone():
     done = train(lambda _: 1_600, solo_ms=1_810, timed_ms=1_810, follows_own_steps=True)
     assert done.modes == ["rounds"]
+
+
+def test_machine_that_is_clearly_faster_than_the_scripts_is_still_tried():
+    done = train(lambda _: 1_600, 1_300, 1_810, follows_own_steps=True, origin_factor=2)
+    assert done.is_solo.index(True) < 20
+    assert done.is_solo[-1]
 
 
 def test_job_leaves_rounds_that_are_slower_than_the_scripts_own_steps():

@@ -1,5 +1,6 @@
 """Estimation of a computation's fixed cost from synthetic timings."""
 
+import dataclasses
 import itertools
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -259,5 +260,6 @@ def test_solo_time_has_the_fixed_cost_but_none_of_the_costs_of_rounds() -> None:
     )
     cost = calibrate_job(replica, aligned_floats(1), spec, lambda: 1_000_000 * sum(spent_ms))
     assert cost == Calibration(25e6, 250e6, 300e6, 1e9, download_ns=150e6, upload_ns=150e6)
-    assert cost.without_copies() == JobCost(sample_ns=25e6, fixed_ns=100e6, apply_ns=150e6)
+    compressed = dataclasses.replace(cost, compression_ns=40e6).with_compression()
+    assert compressed == JobCost(sample_ns=25e6, fixed_ns=120e6, apply_ns=170e6)
     assert sum(spent_ms) == 3_550

@@ -82,10 +82,11 @@ class Calibration(JobCost):
     upload_ns: float = 0.0
     """The parts of ``fixed_ns`` and ``apply_ns`` that copy a gradient from and to the device."""
 
-    def without_copies(self) -> JobCost:
+    def with_compression(self) -> JobCost:
         """Return the cost with low-rank compression, whose gradients stay on the device."""
         fixed_ns, apply_ns = self.fixed_ns - self.download_ns, self.apply_ns - self.upload_ns
-        return JobCost(self.sample_ns, fixed_ns, apply_ns)
+        half_ns = self.compression_ns / 2  # a share is compressed, and a result is expanded
+        return JobCost(self.sample_ns, fixed_ns + half_ns, apply_ns + half_ns)
 
 
 class FixedCost:

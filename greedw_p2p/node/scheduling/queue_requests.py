@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 import msgspec
+from msgspec.structs import astuple
 
 from greedw_p2p.config import config_for_job
 from greedw_p2p.description.progress import JobPhase
@@ -221,7 +222,7 @@ def _forecast_mode(context: Context, job: QueuedJob, own: StepTime) -> ChosenMod
         return None
     relative = {s.node: max(s.fixed_ns + spec.batch * s.unit_ns, 1) for s in ledger.view.speeds}
     slowest = max(relative.values(), default=1)
-    own_ns, own_us = relative.get(job.origin, slowest), (own.step_us, own.fixed_us, own.solo_us)
+    own_ns, own_us = relative.get(job.origin, slowest), astuple(own)
     times = {
         member.node: StepTime(*(us * relative.get(member.node, slowest) // own_ns for us in own_us))
         for member in ledger.config.ids

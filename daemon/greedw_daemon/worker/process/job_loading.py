@@ -207,7 +207,7 @@ class JobLoader:
         opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
         timing = _step_time(spec, cost, self._load_ns, self._check_ns)
         # Only a job that was timed without compression has a separate time for it.
-        shares = cost.without_copies() if spec.mode.rank and cost.compression_ns else cost
+        shares = cost.with_compression() if spec.mode.rank and cost.compression_ns else cost
         return opened, _opened_report(replica, self._host, digest, shares, warning, timing)
 
     def reopen_job(self, request: ReopenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
