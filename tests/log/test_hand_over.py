@@ -39,6 +39,12 @@ def test_states_leave_a_slow_link_idle_for_half_of_the_time():
     assert publication_us(0, 1, 1_000) == 10 * SECOND_US
 
 
+def test_only_a_long_transfer_is_postponed_before_a_hand_over():
+    slow, fast = (14 * SECOND_US, 3, 11 * 10**6), (SECOND_US, 3, 11 * 10**6)
+    assert publication_us(*slow) < 60 * SECOND_US < publication_us(*slow, expects_job=True)
+    assert publication_us(*fast) == publication_us(*fast, expects_job=True)
+
+
 def test_gain_must_also_cover_the_checks_on_the_scripts_own_device():
     # With the speeds 2:1, the job saves 0.8 s per step, and its start costs the script about 35 s.
     times_us, state = (3_000_000, 2_200_000), (1_000_000, 8 * 10**6)

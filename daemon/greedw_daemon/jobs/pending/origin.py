@@ -39,7 +39,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, DataSetError, Exit
 from greedw_p2p.ids import ContentDigest, JobId, MemberId, NodeId
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
-from greedw_p2p.log.hand_over import HAND_OVER_US, publication_us, transfer_us
+from greedw_p2p.log.hand_over import publication_us, transfer_us
 from greedw_p2p.log.history import RunState
 from greedw_p2p.log.job_queue import has_turn, turn_id
 from greedw_p2p.wire.messages import JobExpected, JobPending, PendingJobLoaded, ScriptState
@@ -278,9 +278,10 @@ class PendingOrigin:
         spec, receivers = answers.spec, answers.candidates()
         nbytes = update.state_bytes if spec is None else spec.state_bytes
         sending_us = transfer_us(ledger.view, services.me.node, receivers, nbytes)
-        is_due = now_us - job.published_us > publication_us(sending_us, len(receivers), nbytes)
-        # A long transfer would still occupy the link during the hand-over.
-        is_due &= not update.wants_worker or sending_us < HAND_OVER_US
+        interval_us = publication_us(
+            sending_us, len(receivers), nbytes, expects_job=update.wants_worker
+        )
+        is_due = now_us - job.published_us > interval_us
         is_due &= job.publication is None or job.publication.done()
         ahead = ledger.running_job or next(iter(ledger.waiting_jobs), None)
         order = [one.spec.id for one in (ledger.running_job, *ledger.waiting_jobs) if one]
