@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from pathlib import Path, PurePath
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeAlias
 
 import numpy as np
 
@@ -25,12 +25,13 @@ from greedw_p2p.adapters.restart.start_state import (
     optimizer_state_of,
     set_optimizer_state,
 )
+from greedw_p2p.adapters.restart.tensor_views import without_unused_storage
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, wait_for_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import attributes_of
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import Tensor, torch
 
 _MARKER: Final = "greedw-restart"
 """An empty file that distinguishes a restart checkpoint from a framework's own."""
@@ -43,6 +44,10 @@ _ARRAYS: Final[Any] = (torch.Tensor, np.ndarray)
 _SCALARS: Final[Any] = (type(None), int, float, str, bytes, Enum, PurePath, np.generic)
 _CONTAINERS: Final[Any] = (dict, list, tuple, set, deque)
 _PLAIN_TYPES: Final[dict[Any, Any]] = {defaultdict: dict, deque: list}
+
+_Stored: TypeAlias = bytes | Tensor | None
+_PICKLED_BYTES_MAX: Final = 2**16
+"""More bytes are stored as a tensor, because ``torch.save`` converts bytes to text."""
 
 
 class RestartCheckpoint:
@@ -131,19 +136,19 @@ class ChangedAttributes:
         self._initial = {(key, name): _marked(value) for key, name, value in self._all()}
         self._has_warned = False
 
-    def state(self) -> dict[tuple[tuple[str, int], str], bytes | None]:
+    def state(self) -> dict[tuple[tuple[str, int], str], _Stored]:
         """Return each changed attribute in its stored form, or None if it cannot be restored."""
-        state: dict[tuple[tuple[str, int], str], bytes | None] = {}
+        state: dict[tuple[tuple[str, int], str], _Stored] = {}
         for key, name, value in self._all():
             now, marks = _marked(value)
             before, initial = self._initial.get((key, name), ([], []))
             if marks != initial:
                 has_same_type = bool(before) and type(before[0]) is type(value)
                 stored = _plain(value) if has_same_type else value
-                state[key, name] = try_encode(stored) if all(map(_is_data, now)) else None
+                state[key, name] = _encode_attribute(stored) if all(map(_is_data, now)) else None
         return state
 
-    def restore(self, state: Mapping[tuple[tuple[str, int], str], bytes | None]) -> None:
+    def restore(self, state: Mapping[tuple[tuple[str, int], str], _Stored]) -> None:
         """Load the result of ``state``."""
         lost: list[str] = []
         for (key, name), stored in state.items():
@@ -177,6 +182,13 @@ def try_encode(value: object) -> bytes | None:
     return None
 
 
+def _encode_attribute(value: object) -> _Stored:
+    content = try_encode(without_unused_storage(value, contents_of(value)))
+    if content is None or len(content) <= _PICKLED_BYTES_MAX:
+        return content
+    return torch.frombuffer(bytearray(content), dtype=torch.uint8)
+
+
 def _encode(value: object) -> bytes:
     """Return the stored form of a value; raises CheckpointError unless it can be read again."""
     try:
@@ -187,7 +199,8 @@ def _encode(value: object) -> bytes:
     return content
 
 
-def _decode(content: bytes) -> Any:  # noqa: ANN401
+def _decode(stored: bytes | Tensor) -> Any:  # noqa: ANN401
+    content = stored if isinstance(stored, bytes) else stored.numpy(force=True).tobytes()
     return load_plain(io.BytesIO(content))
 
 

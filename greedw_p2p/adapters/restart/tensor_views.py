@@ -1,0 +1,52 @@
+"""Separates views from large storages, because ``torch.save`` writes a view's whole storage.
+
+A loop's batch is often a slice of a data set. Views of one storage still share their memory.
+"""
+
+import copy
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from greedw_p2p.adapters.context.contents import ARRAYS, is_a, memory_of
+from greedw_p2p.pytorch.tensors import Tensor, torch
+
+
+def without_unused_storage(value: object, contents: Iterable[Any]) -> object:
+    """Return an equal value with smaller storages, given everything that it contains."""
+    arrays = {id(one): one for one in contents if is_a(one, ARRAYS)}
+    by_storage = defaultdict[int, list[Tensor]](list)
+    with suppress(Exception):  # a container's class may refuse a copy, or a device lack the memory
+        for one in arrays.values():
+            if is_a(one, torch.Tensor) and one.numel() and (address := memory_of(one)):
+                by_storage[address].append(one)
+        if copies := {n: one for views in by_storage.values() for n, one in _cut(views).items()}:
+            return copy.deepcopy(value, arrays | copies)
+    return value
+
+
+def _cut(views: Sequence[Tensor]) -> dict[int, Tensor]:
+    """Return the views on a copy of the range that they span, by id, if that saves half."""
+    first = views[0]
+    if not all(_is_plain(one) and one.dtype == first.dtype for one in views):
+        return {}
+    start = min(int(one.storage_offset()) for one in views)
+    length = max(map(_end_of, views)) - start
+    if 2 * length * first.element_size() > first.untyped_storage().nbytes():
+        return {}
+    span = first.as_strided((length,), (1,), start).clone()
+    return {
+        id(one): span.as_strided(one.shape, one.stride(), int(one.storage_offset()) - start)
+        for one in views
+    }
+
+
+def _is_plain(view: Tensor) -> bool:
+    has_flags = view.requires_grad or view.is_quantized or view.is_conj() or view.is_neg()
+    return type(view) is torch.Tensor and not has_flags and not vars(view)
+
+
+def _end_of(view: Tensor) -> int:
+    last = sum((size - 1) * step for size, step in zip(view.shape, view.stride(), strict=True))
+    return int(view.storage_offset()) + last + 1
