@@ -37,6 +37,26 @@ def test_slice_of_a_data_set_is_stored_without_the_data_set(select, tmp_path):
     assert nbytes < 10_000
 
 
+@pytest.mark.parametrize("index", [(..., slice(10, 14)), slice(64, None)], ids=["columns", "empty"])
+def test_slice_without_a_short_range_is_stored_without_the_data_set(index, tmp_path):
+    value = torch.randn(64, 4_000)[index]
+    found, nbytes = restored(value, tmp_path)
+    assert torch.equal(found, value)
+    assert nbytes < 10_000
+
+
+def test_deeply_nested_view_shares_its_memory_after_a_restart(tmp_path):
+    data = torch.zeros(1_000)
+    nested = data[12:16]
+    for _ in range(10):
+        nested = [nested]
+    (first, nested), _ = restored([data[10:14], nested], tmp_path)
+    for _ in range(10):
+        (nested,) = nested
+    first += 1
+    assert nested.tolist() == [1, 1, 0, 0]
+
+
 def test_overlapping_views_share_their_memory_after_a_restart(tmp_path):
     data = torch.zeros(1_000)
     (first, second, same), _ = restored([window := data[10:14], data[12:16], window], tmp_path)

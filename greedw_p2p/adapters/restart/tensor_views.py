@@ -19,10 +19,14 @@ def without_unused_storage(value: object, contents: Iterable[Any]) -> object:
     by_storage = defaultdict[int, list[Tensor]](list)
     with suppress(Exception):  # a container's class may refuse a copy, or a device lack the memory
         for one in arrays.values():
-            if is_a(one, torch.Tensor) and one.numel() and (address := memory_of(one)):
-                by_storage[address].append(one)
+            if is_a(one, torch.Tensor) and (address := memory_of(one)):
+                by_storage[address if one.numel() else id(one)].append(one)
         if copies := {n: one for views in by_storage.values() for n, one in _cut(views).items()}:
-            return copy.deepcopy(value, arrays | copies)
+            memo = arrays | copies
+            smaller = copy.deepcopy(value, memo)
+            # An array that is missing from the contents would no longer share its memory.
+            if not any(is_a(memo[key], ARRAYS) for key in memo.keys() - arrays.keys()):
+                return smaller
     return value
 
 
@@ -33,8 +37,10 @@ def _cut(views: Sequence[Tensor]) -> dict[int, Tensor]:
         return {}
     start = min(int(one.storage_offset()) for one in views)
     length = max(map(_end_of, views)) - start
-    if 2 * length * first.element_size() > first.untyped_storage().nbytes():
-        return {}
+    half = first.untyped_storage().nbytes() // (2 * first.element_size())
+    if length > half or not first.numel():
+        # A slice of columns spans its whole storage. Without other views, it needs no gaps.
+        return {id(first): first.clone()} if len(views) == 1 and first.numel() <= half else {}
     span = first.as_strided((length,), (1,), start).clone()
     return {
         id(one): span.as_strided(one.shape, one.stride(), int(one.storage_offset()) - start)
