@@ -91,9 +91,9 @@ def publication_us(
     sending_us: int, receivers: int, nbytes: int, *, expects_job: bool = False
 ) -> int:
     """Return the interval at which a script sends its state, given its ``transfer_us``."""
-    if expects_job and sending_us > HAND_OVER_US:  # the transfer would delay that of the hand-over
-        return max(2 * sending_us, SEGMENT_US_MAX)
     serving_us = min(SERVING_US_PER_MIB * receivers * nbytes // MIB, SEGMENT_US_MAX)
+    if expects_job and sending_us > HAND_OVER_US:  # the transfer would delay that of the hand-over
+        serving_us = SEGMENT_US_MAX
     return max(PUBLICATION_US_MIN, 2 * sending_us, serving_us, snapshot_interval_us(nbytes))
 
 

@@ -45,6 +45,11 @@ def test_only_a_long_transfer_is_postponed_before_a_hand_over():
     assert publication_us(*fast) == publication_us(*fast, expects_job=True)
 
 
+def test_expected_job_does_not_shorten_the_interval_of_a_large_state():
+    large = 50 * SECOND_US, 1, 6 * 10**9
+    assert publication_us(*large, expects_job=True) == publication_us(*large) > 600 * SECOND_US
+
+
 def test_gain_must_also_cover_the_checks_on_the_scripts_own_device():
     # With the speeds 2:1, the job saves 0.8 s per step, and its start costs the script about 35 s.
     times_us, state = (3_000_000, 2_200_000), (1_000_000, 8 * 10**6)

@@ -87,9 +87,13 @@ class MemberAnswers:
         """Return the names of the members without an answer."""
         return tuple(sorted(name for name, one in self._peers().values() if one is None))
 
+    def are_recent(self, now_us: int) -> bool:
+        """Return whether the grace period after the first answer is still running."""
+        return now_us < self._complete_us
+
     def awaits_members(self, now_us: int) -> bool:
         """Return whether further answers are expected soon, which may change the forecast."""
-        return now_us < self._complete_us and bool(self.loading())
+        return self.are_recent(now_us) and bool(self.loading())
 
     def late_nodes(self) -> tuple[NodeId, ...]:
         """Return the members that are still loading the job."""
@@ -124,7 +128,7 @@ class MemberAnswers:
         services, spec, ledger = self._services, self.spec, self._services.node.ledger
         if spec is None or spec.script is None or ledger is None or self.refusal():
             return None
-        if now_us < self._complete_us and services.node.rank_facts().has_new_links:
+        if self.are_recent(now_us) and services.node.rank_facts().has_new_links:
             return None
         ready = {services.me.node, *self._loaded()}
         config = config_for_job(ledger.config, self._excluded)

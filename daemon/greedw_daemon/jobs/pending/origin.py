@@ -278,9 +278,9 @@ class PendingOrigin:
         spec, receivers = answers.spec, answers.candidates()
         nbytes = update.state_bytes if spec is None else spec.state_bytes
         sending_us = transfer_us(ledger.view, services.me.node, receivers, nbytes)
-        interval_us = publication_us(
-            sending_us, len(receivers), nbytes, expects_job=update.wants_worker
-        )
+        # The script asks for a worker only after it has seen a forecast.
+        expects_job = update.wants_worker or answers.are_recent(now_us)
+        interval_us = publication_us(sending_us, len(receivers), nbytes, expects_job=expects_job)
         is_due = now_us - job.published_us > interval_us
         is_due &= job.publication is None or job.publication.done()
         ahead = ledger.running_job or next(iter(ledger.waiting_jobs), None)
