@@ -8,7 +8,7 @@ from greedw_daemon.process.kernels import planner_loops
 from greedw_p2p.description.kinds import ALLREDUCE, PAGERANK, WEIGHTED_PAGERANK, training_kinds
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
-from greedw_p2p.kernels import finite, fixed_point, pagerank, quantization, summation
+from greedw_p2p.kernels import elimination, finite, fixed_point, pagerank, quantization, summation
 from greedw_p2p.loading.registry import open_data, open_job
 from greedw_p2p.optim import optimizer
 
@@ -32,6 +32,7 @@ def warm(kinds: Iterable[str]) -> None:
         elif kind != ALLREDUCE:
             fixed_point.warm()
             quantization.warm()
+            elimination.warm()
             optimizer.warm()
         open_job(_spec_of(kind)).warm()
 

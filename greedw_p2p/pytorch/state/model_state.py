@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import xxhash
 
@@ -42,6 +42,26 @@ FillTensor = Callable[[int, Tensor], object]
 """Fills a flat float32 tensor with the elements of a vector, from the given element on."""
 
 
+class _HashedBits(NamedTuple):
+    """The bits of a contiguous vector, divided for its fingerprint."""
+
+    table: Tensor | None
+    rest: Tensor
+
+    @staticmethod
+    def of(values: Tensor) -> "_HashedBits":
+        bits = values.view(torch.int32)
+        if len(bits) < _SUMMED_ELEMENTS_MIN:
+            return _HashedBits(None, bits)
+        summed = len(bits) - len(bits) % _FINGERPRINT_COLUMNS
+        return _HashedBits(bits[:summed].view(-1, _FINGERPRINT_COLUMNS), bits[summed:])
+
+    def parts(self) -> list[Tensor]:
+        if self.table is None:
+            return [self.rest]
+        return [*(self.table.sum(axis, dtype=torch.int32) for axis in (0, 1)), self.rest]
+
+
 class ModelState:
     """The tensors of a model that has passed its dry run, in the layout ``flat``."""
 
@@ -66,6 +86,10 @@ class ModelState:
         self._memory_order: Final = sorted(
             range(len(self.slots)), key=lambda number: self.locations[number].start
         )
+        self._hashed_views: Final[dict[int, _HashedBits]] = {}
+        """Views of the parameters that hold their own values. Creating them takes longer than
+        hashing a small tensor."""
+
         self._initial: Final = _temporary_snapshot(SnapshotContent([self.array()]), directory)
 
     def add_masters(self, needs_master: Callable[[Tensor], bool]) -> None:
@@ -73,6 +97,7 @@ class ModelState:
         for number, slot in enumerate(self.slots):
             if self._masters[number] is None and needs_master(slot.storage):
                 self._masters[number] = self.values(number).clone()
+                self._hashed_views.pop(number, None)
 
     def values(self, number: int) -> Tensor:
         """Return a parameter as flat float32: a view if possible, and otherwise a copy."""
@@ -140,14 +165,15 @@ class ModelState:
         A large tensor is reduced on its device to the row and column sums of its bits, so that
         about 0.2 % of it is copied to the host. Any change of up to three elements changes a sum.
         """
-        parts: list[Tensor] = []
-        for _, values in self.segments():
-            bits, summed = values.contiguous().view(torch.int32), 0
-            if len(bits) >= _SUMMED_ELEMENTS_MIN:
-                summed = len(bits) - len(bits) % _FINGERPRINT_COLUMNS
-                table = bits[:summed].view(-1, _FINGERPRINT_COLUMNS)
-                parts += (table.sum(axis, dtype=torch.int32) for axis in (0, 1))
-            parts.append(bits[summed:].clone())
+        parts = _HashedBits.of(self.buffers.without_parameters()).parts()
+        for number in self._memory_order:
+            if (bits := self._hashed_views.get(number)) is None:
+                bits = _HashedBits.of(values := self.values(number).contiguous())
+                if values.data_ptr() == self.slots[number].storage.data_ptr():
+                    self._hashed_views[number] = bits
+                else:  # a view would keep the whole copy in memory
+                    bits = bits._replace(rest=bits.rest.clone())
+            parts += bits.parts()
         return xxhash.xxh3_128_digest(torch.cat(parts).cpu().numpy())
 
     def _pieces(self) -> Iterator[memoryview]:

@@ -1,7 +1,8 @@
 """The sums of a share on the model's device, and their output bucket by bucket."""
 
-from collections.abc import Callable
-from typing import Final, Protocol, TypeAlias
+import math
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, FlatLayout
 from greedw_p2p.programs.program import AccumulatedBatch
@@ -38,6 +39,35 @@ class BucketSink(Protocol):
         ...
 
 
+class _BucketPlaces(NamedTuple):
+    """The positions in a bucket, with which filling it takes only one kernel per parameter."""
+
+    arrays: list[tuple[tuple[int, ...], list[int], int]]
+    """The shape, the strides and the start of each gradient."""
+
+    padding: Tensor
+    counts: Tensor
+    weight: int
+
+
+def _places_of(
+    flat: FlatLayout, bucket: int, numbers: Sequence[int], target: Tensor
+) -> _BucketPlaces:
+    first, locations = flat.slice_of(bucket).start, [flat.trained[number] for number in numbers]
+    arrays = [
+        (at.shape, [math.prod(at.shape[n + 1 :]) for n in range(len(at.shape))], at.start - first)
+        for at in locations
+    ]
+    weight = flat.weight_index(bucket) - first
+    padding = [index - first for at in locations for index in range(at.stop + 1, at.end)]
+    return _BucketPlaces(
+        arrays,
+        torch.tensor([*padding, *range(weight + 1, len(target))], device=target.device),
+        torch.tensor([at.stop - first for at in locations], device=target.device),
+        weight,
+    )
+
+
 class ShareSums:
     """The gradients, buffer changes, samples and loss weights of the micro-batches so far."""
 
@@ -52,6 +82,8 @@ class ShareSums:
         ]
         """The parameters of each bucket. The bucket of the buffers has none."""
 
+        self._sink_layout = state.flat
+        self._bucket_places: dict[int, _BucketPlaces] = {}
         self.clear()
 
     def clear(self) -> None:
@@ -123,17 +155,18 @@ class ShareSums:
 
     def _fill(self, sink: BucketSink, target: Tensor) -> None:
         """Write a bucket of gradients with its usage counts and its loss weight."""
-        bucket, flat = sink.next_bucket, sink.flat
-        first = flat.slice_of(bucket).start
-        for number in self._numbers[bucket]:
-            location, (total, factor) = flat.trained[number], self.gradients.pop(number)
-            start, stop, end = location.start - first, location.stop - first, location.end - first
-            if total is None:
-                target[start:end].zero_()
-                continue
-            sink.write(number, total.float(), factor, target[start:stop].view(location.shape))
-            target[stop:end].zero_()
-            target[stop].fill_(self.samples)
-        weight_index = flat.weight_index(bucket) - first
-        target[weight_index:].zero_()
-        target[weight_index].fill_(self._weight)
+        if sink.flat is not self._sink_layout:
+            self._sink_layout, self._bucket_places = sink.flat, {}
+        bucket, numbers = sink.next_bucket, self._numbers[sink.next_bucket]
+        if bucket not in self._bucket_places:
+            self._bucket_places[bucket] = _places_of(sink.flat, bucket, numbers, target)
+        places, offset = self._bucket_places[bucket], target.storage_offset()
+        target.index_fill_(0, places.padding, 0).index_fill_(0, places.counts, self.samples)
+        target[places.weight].fill_(self._weight)
+        for number, (shape, strides, start) in zip(numbers, places.arrays, strict=True):
+            total, factor = self.gradients.pop(number)
+            if total is None:  # its usage count follows the array
+                target[start : start + math.prod(shape) + 1].zero_()
+            else:
+                out = target.as_strided(shape, strides, offset + start)
+                sink.write(number, total.float(), factor, out)

@@ -173,14 +173,14 @@ def split_result(
         indices = torch.from_numpy(flat.metadata_indices[bucket][: len(arrays) + 1] - first)
         *counts, weight = cast("list[float]", values[indices].tolist())  # pyright: ignore[reportUnknownMemberType]
         moved = to_device(values, state.device)
-        is_shared = moved is values
-        for location, count in zip(arrays, counts, strict=True):
-            part = moved[location.start - first : location.stop - first]
-            if count and weight:
-                gradients[location.start] = divide(part, weight, out=None if is_shared else part)
-            elif count:
-                gradients[location.start] = part.clone() if is_shared and must_copy else part
-            if count and has_halves:  # no view may keep the float32 bucket on the device
-                kind = dtype_at[location.start]
-                gradients[location.start] = gradients[location.start].to(kind, copy=True)
+        if weight:
+            moved = divide(moved, weight, out=None if moved is values else moved)
+        elif must_copy and moved is values and not has_halves:
+            moved = moved.clone()
+        offset = moved.storage_offset() - first
+        for at, count in zip(arrays, counts, strict=True):
+            if count:
+                part = moved.as_strided((at.stop - at.start,), (1,), offset + at.start)
+                # No view may keep the float32 bucket on the device.
+                gradients[at.start] = part.to(dtype_at[at.start], copy=True) if has_halves else part
     return change, [gradients.get(location.start) for location in flat.trained]
