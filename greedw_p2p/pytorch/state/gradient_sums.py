@@ -94,7 +94,9 @@ class GradientSums:
     def pop(self, number: int) -> tuple[Tensor | None, float]:
         """Release a parameter's sum; return it as a dense tensor, with its pending factor."""
         total, self._sums[number] = self._sums[number], None
-        return None if total is None else total.to_dense(), self._factors[number]
+        if total is not None and total.layout is not torch.strided:
+            total = total.to_dense()
+        return total, self._factors[number]
 
     def _are_finite(self) -> bool:
         # Check a single total, so that the GPU is synchronized once and not per parameter.

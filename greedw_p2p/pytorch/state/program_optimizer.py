@@ -317,7 +317,8 @@ class ProgramOptimizer:
         for parameter in reversed(self._parameters):
             gradient = gradients.pop()
             if gradient is not None:
-                gradient = gradient.reshape(parameter.shape)
+                if gradient.shape != parameter.shape:
+                    gradient = gradient.reshape_as(parameter)
                 if (gradient.dtype, gradient.stride()) != (parameter.dtype, parameter.stride()):
                     gradient = torch.empty_like(parameter).copy_(gradient)
             parameter.grad = gradient

@@ -238,7 +238,8 @@ class Trainer:
 def _are_finite(tensors: Sequence[Tensor | None]) -> bool:
     """Return whether all elements are finite, waiting for the device only once."""
     used = [tensor for tensor in tensors if tensor is not None and tensor.numel()]
-    # A sum is faster than a test of each element, which is needed only if a sum overflows.
-    if not used or torch.stack([t.sum().to(used[0].device) for t in used]).isfinite().all():
+    # A GPU computes the norms of many tensors in one kernel. A test of each element is needed only
+    # if the total overflows.
+    if not used or torch.nn.utils.get_total_norm(used).isfinite():
         return True
     return all(bool(tensor.isfinite().all()) for tensor in used)
