@@ -54,14 +54,18 @@ def parse_passes(log: str) -> list[Pass]:
     return [Pass(*map(float, line.split())) for line in log.splitlines()]
 
 
-def waited_s(passes: Iterable[Pass]) -> float:
+def waited_s(passes: Iterable[Pass], extension: float = 1.0) -> float:
     """Return the largest total delay of a training thread since its start.
 
     A wait for a core counts only between passes. Within a pass, only a missed deadline counts.
+    A projected training is ``extension`` times as long as the measured one. Its delays grow by that
+    factor, except for those of the start-up.
     """
     totals_s, counted_s = defaultdict[float, float](float), defaultdict[float, float](float)
     for each in passes:
-        totals_s[each.thread] += each.late_s + each.waited_before_s - counted_s[each.thread]
+        factor = extension if each.thread in counted_s else 1.0
+        delay_s = each.late_s + each.waited_before_s - counted_s[each.thread]
+        totals_s[each.thread] += factor * delay_s
         counted_s[each.thread] = each.waited_after_s
     return max(totals_s.values(), default=0.0)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from contest.cells import Cell, Results
-from contest.contention import LoadMeter, Pass, parse_passes
+from contest.contention import LoadMeter, Pass, parse_passes, waited_s
 from contest.counts import Counts, count_events, warm_up_end_s
 from contest.placement import check_passes, with_recommended_placement
 from contest.rows import GPU_VARIABLE, MODELS, PEERS, PLACED, Row
@@ -168,7 +168,10 @@ class Measurement:
                     on_started()
                 if self._has_ended(cell, codes, python_step_s):
                     break
-            cell.contention = meter.result(self._passes())
+            cell.contention = meter.result(passes := self._passes())
+            if cell.outcome == "projected" and passes:
+                extension = (self.row.steps - 1) / (cell.training[-1].step - 1)
+                cell.contention.waited = waited_s(passes, extension) / cell.total_s
         return started_s
 
     def _has_ended(self, cell: Cell, codes: Sequence[int | None], python_step_s: float) -> bool:

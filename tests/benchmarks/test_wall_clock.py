@@ -54,6 +54,10 @@ def test_waits_within_a_pass_count_only_if_it_ends_late() -> None:
     assert waited_s(parse_passes("7 1 0 2 10\n8 1 0 1 50\n7 1 0.5 11 20\n")) == 3.5
 
 
+def test_a_projection_repeats_the_waits_of_the_steps_but_not_of_the_start() -> None:
+    assert waited_s(parse_passes("7 1 0 5 5\n7 1 0.25 5.25 6\n"), extension=100) == 55
+
+
 def test_table_marks_cells_that_are_not_clean_measurements(tmp_path: Path) -> None:
     results, row = Results(tmp_path), ROWS["lm"]
     results.save(row, "python", finished(300, 2.0))
