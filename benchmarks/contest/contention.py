@@ -23,7 +23,7 @@ class Contention(msgspec.Struct):
     """The mean number of cores that other processes, or the hypervisor, have used."""
 
     waited: float | None = None
-    """``waited_s`` as a fraction of the command's time; None without emulated GPUs."""
+    """``waited_s`` as a fraction of the (projected) time; None without emulated GPUs."""
 
     host_busy: float | None = None
     """The fraction of all cores' time that was used after the first step; None without a step."""
@@ -58,8 +58,8 @@ def waited_s(passes: Iterable[Pass], extension: float = 1.0) -> float:
     """Return the largest total delay of a training thread since its start.
 
     A wait for a core counts only between passes. Within a pass, only a missed deadline counts.
-    A projected training is ``extension`` times as long as the measured one. Its delays grow by that
-    factor, except for those of the start-up.
+    A projected training is ``extension`` times as long as the measured one. All delays after the first
+    pass grow by that factor. They include the warm-up, so the result is an upper estimate.
     """
     totals_s, counted_s = defaultdict[float, float](float), defaultdict[float, float](float)
     for each in passes:

@@ -16,13 +16,13 @@ Rules:
 """
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 from torch.types import Device
 
-from greedw_p2p.kernels import elimination
+from greedw_p2p.kernels.elimination import eliminate
 from greedw_p2p.pytorch.tensors import Tensor, torch, widest_float
 
 _ENERGY_DECAY: Final = 0.9
@@ -42,17 +42,10 @@ _EXPONENT_MIN: Final = _EXPONENT_BIAS - 60
 """Smallest quantization step. Products stay normal, as some devices flush subnormal numbers."""
 
 
-class _Derived(NamedTuple):
-    projection: Tensor
-    reconstruction: Tensor
-
-
 class Bases:
     """The bases of one side of several matrices of equal shape.
 
-    ``factors`` and ``energies`` are the state, and the bases are derived from them at their first
-    use. That takes dozens of small kernels and a copy to the host, which would otherwise delay the
-    optimizer's step while the device has nothing queued.
+    ``factors`` and ``energies`` are the state, and the bases are derived from them.
     """
 
     def __init__(self, count: int, length: int, rank: int, device: Device) -> None:
@@ -66,26 +59,15 @@ class Bases:
             torch.zeros(count, length, 1, dtype=torch.float64, device=self._wide_device),
         )
 
-    def update(self, factors: Tensor, largest: Tensor, is_used: Tensor) -> None:
-        """Make a round's mean factors the next bases, for the matrices that had a gradient.
-
-        ``largest`` has the largest magnitude in each row of the factors.
-        """
-        largest = largest.to(self._wide_device).double()
+    def update(self, factors: Tensor, is_used: Tensor) -> None:
+        """Make a round's mean factors the next bases, for the matrices that had a gradient."""
+        largest = factors.abs().amax(2, keepdim=True).to(self._wide_device).double()
         energies = self.energies * _ENERGY_DECAY + largest * largest
         self.restore(torch.where(is_used, factors, self.factors), energies)
 
     def restore(self, factors: Tensor, energies: Tensor) -> None:
-        """Set the state."""
+        """Set the state, and derive the bases for projection and for reconstruction."""
         self.factors, self.energies = factors.to(self._device), energies.to(self._wide_device)
-        self._derived: _Derived | None = None
-
-    def derived(self) -> _Derived:
-        """Return the bases for projection and for reconstruction."""
-        self._derived = self._derived or self._derive()
-        return self._derived
-
-    def _derive(self) -> _Derived:
         scales = self._scales()
         weighted = self.factors / scales
         # The dither makes the columns independent, and finds rows that had no gradient so far.
@@ -94,8 +76,8 @@ class Bases:
         transform = _orthonormalizing_transform(torch.bmm(wide.mT, wide).cpu().numpy())
         basis = torch.bmm(wide, torch.from_numpy(transform).to(wide.device))
         basis = basis.float().to(self._device)
-        has_gradient = self.factors.abs().amax(2, keepdim=True) > 0
-        return _Derived(basis / scales, basis.mul_(scales * has_gradient))
+        self.projection = basis / scales
+        self.reconstruction = basis.mul_(scales * (self.factors.abs().amax(2, keepdim=True) > 0))
 
     def _scales(self) -> Tensor:
         """Return the approximate square root of each row's energy, relative to the mean."""
@@ -115,17 +97,15 @@ class MatrixGroup:
         self.left: Final = Bases(count, rows, rank, device)
         self.right: Final = Bases(count, columns, rank, device)
         self._lengths = [rows, columns]
-        elimination.warm()
 
     def compress(self, index: int, matrix: Tensor, out: Tensor) -> None:
         """Write a matrix's factors B and A, one below the other, and leave its residual in it."""
         b, a = out.split_with_sizes(self._lengths)
-        left, right = self.left.derived(), self.right.derived()
-        p, q = left.reconstruction[index], right.reconstruction[index]
+        p, q = self.left.reconstruction[index], self.right.reconstruction[index]
         # Autocast may be active in a backward pass, but it ignores ``out=`` and in-place calls.
-        torch.mm(matrix.T, left.projection[index], out=a)
+        torch.mm(matrix.T, self.left.projection[index], out=a)
         matrix.addmm_(p, a.T, alpha=-1)
-        torch.mm(matrix, right.projection[index], out=b)
+        torch.mm(matrix, self.right.projection[index], out=b)
         matrix.addmm_(b, q.T, alpha=-1)
 
     def expand(self, means: Sequence[Tensor | None]) -> list[Tensor | None]:
@@ -136,17 +116,15 @@ class MatrixGroup:
         filled = [torch.zeros_like(example) if mean is None else mean for mean in means]
         stacked = torch.stack(filled)
         b, a = stacked.split(self._lengths, 1)
-        left = torch.cat([self.left.derived().reconstruction, b], 2)
-        right = torch.cat([a, self.right.derived().reconstruction], 2)
+        left = torch.cat([self.left.reconstruction, b], 2)
+        right = torch.cat([a, self.right.reconstruction], 2)
         balance = _power_of_two((_exponent(right, 1) - _exponent(left, 1) >> 1) + _EXPONENT_BIAS)
         for side in (left.mul_(balance), right.div_(balance)):
             step = _step(side, 2, _PRODUCT_BITS)
             side.div_(step).round_().mul_(step)
-        largest = stacked.abs().amax(2, keepdim=True)
-        is_used = largest.amax(1, keepdim=True) > 0
-        largest_b, largest_a = largest.split(self._lengths, 1)
-        self.left.update(b, largest_b, is_used)
-        self.right.update(a, largest_a, is_used)
+        is_used = stacked.abs().amax((1, 2), keepdim=True) > 0
+        self.left.update(b, is_used)
+        self.right.update(a, is_used)
         return [
             None if mean is None else torch.mm(left[n], right[n].T, out=a.new_empty(self._lengths))
             for n, mean in enumerate(means)
@@ -172,7 +150,7 @@ def _orthonormalizing_transform(gram: NDArray[np.float64]) -> NDArray[np.float64
     rank = gram.shape[1]
     identity = np.broadcast_to(np.eye(rank), gram.shape)
     table = np.ascontiguousarray(np.concatenate([gram + identity, identity], 2))
-    elimination.eliminate(table)
+    eliminate(table)
     transform = table[:, :, rank:].transpose(0, 2, 1)
     step = np.ldexp(1.0, np.frexp(np.abs(transform).max(1, keepdims=True))[1] - _TRANSFORM_BITS)
     return np.ascontiguousarray(np.rint(transform / step) * step)

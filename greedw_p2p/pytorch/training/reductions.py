@@ -172,6 +172,8 @@ def split_result(
         first, arrays = flat.slice_of(bucket).start, flat.bucket_arrays[bucket]
         indices = torch.from_numpy(flat.metadata_indices[bucket][: len(arrays) + 1] - first)
         *counts, weight = cast("list[float]", values[indices].tolist())  # pyright: ignore[reportUnknownMemberType]
+        if not any(counts):
+            continue
         moved = to_device(values, state.device)
         if weight:
             moved = divide(moved, weight, out=None if moved is values else moved)
