@@ -58,8 +58,8 @@ def waited_s(passes: Iterable[Pass], extension: float = 1.0) -> float:
     """Return the largest total delay of a training thread since its start.
 
     A wait for a core counts only between passes. Within a pass, only a missed deadline counts.
-    A projected training is ``extension`` times as long as the measured one. All delays after the first
-    pass grow by that factor. They include the warm-up, so the result is an upper estimate.
+    A projected training is ``extension`` times as long as the measured one. All delays after the
+    first pass grow by that factor. They include the warm-up, so the result is an upper estimate.
     """
     totals_s, counted_s = defaultdict[float, float](float), defaultdict[float, float](float)
     for each in passes:

@@ -4,6 +4,8 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
+from torch.types import Device
+
 from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, FlatLayout
 from greedw_p2p.programs.program import AccumulatedBatch
 from greedw_p2p.pytorch.state.gradient_sums import GradientSums
@@ -51,7 +53,7 @@ class _BucketPlaces(NamedTuple):
 
 
 def _places_of(
-    flat: FlatLayout, bucket: int, numbers: Sequence[int], target: Tensor
+    flat: FlatLayout, bucket: int, numbers: Sequence[int], device: Device
 ) -> _BucketPlaces:
     first, locations = flat.slice_of(bucket).start, [flat.trained[number] for number in numbers]
     arrays = [
@@ -62,8 +64,8 @@ def _places_of(
     padding = [index - first for at in locations for index in range(at.stop + 1, at.end)]
     return _BucketPlaces(
         arrays,
-        torch.tensor([*padding, *range(weight + 1, len(target))], device=target.device),
-        torch.tensor([at.stop - first for at in locations], device=target.device),
+        torch.tensor([*padding, *range(weight + 1, flat.buckets[bucket])], device=device),
+        torch.tensor([at.stop - first for at in locations], device=device),
         weight,
     )
 
@@ -82,8 +84,7 @@ class ShareSums:
         ]
         """The parameters of each bucket. The bucket of the buffers has none."""
 
-        self._sink_layout = state.flat
-        self._bucket_places: dict[int, _BucketPlaces] = {}
+        self._use_layout(state.flat)
         self.clear()
 
     def clear(self) -> None:
@@ -142,6 +143,14 @@ class ShareSums:
             means.append(total.mul_(factor / divisor) if total is not None and is_scaled else total)
         return means
 
+    def _use_layout(self, flat: FlatLayout) -> None:
+        self._bucket_places = {
+            bucket: _places_of(flat, bucket, numbers, self._state.device)
+            for bucket, numbers in enumerate(self._numbers)
+            if numbers
+        }
+        self._sink_layout = flat
+
     def _write_final(self, sink: BucketSink) -> None:
         while sink.next_bucket < len(self._pending) and not self._pending[sink.next_bucket]:
             target = sink.target()
@@ -156,10 +165,8 @@ class ShareSums:
     def _fill(self, sink: BucketSink, target: Tensor) -> None:
         """Write a bucket of gradients with its usage counts and its loss weight."""
         if sink.flat is not self._sink_layout:
-            self._sink_layout, self._bucket_places = sink.flat, {}
+            self._use_layout(sink.flat)
         bucket, numbers = sink.next_bucket, self._numbers[sink.next_bucket]
-        if bucket not in self._bucket_places:
-            self._bucket_places[bucket] = _places_of(sink.flat, bucket, numbers, target)
         places, offset = self._bucket_places[bucket], target.storage_offset()
         target.index_fill_(0, places.padding, 0).index_fill_(0, places.counts, self.samples)
         target[places.weight].fill_(self._weight)
