@@ -238,6 +238,9 @@ class ForkedRun:
     def own_time_s(self):
         return time.monotonic()
 
+    def core_wait_s(self):
+        return 0.0
+
     def excluding_time(self):
         return contextlib.nullcontext()
 

@@ -43,6 +43,7 @@ class Job:
 
     allows_local_sgd, return_step = False, None
     own_time_s, excluding_time = staticmethod(time.monotonic), contextlib.nullcontext
+    core_wait_s = staticmethod(lambda: 0.0)
 
     def __init__(self, directory, kills=(), *, is_full=False):
         self.directory, self.kills, self.is_full = directory, list(kills), is_full

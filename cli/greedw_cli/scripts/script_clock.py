@@ -57,6 +57,10 @@ class ScriptClock:
         """Return a clock that counts only the script's own time."""
         return ((self._paused_ns or self._now_ns()) - self._excluded_ns) / 1e9
 
+    def core_wait_s(self) -> float:
+        """Return the waits for a core in ``own_time_s``, during which a device may have worked."""
+        return self._run_queue.omitted_ns / 1e9
+
     def note_own_steps(self, count: int, step_s: float) -> None:
         """Add steps that the script has computed itself."""
         self._own_steps, self.step_s = self._own_steps + count, step_s or self.step_s

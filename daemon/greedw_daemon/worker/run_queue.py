@@ -79,5 +79,10 @@ class ProgramRunQueueWait(RunQueueWait):
             self._counted_ns += wait_ns
         return self._counted_ns
 
+    @property
+    def omitted_ns(self) -> int:
+        """The wait that the calls of ``total_ns`` have omitted."""
+        return self._last[2] - self.earlier_ns - self._counted_ns
+
     def _clocks(self) -> tuple[int, int, int]:
         return time.perf_counter_ns(), time.thread_time_ns(), super().total_ns()

@@ -79,7 +79,8 @@ class OwnLoop:
         """``average_rules`` returns the rules for a further job."""
         self._recipe, self._run, self._changes = recipe, run, changes
         self._average_rules, self.orders = average_rules, recipe.orders
-        self._timer, self._schedule = StepTimer(run.own_time_s), SavingSchedule(recipe)
+        self._timer = StepTimer(run.own_time_s, run.core_wait_s)
+        self._schedule = SavingSchedule(recipe)
         self._pending: tuple[PendingJob, PendingGuard] | None = None
         self._watch: OwnStepWatch | None = None
         """Set while the script waits for its training to become stable."""

@@ -125,6 +125,10 @@ class ScriptRun(Protocol):
         """Return a clock that counts only the script's own time."""
         ...
 
+    def core_wait_s(self) -> float:
+        """Return the total wait for a core that ``own_time_s`` includes."""
+        ...
+
     def excluding_time(self) -> AbstractContextManager[None]:
         """Return a context whose time is greedw's."""
         ...

@@ -17,28 +17,33 @@ _ENOUGH_S: Final = 10.0
 class StepTimer:
     """A step includes the loading of its batches and its logging, but no work at a kept step."""
 
-    def __init__(self, now_s: Callable[[], float]) -> None:
-        """``now_s`` is a clock that stands still during greedw's own work."""
-        self._now_s = now_s
+    def __init__(self, now_s: Callable[[], float], waited_s: Callable[[], float]) -> None:
+        """``now_s`` is a clock that stands still during greedw's own work.
+
+        ``waited_s`` returns the total wait for a core that this clock includes.
+        """
+        self._now_s, self._waited_s, self._waited_before_s = now_s, waited_s, 0.0
         self._began_s: float | None = None
         self._first_s = 0.0
         """The first step, which also allocates memory and compiles kernels."""
 
         self._steps_s: Final = deque[float](maxlen=_WINDOW_STEPS)
+        self._waits_s: Final = deque[float](maxlen=_WINDOW_STEPS)
 
     def begin(self) -> None:
         """Note a step's first batch."""
         if self._began_s is None:
-            self._began_s = self._now_s()
+            self._began_s, self._waited_before_s = self._now_s(), self._waited_s()
 
     def end(self, *, is_kept: bool) -> None:
         """Note the end of a step."""
-        now_s = self._now_s()
+        now_s, waited_s = self._now_s(), self._waited_s()
         if self._began_s is not None and self._first_s:
             self._steps_s.append(now_s - self._began_s)
+            self._waits_s.append(waited_s - self._waited_before_s)
         elif self._began_s is not None:
             self._first_s = now_s - self._began_s
-        self._began_s = None if is_kept else now_s
+        self._began_s, self._waited_before_s = None if is_kept else now_s, waited_s
 
     def interrupt(self) -> None:
         """Leave the current step out."""
@@ -49,10 +54,21 @@ class StepTimer:
         """The mean time of the newest steps; 0 before the first one."""
         if not self._steps_s:
             return self._first_s
-        limit_s = _OUTLIER_FACTOR * median(self._steps_s)
-        return fmean([one for one in self._steps_s if one <= limit_s] or self._steps_s)
+        steps_s = self._undelayed_steps_s()
+        limit_s = _OUTLIER_FACTOR * median(steps_s)
+        return fmean([one for one in steps_s if one <= limit_s] or steps_s)
 
     @property
     def is_measured(self) -> bool:
         """Whether ``step_s`` is reliable."""
         return len(self._steps_s) >= _STEPS_MIN or self._first_s + sum(self._steps_s) >= _ENOUGH_S
+
+    def _undelayed_steps_s(self) -> list[float]:
+        """Return the steps' times without the delays from other processes, such as the worker.
+
+        A wait for a core delays a step only if the device runs out of work. It is therefore
+        subtracted only as far as the step is longer than the steps with the shortest waits.
+        """
+        steps = sorted(zip(self._waits_s, self._steps_s, strict=True), key=lambda step: step[0])
+        usual_s = median(step_s for _, step_s in steps[: max(len(steps) // 8, _STEPS_MIN)])
+        return [min(step_s, max(step_s - wait_s, usual_s)) for wait_s, step_s in steps]

@@ -180,6 +180,10 @@ class TrainingCall:
         """Return a clock that counts only the script's own time."""
         return self._run.clock.own_time_s()
 
+    def core_wait_s(self) -> float:
+        """Return the total wait for a core that ``own_time_s`` includes."""
+        return self._run.clock.core_wait_s()
+
     def excluding_time(self) -> AbstractContextManager[None]:
         """Return a context whose time is greedw's."""
         return self._run.clock.excluding()
