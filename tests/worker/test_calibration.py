@@ -263,3 +263,11 @@ def test_solo_time_has_the_fixed_cost_but_none_of_the_costs_of_rounds() -> None:
     compressed = dataclasses.replace(cost, compression_ns=40e6).with_compression()
     assert compressed == JobCost(sample_ns=25e6, fixed_ns=120e6, apply_ns=170e6)
     assert sum(spent_ms) == 3_550
+
+
+def test_local_sgd_prefers_a_timed_whole_step_to_a_line_through_small_shares():
+    noisy = Calibration(85, 17 * 420, apply_ns=7)
+    plain = Calibration(120, 200, apply_ns=30, solo_ns=3_030)
+    assert noisy.with_local_steps(plain, 24, 17) == Calibration(120, 17 * 150, apply_ns=7)
+    assert noisy.with_local_steps(Calibration(120, 200), 24, 17) == noisy
+    assert Calibration().with_local_steps(plain, 24, 17) == Calibration()

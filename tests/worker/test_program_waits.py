@@ -8,3 +8,4 @@ def test_wait_does_not_count_while_a_device_is_working(monkeypatch):
     monkeypatch.setattr(ProgramRunQueueWait, "_clocks", lambda _: next(clocks))
     wait = ProgramRunQueueWait()
     assert [wait.total_ns() for _ in range(3)] == [40, 40, 60]
+    assert wait.omitted_ns == 300

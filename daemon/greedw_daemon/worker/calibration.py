@@ -88,6 +88,17 @@ class Calibration(JobCost):
         half_ns = self.compression_ns / 2  # a share is compressed, and a result is expanded
         return JobCost(self.sample_ns, fixed_ns + half_ns, apply_ns + half_ns)
 
+    def with_local_steps(self, plain: "Calibration", batch: int, steps: int) -> "Calibration":
+        """Return a round of local SGD whose ``steps`` take as long as the solo step of ``plain``.
+
+        The round's own timing may have only two small shares, which can miss a step by 20 %.
+        """
+        if not (self.sample_ns and plain.solo_ns):
+            return self
+        sample_ns = min(plain.sample_ns, plain.solo_ns / batch)
+        fixed_ns = max(plain.solo_ns - batch * sample_ns, 0.0)
+        return replace(self, sample_ns=sample_ns, fixed_ns=steps * fixed_ns)
+
 
 class FixedCost:
     """The share-independent cost of a job's rounds on this host, in equivalent samples."""

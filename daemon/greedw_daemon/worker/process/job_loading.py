@@ -318,7 +318,11 @@ class JobLoader:
         if key not in self._costs:
             if is_program:
                 check_micro_batch(replica, spec, gradient, self._host)
-            self._costs[key] = _calibrate(replica, gradient, spec, is_finite)
+            cost = _calibrate(replica, gradient, spec, is_finite)
+            if (local := spec.mode.local) is not None and local.splits_batches:
+                for earlier in self._costs.values():
+                    cost = cost.with_local_steps(earlier, spec.batch, local.round_steps)
+            self._costs[key] = cost
             self._size_limits[key] = self._host.micro_batch_max
         self._host.micro_batch_max = self._size_limits[key]
         return self._costs[key]
