@@ -150,7 +150,7 @@ class _Supervisor:
         names = (variable.partition(b"=")[0] for variable in record.variables)
         variables = {os.fsdecode(n): os.environb[n] for n in names if n in os.environb}
         without = tuple(record.job_options.get("without", ()))
-        may_wait = bool(record.job_options.get("fastest")) or not record.prefers_own_steps
+        may_wait = not record.prefers_own_steps
         client = ControlClient(self._directory.state_dir, _EXPECT_TIMEOUT_S, starting_s=0)
         with contextlib.suppress(GreedwError, OSError, UnicodeError):  # the job only starts later
             client.send(calls.ExpectJob(record.id, self._imports, variables, without, may_wait))
