@@ -343,7 +343,7 @@ class ExpectJob(Call[EmptyReply], frozen=True):
     variables: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
     without: tuple[str, ...] = ()
     may_wait: bool = True
-    """Whether the script may wait for its job, and so needs this machine's worker at once."""
+    """Whether this machine's worker starts at once, in case the script waits for its job."""
 
 
 class OpenRankSocket(Call[EmptyReply], frozen=True):

@@ -150,6 +150,15 @@ class RunRecord(Record, frozen=True):
         given = {name for name, value in self.job_options.items() if value}
         return given <= _NEUTRAL_OPTIONS and not (self.shared or os.environ.get(WAITING_VARIABLE))
 
+    def needs_early_worker(self, processors: int) -> bool:
+        """Return whether this machine's worker imports its libraries during the script's set-up.
+
+        That helps a script that waits for its job. With ``--fastest``, only the set-up shows
+        whether it will, so the imports must not compete with the script and the daemon.
+        """
+        is_fastest = bool(self.job_options.get("fastest"))
+        return not self.prefers_own_steps or (is_fastest and processors > 2)
+
     @property
     def id(self) -> JobId:
         """The run's id. A record of version 0.3.0 has no ``name``, and no id without a job."""

@@ -36,6 +36,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
 from greedw_daemon.store.entries import PACKED
+from greedw_daemon.system.cgroup_limits import processors
 from greedw_daemon.system.clock import process_age_s
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.adapters.libraries.library_imports import MODULES_MAX
@@ -150,7 +151,7 @@ class _Supervisor:
         names = (variable.partition(b"=")[0] for variable in record.variables)
         variables = {os.fsdecode(n): os.environb[n] for n in names if n in os.environb}
         without = tuple(record.job_options.get("without", ()))
-        may_wait = not record.prefers_own_steps
+        may_wait = record.needs_early_worker(processors())
         client = ControlClient(self._directory.state_dir, _EXPECT_TIMEOUT_S, starting_s=0)
         with contextlib.suppress(GreedwError, OSError, UnicodeError):  # the job only starts later
             client.send(calls.ExpectJob(record.id, self._imports, variables, without, may_wait))
