@@ -271,3 +271,20 @@ def test_local_sgd_prefers_a_timed_whole_step_to_a_line_through_small_shares():
     assert noisy.with_local_steps(plain, 24, 17) == Calibration(120, 17 * 150, apply_ns=7)
     assert noisy.with_local_steps(Calibration(120, 200), 24, 17) == noisy
     assert Calibration().with_local_steps(plain, 24, 17) == Calibration()
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_worker_that_joins_during_local_sgd_times_a_whole_step(is_first):
+    mode = SimpleNamespace(local=SimpleNamespace(splits_batches=True, round_steps=17), choice=None)
+    sizes = {"batch": 24, "part_samples": 2, "round_samples": 17 * 24}
+    spec = SimpleNamespace(kind="program", mode=mode, rounds=6, first_round=0, **sizes)
+    spent_ms = []
+
+    def compute(_round, _start, count, **_):
+        spent_ms.append({2: 590, 6: 930, 24: 3_030}[count])  # the first pass is delayed
+        return MetricSums(1, 1.0, 0)
+
+    idle = dict.fromkeys(("begin_share", "apply", "digest"), lambda *_, **__: None)
+    replica = SimpleNamespace(accumulates=True, compute=compute, **idle)
+    cost = calibrate_job(replica, None, spec, lambda: 10**6 * sum(spent_ms), is_first=is_first)
+    assert cost.duration_ns(17 * 24) / 17e6 == pytest.approx(3_030 if is_first else 2_460)

@@ -196,6 +196,7 @@ def calibrate_job(
     quota_ns: Callable[[], int] = lambda: 0,
     *,
     is_finite: Callable[[Gradient], bool] = lambda _: True,
+    is_first: bool = True,
 ) -> Calibration:
     """Time a compiled job after ``initialize_for_timing``. This changes its state.
 
@@ -204,7 +205,7 @@ def calibrate_job(
     lower bound on sustained work, although a short pass fits into one period of the quota and runs
     at full speed. ``gradient`` is scratch memory. For a program with a non-finite loss or gradient,
     the cost is reported as unknown, because the program has not yet shown that it works on this
-    machine.
+    machine. Local SGD times a long step whole only if this is the worker's first timing.
     """
     if is_benchmark(spec.kind):
         return Calibration()
@@ -234,7 +235,8 @@ def calibrate_job(
     measure = program_cost if spec.kind == PROGRAM and not times_solo else fit_cost
     cost = measure(time_of, samples, spec.unit_samples) if spec.mode.local is None else JobCost()
     if (local := spec.mode.local) is not None and local.splits_batches:
-        step = program_cost(time_of, spec.batch, spec.part_samples)
+        whole_ns_max = _affordable_step_ns(rounds * local.round_steps if is_first else 0)
+        step = program_cost(time_of, spec.batch, spec.part_samples, whole_ns_max)
         cost = JobCost(step.sample_ns, step.fixed_ns * local.round_steps)  # a node takes all steps
     if not cost.sample_ns and (spec.mode.local is not None or spec.kind == PROGRAM):
         cost = JobCost(measure_sample_ns(time_of, min(spec.unit_samples, samples)))
@@ -242,8 +244,7 @@ def calibrate_job(
         return Calibration()
     if spec.kind == PROGRAM and not (math.isfinite(sum(losses)) and is_finite(gradient)):
         return Calibration()
-    affordable_ns = min(max(rounds * SOLO_STEP_NS_PER_ROUND, WHOLE_STEP_NS_MAX), SOLO_STEP_NS_MAX)
-    if times_solo and cost.duration_ns(samples) <= affordable_ns:
+    if times_solo and cost.duration_ns(samples) <= _affordable_step_ns(rounds):
         solo = _time_solo(replica, gradient, min(times), spec, timed)
         return replace(solo, compression_ns=_time_compression(replica, spec, timed))
     if spec.kind != PROGRAM:  # for a program, all zeros would mark every parameter as unused
@@ -251,6 +252,11 @@ def calibrate_job(
     apply_ns = measure_apply_ns(lambda: timed(apply), min(APPLY_PASSES, spec.rounds))
     compression_ns = _time_compression(replica, spec, timed)
     return Calibration(cost.sample_ns, cost.fixed_ns, apply_ns, compression_ns=compression_ns)
+
+
+def _affordable_step_ns(steps: int) -> int:
+    """Return the longest step that a job of this length times whole."""
+    return min(max(steps * SOLO_STEP_NS_PER_ROUND, WHOLE_STEP_NS_MAX), SOLO_STEP_NS_MAX)
 
 
 def _time_compression(
@@ -370,7 +376,12 @@ def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int 
     return JobCost(sample_ns, fixed_units * sample_ns)
 
 
-def program_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int) -> JobCost:
+def program_cost(
+    time_of: Callable[[int], int],
+    samples: int,
+    micro_batch_size: int,
+    whole_ns_max: int = WHOLE_STEP_NS_MAX,
+) -> JobCost:
     """Return ``fit_cost``, corrected by the time of a whole step unless that takes too long.
 
     A line through small sizes can miss a whole step by a factor of several, above all on a device
@@ -385,7 +396,7 @@ def program_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: 
         return elapsed
 
     cost = fit_cost(recorded, samples, micro_batch_size)
-    if not cost.sample_ns or cost.duration_ns(samples) > WHOLE_STEP_NS_MAX:
+    if not cost.sample_ns or cost.duration_ns(samples) > whole_ns_max:
         return cost
     # Repetitions filter out short delays, which hardly affect a long step.
     while len(whole_ns) < WHOLE_STEP_PASSES and sum(whole_ns) < BUDGET_NS:

@@ -318,7 +318,7 @@ class JobLoader:
         if key not in self._costs:
             if is_program:
                 check_micro_batch(replica, spec, gradient, self._host)
-            cost = _calibrate(replica, gradient, spec, is_finite)
+            cost = _calibrate(replica, gradient, spec, is_finite, is_first=not self._costs)
             if (local := spec.mode.local) is not None and local.splits_batches:
                 for earlier in self._costs.values():
                     cost = cost.with_local_steps(earlier, spec.batch, local.round_steps)
@@ -355,12 +355,13 @@ def _preload_kernels(kind: str) -> None:
 
 
 def _calibrate(
-    replica: Replica, gradient: Gradient, spec: JobSpec, is_finite: IsFinite
+    replica: Replica, gradient: Gradient, spec: JobSpec, is_finite: IsFinite, *, is_first: bool
 ) -> Calibration:
     """Time a job. A lab uses CPU time, because its nodes share the cores.
 
     Lab nodes also measure one at a time, because they all load a job simultaneously.
     """
+    calibrate = partial(calibrate_job, is_finite=is_finite, is_first=is_first)
     lab_node = current_lab_node()
     if lab_node is None:
         clocks, quota = (time.perf_counter_ns, _run_queue_wait(spec).total_ns), cpu_quota()
@@ -368,9 +369,9 @@ def _calibrate(
         def quota_ns() -> int:
             return int(time.process_time_ns() / quota)
 
-        return calibrate_job(replica, gradient, spec, *clocks, quota_ns, is_finite=is_finite)
+        return calibrate(replica, gradient, spec, *clocks, quota_ns)
     with lab_node.conditions.measurement_lock():
-        return calibrate_job(replica, gradient, spec, time.thread_time_ns, is_finite=is_finite)
+        return calibrate(replica, gradient, spec, time.thread_time_ns)
 
 
 def _emulate_machine(
