@@ -22,5 +22,14 @@ def test_waits_for_a_core_are_subtracted_unless_the_device_has_hidden_them(expos
     assert measured([0.23 + exposed * one for one in WAITS_S], WAITS_S) == pytest.approx(0.23)
 
 
-def test_steps_of_different_lengths_keep_their_mean():
-    assert measured([0.2, 0.2, 0.5] * 10, [0.0, 0.0, 0.001] * 10) == pytest.approx(0.3, abs=0.001)
+@pytest.mark.parametrize("hidden_s", [(0.0, 0.0, 0.001), (0.05, 0.05, 0.125), (0.05, 0.05, 0.05)])
+def test_steps_of_different_lengths_keep_their_mean(hidden_s):
+    assert measured([0.2, 0.2, 0.5] * 10, hidden_s * 10) == pytest.approx(0.3, abs=0.001)
+
+
+@pytest.mark.parametrize("exposed", [0.0, 1.0])
+def test_steps_of_different_lengths_keep_their_mean_after_a_busy_start(exposed):
+    steps_s = [0.2, 0.3, 0.4] * 20
+    waits_s = [0.4 * one for one in steps_s[:45]] + [0.0] * 15
+    delayed_s = [step_s + exposed * wait_s for step_s, wait_s in zip(steps_s, waits_s, strict=True)]
+    assert measured(delayed_s, waits_s) == pytest.approx(0.3)

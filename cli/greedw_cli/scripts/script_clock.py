@@ -37,6 +37,7 @@ class ScriptClock:
         self._run_queue = ProgramRunQueueWait()
         self._excluded_ns = self._waited_ns = 0
         self._paused_ns: int | None = None
+        self._omitted_at_pause_ns = self._omitted_in_pauses_ns = 0
         self._submitted_ns: int | None = None
         self.queued_s = 0.0
         """The wait in the queue that no job has measured."""
@@ -59,7 +60,8 @@ class ScriptClock:
 
     def core_wait_s(self) -> float:
         """Return the waits for a core in ``own_time_s``, during which a device may have worked."""
-        return self._run_queue.omitted_ns / 1e9
+        omitted_ns = self._omitted_at_pause_ns if self._paused_ns else self._run_queue.omitted_ns
+        return (omitted_ns - self._omitted_in_pauses_ns) / 1e9
 
     def note_own_steps(self, count: int, step_s: float) -> None:
         """Add steps that the script has computed itself."""
@@ -69,11 +71,13 @@ class ScriptClock:
         """Stop counting the time as the script's own."""
         if self._paused_ns is None:
             self._paused_ns = self._now_ns()
+            self._omitted_at_pause_ns = self._run_queue.omitted_ns
 
     def resume(self) -> None:
         """Count the time as the script's own again, except within ``excluding``."""
         if self._paused_ns is not None and not self._depth:
             self._excluded_ns += self._now_ns() - self._paused_ns
+            self._omitted_in_pauses_ns += self._run_queue.omitted_ns - self._omitted_at_pause_ns
             self._paused_ns = None
 
     @contextmanager

@@ -1,7 +1,7 @@
 """Measures the time per step of a script that computes its own steps."""
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from statistics import fmean, median
 from typing import Final
 
@@ -12,6 +12,9 @@ _OUTLIER_FACTOR: Final = 3
 _STEPS_MIN: Final = 4
 _ENOUGH_S: Final = 10.0
 """Fewer steps count as a measurement if they have taken this long."""
+
+_WAIT_TOLERANCE: Final = 0.02
+"""Steps count as equally delayed if their waits differ by this fraction of a step."""
 
 
 class StepTimer:
@@ -54,21 +57,25 @@ class StepTimer:
         """The mean time of the newest steps; 0 before the first one."""
         if not self._steps_s:
             return self._first_s
-        steps_s = self._undelayed_steps_s()
-        limit_s = _OUTLIER_FACTOR * median(steps_s)
-        return fmean([one for one in steps_s if one <= limit_s] or steps_s)
+        steps = list(zip(self._steps_s, self._waits_s, strict=True))
+        limit_s = _OUTLIER_FACTOR * median(self._steps_s)
+        return _undelayed_mean_s([step for step in steps if step[0] <= limit_s] or steps)
 
     @property
     def is_measured(self) -> bool:
         """Whether ``step_s`` is reliable."""
         return len(self._steps_s) >= _STEPS_MIN or self._first_s + sum(self._steps_s) >= _ENOUGH_S
 
-    def _undelayed_steps_s(self) -> list[float]:
-        """Return the steps' times without the delays from other processes, such as the worker.
 
-        A wait for a core delays a step only if the device runs out of work. It is therefore
-        subtracted only as far as the step is longer than the steps with the shortest waits.
-        """
-        steps = sorted(zip(self._waits_s, self._steps_s, strict=True), key=lambda step: step[0])
-        usual_s = median(step_s for _, step_s in steps[: max(len(steps) // 8, _STEPS_MIN)])
-        return [min(step_s, max(step_s - wait_s, usual_s)) for wait_s, step_s in steps]
+def _undelayed_mean_s(steps: Sequence[tuple[float, float]]) -> float:
+    """Return the mean step without the delays from other processes, given each time and wait.
+
+    A wait for a core delays a step only if the device runs out of work. The waits are therefore
+    subtracted only down to the mean of the least delayed steps. These are chosen by their relative
+    wait, because short steps also have short waits.
+    """
+    fractions = [wait_s / step_s if step_s > 0 else 0.0 for step_s, wait_s in steps]
+    limit = max(sorted(fractions)[: max(len(steps) // 8, _STEPS_MIN)]) + _WAIT_TOLERANCE
+    usual_s = fmean(step[0] for step, one in zip(steps, fractions, strict=True) if one <= limit)
+    mean_s, wait_s = map(fmean, zip(*steps, strict=True))
+    return min(mean_s, max(mean_s - wait_s, usual_s))

@@ -120,6 +120,17 @@ def test_estimate_omits_greedws_start_and_the_waits_for_a_core_and_a_gpu(monkeyp
     assert astuple(read_times(tmp_path))[:3] == (86 * SECOND_US, 60 * SECOND_US, 30 * SECOND_US)
 
 
+def test_wait_for_a_core_in_excluded_time_is_not_reported_as_part_of_a_step(monkeypatch):
+    run_queue = SimpleNamespace(total_ns=lambda: 0, omitted_ns=10**9)
+    monkeypatch.setattr(script_clock, "ProgramRunQueueWait", lambda: run_queue)
+    clock = script_clock.ScriptClock()
+    with clock.excluding():
+        run_queue.omitted_ns += 4 * 10**9
+        assert clock.core_wait_s() == 1
+    run_queue.omitted_ns += 2 * 10**9
+    assert clock.core_wait_s() == 3
+
+
 def test_compression_is_named_only_while_rounds_use_it():
     mode = {"rank": 8, "reduction": Reduction.FLOAT32, "compression": 51.0, "local_steps": 0}
     assert machines_text(SimpleNamespace(timing=TIMING, **mode)) == (
