@@ -164,7 +164,7 @@ MATRIX_RANKS: Final = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
 """The ranks to which gradient matrices may be compressed."""
 
 TIMED_MATRIX_RANK: Final = 16
-"""The rank at which a member times the compression."""
+"""The rank at which a member times the compression, unless the matrices are too narrow."""
 
 MATRIX_RANK_MAX: Final = MATRIX_RANKS[-1]
 """Twice this many products of 8-bit magnitudes have an exact sum in float32."""

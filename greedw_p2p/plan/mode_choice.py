@@ -143,11 +143,12 @@ class _Estimator:
         speedup_permille = sum(1_000 * fastest_ns // ns for ns in step_ns)
         return 1_000 * fastest_ns * len(step_ns) // speedup_permille
 
-    def first_view(self, workload: Workload, rank: int = 0) -> View:
+    def first_view(
+        self, workload: Workload, times: Mapping[NodeId, StepTime] | None = None
+    ) -> View:
         """Return the view after the entry that would start a job with this workload."""
         options = self.options
-        times = {node: with_compression(time, rank) for node, time in self.times.items()}
-        delta = ViewDelta(reports=first_reports(times, options.batch, self.origin))
+        delta = ViewDelta(reports=first_reports(times or self.times, options.batch, self.origin))
         remaining = RemainingWork(options.steps, options.state_bytes)
         return next_view(self.idle, self.config, delta, workload, remaining)
 
@@ -170,19 +171,30 @@ class _Estimator:
             sent_bytes = options.int8_bytes * workload.nbytes // dense_bytes
             view = self.first_view(replace(workload, nbytes=sent_bytes))
             yield replace(self._exact(view)[1], is_int8=True)
-        yield from self._low_rank(workload, is_int8=is_int8)
+        if options.compressed_bytes:
+            dense = self.first_view(replace(workload, nbytes=dense_bytes))
+            yield from self._low_rank(workload, _exchange_ns(dense), is_int8=is_int8)
         # The deltas of local SGD have no zero rows.
         delta_bytes = options.int8_bytes if is_int8 else dense_bytes
         view = replace(view, workload=replace(workload, nbytes=delta_bytes))
         if found := best_split_steps(options, self.times.values(), _exchange_ns(view)):
             yield replace(found, is_int8=is_int8)
 
-    def _low_rank(self, workload: Workload, *, is_int8: bool) -> Iterator[ModeCandidate]:
-        """Yield the highest permitted rank that is not clearly slower than the lowest, if any."""
+    def _low_rank(
+        self, workload: Workload, dense_ns: int, *, is_int8: bool
+    ) -> Iterator[ModeCandidate]:
+        """Yield the highest permitted rank that is not clearly slower than the lowest, if any.
+
+        A timed copy includes noise and a cost per tensor, which compression does not save. A real
+        copy in either direction takes less than ``dense_ns``, the all-reduce of the same bytes.
+        """
+        limit_us = 2 * dense_ns // 1_000
+        bounded = {n: replace(t, copy_us=min(t.copy_us, limit_us)) for n, t in self.times.items()}
         options, affordable = self.options, list[ModeCandidate]()
         for rank, floats in permitted_matrix_ranks(options):
             nbytes = floats * options.int8_bytes // options.dense_bytes if is_int8 else floats
-            found = self._exact(self.first_view(replace(workload, nbytes=nbytes), rank))[1]
+            times = {node: with_compression(time, rank) for node, time in bounded.items()}
+            found = self._exact(self.first_view(replace(workload, nbytes=nbytes), times))[1]
             if affordable and is_faster(affordable[0].progress_ns, found.progress_ns):
                 break
             affordable.append(replace(found, is_int8=is_int8, rank=rank))

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Sequence
 
-from greedw_p2p.limits import MATRIX_RANKS
+from greedw_p2p.limits import MATRIX_RANKS, TIMED_MATRIX_RANK
 from greedw_p2p.programs.flat_layout import ArrayLocation, FlatLayout
 from greedw_p2p.reduction.layout import ELEMENT_BYTES
 
@@ -19,6 +19,16 @@ def compressible_shape(shape: Sequence[int], rank: int) -> tuple[int, int] | Non
         return None
     rows, columns = shape[0], math.prod(shape[1:])
     return (rows, columns) if 2 * rank * (rows + columns) <= rows * columns else None
+
+
+def timed_rank(locations: Sequence[ArrayLocation]) -> int:
+    """Return ``TIMED_MATRIX_RANK``, or a lower rank if most matrices are too narrow for it."""
+    sizes = {
+        rank: sum(math.prod(one.shape) for one in locations if matrix_shape(one, rank))
+        for rank in MATRIX_RANKS
+        if rank <= TIMED_MATRIX_RANK
+    }
+    return max(rank for rank, size in sizes.items() if 2 * size >= sizes[MATRIX_RANKS[0]])
 
 
 def factor_layout(flat: FlatLayout, rank: int) -> FlatLayout:

@@ -50,3 +50,10 @@ def test_job_that_takes_over_with_compression_starts_with_the_times_of_that_mode
     early, late = StepTime(1_400, 450, compression_us=40, copy_us=350), StepTime(1_090, 140)
     reports = first_reports({"a": early, "b": late}, 32, "a", rank=TIMED_MATRIX_RANK)
     assert [(one.compute_us, one.fixed_us) for one in reports] == [(1_090, 140)] * 2
+
+
+def test_small_gradient_on_a_fast_link_is_not_compressed_for_its_timed_copies():
+    timing = StepTime(300_000, 160_000, solo_us=270_000, compression_us=100, copy_us=70_000)
+    options = replace(OPTIONS, int8_bytes=45_000, dense_bytes=180_000, compressed_bytes=(80_000,))
+    workload, times = replace(WORKLOAD, nbytes=180_000), dict.fromkeys(times_of(HOME), timing)
+    assert choose_mode(*cluster_of([1_000] * 4), workload, options, times).mode.rank == 0

@@ -5,7 +5,8 @@ import pytest
 
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.loading.program_loader import ProgramLoader
-from greedw_p2p.programs.flat_layout import FlatLayout, TrainedArray
+from greedw_p2p.programs.factor_layout import timed_rank
+from greedw_p2p.programs.flat_layout import ArrayLocation, FlatLayout, TrainedArray
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.snapshot import no_progress
 from tests.support.device_runs import run_on_device
@@ -216,3 +217,11 @@ def train_with_a_device(path):
 @pytest.mark.slow
 def test_only_factors_leave_a_device_whose_replica_equals_the_cpus(make_program):
     run_on_device(train_with_a_device, make_program(SOURCE))
+
+
+@pytest.mark.parametrize(
+    ("shapes", "rank"),
+    [([(768, 768), (16, 768)], 16), ([(16, 768)] * 24 + [(100, 768)], 6), ([(768,)], 16)],
+)
+def test_narrow_matrices_are_timed_at_a_rank_that_compresses_them(shapes, rank):
+    assert timed_rank([ArrayLocation("w", shape, 0, 0, 0, object()) for shape in shapes]) == rank

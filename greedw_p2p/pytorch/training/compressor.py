@@ -7,8 +7,7 @@ from typing import Final
 
 from torch.types import Device
 
-from greedw_p2p.limits import TIMED_MATRIX_RANK
-from greedw_p2p.programs.factor_layout import matrix_shape
+from greedw_p2p.programs.factor_layout import matrix_shape, timed_rank
 from greedw_p2p.programs.flat_layout import ArrayLocation
 from greedw_p2p.pytorch.state.share_sums import write_scaled
 from greedw_p2p.pytorch.tensor_io import array_of, read_tensor
@@ -102,12 +101,13 @@ class Compressor:
 
 
 def compression_pass(locations: Sequence[ArrayLocation], device: Device) -> Callable[[], None]:
-    """Return a function that does a round's compression at ``TIMED_MATRIX_RANK``, for timing."""
-    compressor = Compressor(locations, TIMED_MATRIX_RANK, device)
+    """Return a function that does a round's compression at ``timed_rank``, for timing."""
+    rank = timed_rank(locations)
+    compressor = Compressor(locations, rank, device)
     shapes = {
         number: shape
         for number, location in enumerate(locations)
-        if (shape := matrix_shape(location, TIMED_MATRIX_RANK))
+        if (shape := matrix_shape(location, rank))
     }
 
     def run() -> None:
@@ -115,7 +115,7 @@ def compression_pass(locations: Sequence[ArrayLocation], device: Device) -> Call
         compressor.begin(1)
         for number, shape in shapes.items():
             total = torch.ones(shape, dtype=torch.float32, device=device)
-            out = gradients[number] = total.new_empty(sum(shape), TIMED_MATRIX_RANK)
+            out = gradients[number] = total.new_empty(sum(shape), rank)
             compressor.write(number, total, 1.0, out)
         compressor.expand(gradients)
         # An optimizer may need as much memory again for temporaries.
