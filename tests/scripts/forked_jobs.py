@@ -244,7 +244,7 @@ class ForkedRun:
     def excluding_time(self):
         return contextlib.nullcontext()
 
-    def note_own_steps(self, count, step_s):
+    def note_own_steps(self, count, step_s, _delay_s):
         pass
 
     def own_restart_path(self, _step):

@@ -66,7 +66,7 @@ class Job:
     def requested_checkpoint(self, _step):
         return ""
 
-    def note_own_steps(self, count, _step_s):
+    def note_own_steps(self, count, _step_s, _delay_s):
         assert not count
 
     def end_job(self, _own_steps, _total):

@@ -35,7 +35,7 @@ class ScriptClock:
 
     def __init__(self) -> None:
         self._run_queue = ProgramRunQueueWait()
-        self._excluded_ns = self._waited_ns = 0
+        self._excluded_ns = self._waited_ns = self._delay_ns = 0
         self._paused_ns: int | None = None
         self._omitted_at_pause_ns = self._omitted_in_pauses_ns = 0
         self._submitted_ns: int | None = None
@@ -63,8 +63,9 @@ class ScriptClock:
         omitted_ns = self._omitted_at_pause_ns if self._paused_ns else self._run_queue.omitted_ns
         return (omitted_ns - self._omitted_in_pauses_ns) / 1e9
 
-    def note_own_steps(self, count: int, step_s: float) -> None:
-        """Add steps that the script has computed itself."""
+    def note_own_steps(self, count: int, step_s: float, delay_s: float) -> None:
+        """Add steps that the script has computed itself, and their delay by other processes."""
+        self._delay_ns += round(1e9 * delay_s)
         self._own_steps, self.step_s = self._own_steps + count, step_s or self.step_s
 
     def pause(self) -> None:
@@ -108,7 +109,7 @@ class ScriptClock:
         fastest = min(known, key=lambda timing: timing.alone_step_ms)
         queued_s = self.queued_s + sum(timing.queued_seconds for timing in known)
         self.resume()
-        total_s = (self._excluded_ns + self._waits_ns()) / 1e9 - queued_s
+        total_s = self._greedw_ns() / 1e9 - queued_s
         if is_restart:
             total_s = sum(timing.seconds for timing in known)
         step_ms = {job.id: job.timing.alone_step_ms for job in jobs if job.timing is not None}
@@ -139,7 +140,7 @@ class ScriptClock:
         """Return the times of a script that has computed all its steps."""
         self.resume()
         queued_us = int(1e6 * self.queued_s)
-        greedw_us = max((self._excluded_ns + self._waits_ns()) // 1_000 - queued_us, 0)
+        greedw_us = max(self._greedw_ns() // 1_000 - queued_us, 0)
         return RunTimes(greedw_us, 0, queued_us, self.machine) if self.machine else None
 
     def _with_script(
@@ -155,6 +156,9 @@ class ScriptClock:
             return parts
         own_us = fitted(parts, max(time.monotonic_ns() // 1_000 - queued_us, 0)).end_us
         return replace(parts, computing_us=parts.computing_us + own_us)
+
+    def _greedw_ns(self) -> int:
+        return self._excluded_ns + self._waits_ns() + self._delay_ns
 
     def _now_ns(self) -> int:
         return time.monotonic_ns() - self._waits_ns()

@@ -91,7 +91,7 @@ class OwnLoop:
         self._saved_step, self._kept_period, self._unreported = recipe.settings.first_step, 0, 0
         self._for_hand_over: _SavedState | None = None
         self._next_watch_s = self._next_turn_s = self._next_report_s = 0.0
-        self._can_save = True
+        self._can_save, self._reported_delay_s = True, 0.0
 
     @property
     def may_have_job(self) -> bool:
@@ -131,11 +131,10 @@ class OwnLoop:
         """Note the end of a step."""
         if self._pending is not None:
             self._pending[1].end_step(step, is_skipped=is_skipped)
-            if self._pending[0].is_loading_here:  # the worker slows the script down
-                self._timer.interrupt()
         elif self._watch is not None:
             self._watch.end_step(step)
-        self._timer.end(is_kept=self._recipe.settings.keeps(step))
+        is_shared = self._pending is not None and self._pending[0].is_loading_here
+        self._timer.end(is_kept=self._recipe.settings.keeps(step), is_shared=is_shared)
         self._unreported += 1
         if time.monotonic() >= self._next_report_s:
             self._next_report_s = time.monotonic() + _REPORT_INTERVAL_S
@@ -334,6 +333,7 @@ class OwnLoop:
     def _report_steps(self) -> float:
         """Report the newest steps to the run, and return their time; 0 if it is unknown."""
         step_s = self._timer.step_s if self._timer.is_measured else 0.0
-        self._run.note_own_steps(self._unreported, step_s)
-        self._unreported = 0
+        delay_s = self._timer.delay_s(step_s) if step_s else 0.0
+        self._run.note_own_steps(self._unreported, step_s, delay_s - self._reported_delay_s)
+        self._unreported, self._reported_delay_s = 0, delay_s
         return step_s

@@ -133,8 +133,11 @@ class ScriptRun(Protocol):
         """Return a context whose time is greedw's."""
         ...
 
-    def note_own_steps(self, count: int, step_s: float) -> None:
-        """Note steps that the script has computed, and its time per step; 0 if that is unknown."""
+    def note_own_steps(self, count: int, step_s: float, delay_s: float) -> None:
+        """Note steps that the script has computed, and its time per step; 0 if that is unknown.
+
+        ``delay_s`` is the change of the time that all its steps have lost to waits for a core.
+        """
         ...
 
     def own_restart_path(self, step: int) -> str:

@@ -30,21 +30,29 @@ class StepTimer:
         self._first_s = 0.0
         """The first step, which also allocates memory and compiles kernels."""
 
-        self._steps_s: Final = deque[float](maxlen=_WINDOW_STEPS)
-        self._waits_s: Final = deque[float](maxlen=_WINDOW_STEPS)
+        self._steps: Final = deque[tuple[float, float]](maxlen=_WINDOW_STEPS)
+        self._unshared_steps: Final = deque[tuple[float, float]](maxlen=_WINDOW_STEPS)
+        """The newest steps with their waits: all of them, and those without a loading worker."""
+
+        self._count, self._total_s, self._total_wait_s = 0, 0.0, 0.0
 
     def begin(self) -> None:
         """Note a step's first batch."""
         if self._began_s is None:
             self._began_s, self._waited_before_s = self._now_s(), self._waited_s()
 
-    def end(self, *, is_kept: bool) -> None:
-        """Note the end of a step."""
+    def end(self, *, is_kept: bool, is_shared: bool = False) -> None:
+        """Note the end of a step, which ``is_shared`` if a worker was loading on this machine."""
         now_s, waited_s = self._now_s(), self._waited_s()
         if self._began_s is not None and self._first_s:
-            self._steps_s.append(now_s - self._began_s)
-            self._waits_s.append(waited_s - self._waited_before_s)
-        elif self._began_s is not None:
+            step_s, wait_s = now_s - self._began_s, waited_s - self._waited_before_s
+            self._steps.append((step_s, wait_s))
+            if not is_shared:
+                self._unshared_steps.append((step_s, wait_s))
+            self._count += 1
+            self._total_s += step_s
+            self._total_wait_s += wait_s
+        elif self._began_s is not None and not is_shared:
             self._first_s = now_s - self._began_s
         self._began_s, self._waited_before_s = None if is_kept else now_s, waited_s
 
@@ -55,16 +63,20 @@ class StepTimer:
     @property
     def step_s(self) -> float:
         """The mean time of the newest steps; 0 before the first one."""
-        if not self._steps_s:
+        if not self._unshared_steps:
             return self._first_s
-        steps = list(zip(self._steps_s, self._waits_s, strict=True))
-        limit_s = _OUTLIER_FACTOR * median(self._steps_s)
-        return _undelayed_mean_s([step for step in steps if step[0] <= limit_s] or steps)
+        # A worker on the same device can only lengthen steps, so the shorter mean counts.
+        return min(map(_undelayed_mean_s, (self._unshared_steps, self._steps)))
 
     @property
     def is_measured(self) -> bool:
         """Whether ``step_s`` is reliable."""
-        return len(self._steps_s) >= _STEPS_MIN or self._first_s + sum(self._steps_s) >= _ENOUGH_S
+        steps = self._unshared_steps
+        return len(steps) >= _STEPS_MIN or self._first_s + sum(s for s, _ in steps) >= _ENOUGH_S
+
+    def delay_s(self, step_s: float) -> float:
+        """Return the time that all steps have lost to waits for a core, given ``step_s``."""
+        return min(max(self._total_s - self._count * step_s, 0.0), self._total_wait_s)
 
 
 def _undelayed_mean_s(steps: Sequence[tuple[float, float]]) -> float:
@@ -74,6 +86,8 @@ def _undelayed_mean_s(steps: Sequence[tuple[float, float]]) -> float:
     subtracted only down to the mean of the least delayed steps. These are chosen by their relative
     wait, because short steps also have short waits.
     """
+    limit_s = _OUTLIER_FACTOR * median(step_s for step_s, _ in steps)
+    steps = [step for step in steps if step[0] <= limit_s] or steps
     fractions = [wait_s / step_s if step_s > 0 else 0.0 for step_s, wait_s in steps]
     limit = max(sorted(fractions)[: max(len(steps) // 8, _STEPS_MIN)]) + _WAIT_TOLERANCE
     usual_s = fmean(step[0] for step, one in zip(steps, fractions, strict=True) if one <= limit)

@@ -113,11 +113,12 @@ def test_estimate_omits_greedws_start_and_the_waits_for_a_core_and_a_gpu(monkeyp
     clock.exclude_set_up(cpu_s=1)
     with clock.excluding():
         spent_s += 3, 30  # the checks and the queue
-    spent_s += 50, 18  # the steps, and the worker's turn
+    spent_s += 50, 2, 18  # the steps, their delay, and the worker's turn
+    clock.note_own_steps(100, 0.5, delay_s=2)
     script_clock.DEVICE_TURN.waited_ns = 18 * 10**9
     write_times(tmp_path, clock.times([], [], is_restart=False))
     script_clock.finish_times(tmp_path, tmp_path, launch_s=0, started_s=0)
-    assert astuple(read_times(tmp_path))[:3] == (86 * SECOND_US, 60 * SECOND_US, 30 * SECOND_US)
+    assert astuple(read_times(tmp_path))[:3] == (88 * SECOND_US, 60 * SECOND_US, 30 * SECOND_US)
 
 
 def test_wait_for_a_core_in_excluded_time_is_not_reported_as_part_of_a_step(monkeypatch):

@@ -188,9 +188,9 @@ class TrainingCall:
         """Return a context whose time is greedw's."""
         return self._run.clock.excluding()
 
-    def note_own_steps(self, count: int, step_s: float) -> None:
+    def note_own_steps(self, count: int, step_s: float, delay_s: float) -> None:
         """Note steps that the script has computed, and its time per step; 0 if that is unknown."""
-        self._run.clock.note_own_steps(count, step_s)
+        self._run.clock.note_own_steps(count, step_s, delay_s)
 
     # -- resume points -----------------------------------------------------------------------------
 
