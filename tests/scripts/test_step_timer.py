@@ -41,7 +41,7 @@ def test_steps_of_different_lengths_keep_their_mean_after_a_busy_start(exposed):
 
 def test_steps_beside_a_loading_worker_show_that_all_earlier_steps_were_delayed():
     timer = timer_after([0.31] * 30 + [0.23] * 50, [0.09] * 30 + [0.0] * 50, range(31, 81))
-    assert (timer.step_s, timer.delay_s(timer.step_s)) == pytest.approx((0.23, 2.4))
+    assert (timer.step_s, timer.delay_s) == pytest.approx((0.23, 2.4))
 
 
 def test_worker_on_the_same_device_does_not_lengthen_the_measured_step():
@@ -49,6 +49,11 @@ def test_worker_on_the_same_device_does_not_lengthen_the_measured_step():
     assert timer.step_s == pytest.approx(0.23)
 
 
-def test_hidden_waits_are_no_delay():
-    timer = timer_after([0.23] * len(WAITS_S), WAITS_S)
-    assert timer.delay_s(timer.step_s) == pytest.approx(0)
+def test_hidden_waits_are_no_delay_also_between_evaluations():
+    timer = timer_after(([0.2] * 99 + [5.0]) * 10, [0.05] * 1_000)
+    assert timer.delay_s == pytest.approx(0, abs=1e-6)
+
+
+def test_delay_of_the_start_is_kept_in_a_long_training():
+    timer = timer_after([0.3] * 30 + [0.2] * 900, [0.1] * 30 + [0.0] * 900)
+    assert timer.delay_s == pytest.approx(3)

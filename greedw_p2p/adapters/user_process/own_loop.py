@@ -333,7 +333,7 @@ class OwnLoop:
     def _report_steps(self) -> float:
         """Report the newest steps to the run, and return their time; 0 if it is unknown."""
         step_s = self._timer.step_s if self._timer.is_measured else 0.0
-        delay_s = self._timer.delay_s(step_s) if step_s else 0.0
+        delay_s = self._timer.delay_s
         self._run.note_own_steps(self._unreported, step_s, delay_s - self._reported_delay_s)
         self._unreported, self._reported_delay_s = 0, delay_s
         return step_s

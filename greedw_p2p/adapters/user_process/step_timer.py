@@ -34,7 +34,8 @@ class StepTimer:
         self._unshared_steps: Final = deque[tuple[float, float]](maxlen=_WINDOW_STEPS)
         """The newest steps with their waits: all of them, and those without a loading worker."""
 
-        self._count, self._total_s, self._total_wait_s = 0, 0.0, 0.0
+        self._earlier_delay_s, self._later_steps = 0.0, list[tuple[float, float]]()
+        """The delay is summed by windows, because the time per step may change."""
 
     def begin(self) -> None:
         """Note a step's first batch."""
@@ -49,9 +50,9 @@ class StepTimer:
             self._steps.append((step_s, wait_s))
             if not is_shared:
                 self._unshared_steps.append((step_s, wait_s))
-            self._count += 1
-            self._total_s += step_s
-            self._total_wait_s += wait_s
+            self._later_steps.append((step_s, wait_s))
+            if len(self._later_steps) == _WINDOW_STEPS:
+                self._earlier_delay_s, self._later_steps = self.delay_s, []
         elif self._began_s is not None and not is_shared:
             self._first_s = now_s - self._began_s
         self._began_s, self._waited_before_s = None if is_kept else now_s, waited_s
@@ -66,7 +67,7 @@ class StepTimer:
         if not self._unshared_steps:
             return self._first_s
         # A worker on the same device can only lengthen steps, so the shorter mean counts.
-        return min(map(_undelayed_mean_s, (self._unshared_steps, self._steps)))
+        return min(_mean_and_delay_s(steps)[0] for steps in (self._unshared_steps, self._steps))
 
     @property
     def is_measured(self) -> bool:
@@ -74,13 +75,15 @@ class StepTimer:
         steps = self._unshared_steps
         return len(steps) >= _STEPS_MIN or self._first_s + sum(s for s, _ in steps) >= _ENOUGH_S
 
-    def delay_s(self, step_s: float) -> float:
-        """Return the time that all steps have lost to waits for a core, given ``step_s``."""
-        return min(max(self._total_s - self._count * step_s, 0.0), self._total_wait_s)
+    @property
+    def delay_s(self) -> float:
+        """The time that all steps have lost to waits for a core."""
+        steps = self._later_steps
+        return self._earlier_delay_s + (_mean_and_delay_s(steps)[1] if steps else 0.0)
 
 
-def _undelayed_mean_s(steps: Sequence[tuple[float, float]]) -> float:
-    """Return the mean step without the delays from other processes, given each time and wait.
+def _mean_and_delay_s(steps: Sequence[tuple[float, float]]) -> tuple[float, float]:
+    """Return the mean step without the delays from other processes, and the sum of those delays.
 
     A wait for a core delays a step only if the device runs out of work. The waits are therefore
     subtracted only down to the mean of the least delayed steps. These are chosen by their relative
@@ -92,4 +95,5 @@ def _undelayed_mean_s(steps: Sequence[tuple[float, float]]) -> float:
     limit = max(sorted(fractions)[: max(len(steps) // 8, _STEPS_MIN)]) + _WAIT_TOLERANCE
     usual_s = fmean(step[0] for step, one in zip(steps, fractions, strict=True) if one <= limit)
     mean_s, wait_s = map(fmean, zip(*steps, strict=True))
-    return min(mean_s, max(mean_s - wait_s, usual_s))
+    delay_s = max(min(wait_s, mean_s - usual_s), 0.0)
+    return mean_s - delay_s, len(steps) * delay_s
