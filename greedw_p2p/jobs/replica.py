@@ -128,6 +128,6 @@ class Replica(Protocol):
 class CompressibleReplica(Replica, Protocol):
     """A replica whose job could use low-rank compression. Only PyTorch programs support this."""
 
-    def compression_pass(self) -> Callable[[], None]:
-        """Return a function that does a round's compression work without changing the state."""
+    def compression_pass(self) -> tuple[Callable[[], None], int]:
+        """Return a function that compresses a round without changing the state, and its rank."""
         ...

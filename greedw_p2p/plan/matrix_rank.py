@@ -32,6 +32,11 @@ def permitted_matrix_ranks(options: ModeOptions) -> list[tuple[int, int]]:
     ]
 
 
+def at_timed_rank(duration: int, rank: int) -> int:
+    """Convert a compression's time at a rank to ``TIMED_MATRIX_RANK``, for ``with_compression``."""
+    return duration * 2 * TIMED_MATRIX_RANK // (rank + TIMED_MATRIX_RANK)
+
+
 def with_compression(time: StepTime, rank: int) -> StepTime:
     """Replace the copies in a step's fixed time by the compression, which runs on the device.
 

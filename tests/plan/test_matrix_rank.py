@@ -3,6 +3,7 @@
 from msgspec.structs import replace
 
 from greedw_p2p.limits import MATRIX_RANKS, TIMED_MATRIX_RANK
+from greedw_p2p.plan.matrix_rank import at_timed_rank, with_compression
 from greedw_p2p.plan.mode_choice import choose_mode, first_reports
 from greedw_p2p.plan.mode_records import StepTime
 from tests.plan.test_mode_choice import EXACT, HOME, SOLO, WORKLOAD, cluster_of, times_of
@@ -57,3 +58,8 @@ def test_small_gradient_on_a_fast_link_is_not_compressed_for_its_timed_copies():
     options = replace(OPTIONS, int8_bytes=45_000, dense_bytes=180_000, compressed_bytes=(80_000,))
     workload, times = replace(WORKLOAD, nbytes=180_000), dict.fromkeys(times_of(HOME), timing)
     assert choose_mode(*cluster_of([1_000] * 4), workload, options, times).mode.rank == 0
+
+
+def test_compression_timed_at_a_lower_rank_is_predicted_to_take_that_time():
+    timing = StepTime(10_000, compression_us=at_timed_rank(2_200, 6))
+    assert with_compression(timing, 6).step_us == 12_200

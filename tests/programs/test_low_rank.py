@@ -203,7 +203,7 @@ def train_with_a_device(path):
         open_rounds(path, 4, 1, ProgramLoader(ProgramHost(device))) for device in ("auto", "cpu")
     )
     assert rounds.replica.trainer.state.device.type == "strict"
-    rounds.replica.compression_pass()()
+    rounds.replica.compression_pass()[0]()
     rounds.replicas += other.replicas
     for _ in range(3):
         rounds.replica.load(snapshot_of(other.replica), no_progress)

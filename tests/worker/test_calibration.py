@@ -273,8 +273,8 @@ def test_local_sgd_prefers_a_timed_whole_step_to_a_line_through_small_shares():
     assert Calibration().with_local_steps(plain, 24, 17) == Calibration()
 
 
-@pytest.mark.parametrize("is_first", [True, False])
-def test_worker_that_joins_during_local_sgd_times_a_whole_step(is_first):
+@pytest.mark.parametrize("lacks_step", [True, False])
+def test_worker_that_joins_during_local_sgd_times_a_whole_step(lacks_step):
     mode = SimpleNamespace(local=SimpleNamespace(splits_batches=True, round_steps=17), choice=None)
     sizes = {"batch": 24, "part_samples": 2, "round_samples": 17 * 24}
     spec = SimpleNamespace(kind="program", mode=mode, rounds=6, first_round=0, **sizes)
@@ -286,5 +286,5 @@ def test_worker_that_joins_during_local_sgd_times_a_whole_step(is_first):
 
     idle = dict.fromkeys(("begin_share", "apply", "digest"), lambda *_, **__: None)
     replica = SimpleNamespace(accumulates=True, compute=compute, **idle)
-    cost = calibrate_job(replica, None, spec, lambda: 10**6 * sum(spent_ms), is_first=is_first)
-    assert cost.duration_ns(17 * 24) / 17e6 == pytest.approx(3_030 if is_first else 2_460)
+    cost = calibrate_job(replica, None, spec, lambda: 10**6 * sum(spent_ms), lacks_step=lacks_step)
+    assert cost.duration_ns(17 * 24) / 17e6 == pytest.approx(3_030 if lacks_step else 2_460)

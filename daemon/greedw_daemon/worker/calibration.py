@@ -36,6 +36,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.replica import CompressibleReplica, Replica
+from greedw_p2p.plan.matrix_rank import at_timed_rank
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
 from greedw_p2p.plan.shares.speeds import NOISY_PER_MILLE, next_jitter
@@ -62,7 +63,7 @@ WHOLE_STEP_NS_MAX: Final = 1_000_000_000
 
 SOLO_STEP_NS_PER_ROUND: Final = 40_000_000
 SOLO_STEP_NS_MAX: Final = 5_000_000_000
-"""A longer job can afford to time a longer step in single-node mode, up to this limit."""
+"""A longer job can afford to time a longer step whole, up to this limit."""
 
 REPEATED_STEP_ROUNDS_MIN: Final = 100
 """Length of a job that times its step twice. Page faults make the first pass about 10 % slower."""
@@ -196,7 +197,7 @@ def calibrate_job(
     quota_ns: Callable[[], int] = lambda: 0,
     *,
     is_finite: Callable[[Gradient], bool] = lambda _: True,
-    is_first: bool = True,
+    lacks_step: bool = True,
 ) -> Calibration:
     """Time a compiled job after ``initialize_for_timing``. This changes its state.
 
@@ -205,7 +206,7 @@ def calibrate_job(
     lower bound on sustained work, although a short pass fits into one period of the quota and runs
     at full speed. ``gradient`` is scratch memory. For a program with a non-finite loss or gradient,
     the cost is reported as unknown, because the program has not yet shown that it works on this
-    machine. Local SGD times a long step whole only if this is the worker's first timing.
+    machine. Local SGD times a long step whole only if the worker ``lacks_step`` so far.
     """
     if is_benchmark(spec.kind):
         return Calibration()
@@ -235,7 +236,7 @@ def calibrate_job(
     measure = program_cost if spec.kind == PROGRAM and not times_solo else fit_cost
     cost = measure(time_of, samples, spec.unit_samples) if spec.mode.local is None else JobCost()
     if (local := spec.mode.local) is not None and local.splits_batches:
-        whole_ns_max = _affordable_step_ns(rounds * local.round_steps if is_first else 0)
+        whole_ns_max = _affordable_step_ns(rounds * local.round_steps if lacks_step else 0)
         step = program_cost(time_of, spec.batch, spec.part_samples, whole_ns_max)
         cost = JobCost(step.sample_ns, step.fixed_ns * local.round_steps)  # a node takes all steps
     if not cost.sample_ns and (spec.mode.local is not None or spec.kind == PROGRAM):
@@ -270,14 +271,14 @@ def _time_compression(
     if not (is_open and spec.compressed_bytes and isinstance(replica, CompressibleReplica)):
         return 0
     try:
-        work = replica.compression_pass()
+        work, rank = replica.compression_pass()
         work()  # the first pass allocates memory and loads kernels
         if not spec.has_flexible_micro_batch:  # such a pass cannot shrink to fit the residuals
             loss = compute_for_timing(replica, None, min(spec.unit_samples, spec.round_samples))
             replica.begin_share(0, lambda: None, extends=False)
             if math.isnan(loss):
                 return TIME_NS_MAX
-        return measure_apply_ns(lambda: timed(work))
+        return at_timed_rank(measure_apply_ns(lambda: timed(work)), rank)
     except (RuntimeError, MemoryError, ProgramError) as error:
         if not is_out_of_memory(error):
             raise

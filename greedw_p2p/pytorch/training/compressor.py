@@ -100,8 +100,10 @@ class Compressor:
             yield from ((f"{name}.left", group.left), (f"{name}.right", group.right))
 
 
-def compression_pass(locations: Sequence[ArrayLocation], device: Device) -> Callable[[], None]:
-    """Return a function that does a round's compression at ``timed_rank``, for timing."""
+def compression_pass(
+    locations: Sequence[ArrayLocation], device: Device
+) -> tuple[Callable[[], None], int]:
+    """Return a function that does a round's compression, for timing, and its rank."""
     rank = timed_rank(locations)
     compressor = Compressor(locations, rank, device)
     shapes = {
@@ -122,4 +124,4 @@ def compression_pass(locations: Sequence[ArrayLocation], device: Device) -> Call
         torch.empty(sum(map(math.prod, shapes.values())), dtype=torch.float32, device=device)
         torch.zeros(1, device=device).item()  # wait for the device
 
-    return run
+    return run, rank

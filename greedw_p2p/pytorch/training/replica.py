@@ -128,7 +128,7 @@ class TorchReplica:
         """Return whether the device has become unusable for this process."""
         return self.trainer.backend.is_device_lost()
 
-    def compression_pass(self) -> Callable[[], None]:
+    def compression_pass(self) -> tuple[Callable[[], None], int]:
         """Implement :class:`greedw_p2p.jobs.replica.CompressibleReplica`."""
         return compression_pass(self._state.locations, self._state.device)
 

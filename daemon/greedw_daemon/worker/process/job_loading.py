@@ -318,7 +318,8 @@ class JobLoader:
         if key not in self._costs:
             if is_program:
                 check_micro_batch(replica, spec, gradient, self._host)
-            cost = _calibrate(replica, gradient, spec, is_finite, is_first=not self._costs)
+            lacks_step = not any(earlier.solo_ns for earlier in self._costs.values())
+            cost = _calibrate(replica, gradient, spec, is_finite, lacks_step=lacks_step)
             if (local := spec.mode.local) is not None and local.splits_batches:
                 for earlier in self._costs.values():
                     cost = cost.with_local_steps(earlier, spec.batch, local.round_steps)
@@ -355,13 +356,13 @@ def _preload_kernels(kind: str) -> None:
 
 
 def _calibrate(
-    replica: Replica, gradient: Gradient, spec: JobSpec, is_finite: IsFinite, *, is_first: bool
+    replica: Replica, gradient: Gradient, spec: JobSpec, is_finite: IsFinite, *, lacks_step: bool
 ) -> Calibration:
     """Time a job. A lab uses CPU time, because its nodes share the cores.
 
     Lab nodes also measure one at a time, because they all load a job simultaneously.
     """
-    calibrate = partial(calibrate_job, is_finite=is_finite, is_first=is_first)
+    calibrate = partial(calibrate_job, is_finite=is_finite, lacks_step=lacks_step)
     lab_node = current_lab_node()
     if lab_node is None:
         clocks, quota = (time.perf_counter_ns, _run_queue_wait(spec).total_ns), cpu_quota()
