@@ -66,6 +66,10 @@ class UnsupportedError(ProgramError):
     """A program does something that cannot be trained correctly. Skipping a round does not help."""
 
 
+class AdmissionError(ProgramError):
+    """A worker has other samples, weights, losses or gradients than the script. Others may not."""
+
+
 class UnsuitableDeviceError(ProgramError):
     """This machine's device cannot run a script, for example in its precision. Others may."""
 

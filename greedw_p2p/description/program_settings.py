@@ -32,6 +32,10 @@ samples, and the ``WeightSummary.projection`` of the frozen tensors."""
 SKETCH_BYTES_MAX: Final = 64
 """Maximum size of ``Fingerprint.sketch``. It is small because every log entry carries the spec."""
 
+REFERENCE_BYTES_MAX: Final = 8192
+Reference = Annotated[bytes, msgspec.Meta(max_length=REFERENCE_BYTES_MAX)]
+"""A script's encoded ``StepReference``, with which each worker is compared. It usually has about
+200 bytes; the limit fits the names of a thousand logged values."""
 
 METRIC_NAME_CHARS_MAX: Final = 32
 METRIC_NAME_PATTERN: Final = r"^[a-z][a-z0-9_]*\Z"
@@ -231,6 +235,16 @@ class ProgramFindings(Record, frozen=True):
     frozen: WeightSummary | None = None
     """The summary of the frozen tensors, if there are any."""
 
+    reference: Reference = b""
+    """Empty for a program, and for a script of version 0.5 or earlier, whose main file has it."""
+
+    platform: Counter = 0
+    """A checksum of the device type, the dtypes and the package versions of a script's analysis."""
+
+    is_partial: bool = False
+    """Whether the analyzing machine has lacked the memory for a script's whole batches. No job may
+    start with such findings."""
+
 
 class ProgramSettings(Record, frozen=True):
     """A packed program's digest and size, and the settings for computing its loss.
@@ -263,3 +277,10 @@ class ProgramOptions(Record, frozen=True, tag="program"):
     epochs: Counter = 1
     steps: Counter = 0
     """The number of optimizer steps that the user gave; 0 if ``epochs`` determines it."""
+
+    reference: Reference = b""
+    analysis: ProgramFindings | None = None
+    """Another worker's findings, which this one adopts if they are complete and of its platform."""
+
+    is_submitter: bool = True
+    """Whether this is the script's own machine, which has the memory for whole batches."""

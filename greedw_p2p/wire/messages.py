@@ -58,7 +58,7 @@ from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport, View
 
-PROTOCOL_VERSION = 15
+PROTOCOL_VERSION = 16
 
 ATTEMPTS_KEPT = 7
 """Maximum number of earlier attempts at an entry whose shares the next attempt reuses."""

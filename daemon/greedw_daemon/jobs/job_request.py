@@ -47,6 +47,7 @@ from greedw_p2p.description.program_settings import (
     ProgramFindings,
     ProgramOptions,
     ProgramSettings,
+    Reference,
 )
 from greedw_p2p.description.spec import EPOCHS_MAX, JobSpec
 from greedw_p2p.description.tasks import (
@@ -111,6 +112,9 @@ class JobRequest(JobOptions, frozen=True):
     """The run of a script. The job gets its id, unless the submission ``is_repeated``."""
 
     is_repeated: bool = False
+    reference: Reference = b""
+    """Empty until a script has been examined, which follows its first step."""
+
     program_bytes: int = 0
     """Size of the packed program. Set by the daemon."""
 
