@@ -257,6 +257,7 @@ class JobRequest(JobOptions, frozen=True):
                 batch=_or_default(self.batch, self._default_batch),
                 option_names=tuple(name for name, is_given in is_option_given.items() if is_given),
                 epochs=self._epochs,
+                reference=self.reference,
             )
         if self.kind != TEXT_CNN:
             return None

@@ -113,7 +113,7 @@ class PendingOrigin:
             job = _Job(update, excluded, MemberAnswers(services, excluded), published_us=now_us)
             self._jobs[update.job] = job
         job.update, job.called_us = update, now_us
-        if job.request is None and update.request is not None:
+        if job.request is None and update.request is not None and not update.is_observing:
             self._accept(job, JobRequest.parse(update.request))
         if update.wants_worker and job.worker is None and job.request is not None:
             job.worker = self._tasks.start(self._load(job, job.request), f"load {update.job}")

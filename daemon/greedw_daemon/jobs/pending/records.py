@@ -28,6 +28,7 @@ class PendingUpdate(msgspec.Struct, frozen=True):
         state: the newest state from which the job could start.
         wants_worker: whether this machine is to load the job too.
         replaces: the run's queued job, which the script stops when its turn comes.
+        is_observing: whether the request still lacks its reference, which follows the first step.
     """
 
     job: JobIdField
@@ -40,6 +41,7 @@ class PendingUpdate(msgspec.Struct, frozen=True):
     state: SavedState | None = None
     wants_worker: bool = False
     replaces: JobIdField | None = None
+    is_observing: bool = False
 
 
 class Forecast(msgspec.Struct, frozen=True):
@@ -67,6 +69,7 @@ class PendingStatus(msgspec.Struct, frozen=True):
         is_queued: whether the job to be replaced waits for others.
         is_next: whether that job's turn has come, and the reservation is directly behind it.
         awaits_members: whether the forecast lacks members that are expected soon.
+        may_gain: whether the links and the script's steps promise a gain, before any forecast.
     """
 
     machine: str = ""
@@ -84,3 +87,4 @@ class PendingStatus(msgspec.Struct, frozen=True):
     is_queued: bool = False
     is_next: bool = False
     awaits_members: bool = False
+    may_gain: bool = False
