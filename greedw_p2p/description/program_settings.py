@@ -284,3 +284,6 @@ class ProgramOptions(Record, frozen=True, tag="program"):
 
     is_submitter: bool = True
     """Whether this is the script's own machine, which has the memory for whole batches."""
+
+    is_timed: bool = True
+    """False if the script's own steps have measured this machine."""
