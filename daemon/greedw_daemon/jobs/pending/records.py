@@ -29,6 +29,9 @@ class PendingUpdate(msgspec.Struct, frozen=True):
         wants_worker: whether this machine is to load the job too.
         replaces: the run's queued job, which the script stops when its turn comes.
         is_observing: whether the request still lacks its reference, which follows the first step.
+        takes_turns: whether the script and a local worker would take turns on a GPU.
+        device_bytes: the size of the weights that each turn moves between the GPU and the host.
+        steps_left: the script's remaining steps; 0 if they are unknown.
     """
 
     job: JobIdField
@@ -42,6 +45,9 @@ class PendingUpdate(msgspec.Struct, frozen=True):
     wants_worker: bool = False
     replaces: JobIdField | None = None
     is_observing: bool = False
+    takes_turns: bool = False
+    device_bytes: Counter = 0
+    steps_left: Counter = 0
 
 
 class Forecast(msgspec.Struct, frozen=True):
