@@ -90,8 +90,6 @@ from greedw_p2p.wire.messages import (
     ControlMessage,
     GetBytes,
     JobExpected,
-    JobPending,
-    PendingJobLoaded,
     ProbeTiming,
     RankMessage,
     RunMessage,
@@ -99,6 +97,7 @@ from greedw_p2p.wire.messages import (
     StatesReleased,
     StealingMessage,
 )
+from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
 ROUND_TRIPS_EVERY_TICKS: Final = 8
 """Ticks between reads of the kernel's round-trip times, which are minima and rarely change."""

@@ -18,7 +18,7 @@ from greedw_p2p.limits import (
     KIB,
 )
 from greedw_p2p.record import Record, pack, unpack
-from greedw_p2p.wire import messages
+from greedw_p2p.wire import messages, pending_messages
 from greedw_p2p.wire.framing import Frame, FrameLimits, pack_prefix
 from greedw_p2p.wire.messages import (
     BulkMessage,
@@ -113,8 +113,8 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.JobExpected: 81,
     messages.InstallStatus: 82,
     messages.TieBreakerRequest: 83,
-    messages.JobPending: 86,
-    messages.PendingJobLoaded: 87,
+    pending_messages.JobPending: 86,
+    pending_messages.PendingJobLoaded: 87,
     messages.StatesReleased: 90,
     messages.SoloLosses: 91,
     messages.GetHistory: 100,

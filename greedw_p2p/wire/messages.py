@@ -17,7 +17,7 @@ import msgspec
 from greedw_p2p.config import Config, Member
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.description.spec import JobSpec, Text
+from greedw_p2p.description.spec import Text
 from greedw_p2p.ids import (
     NO_CONTENT,
     NO_STATE,
@@ -40,7 +40,6 @@ from greedw_p2p.limits import (
     MESSAGE_ITEMS_MAX,
     NAME_CHARS_MAX,
     STRIPES_MAX,
-    TEXT_CHARS_MAX,
 )
 from greedw_p2p.links.cell import COST_CODE_MAX, LinkCell
 from greedw_p2p.links.probe import ELAPSED_US_MAX, ProbeConfidence
@@ -57,6 +56,7 @@ from greedw_p2p.ranks.sums import LANES
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport, View
+from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
 PROTOCOL_VERSION = 16
 
@@ -678,45 +678,6 @@ class JobExpected(Record, frozen=True):
     program: ContentDigestField = NO_CONTENT
     program_bytes: Counter = 0
     options: ProgramOptions | None = None
-
-
-PENDING_NOTES_MAX = 32
-
-
-class ScriptState(Record, frozen=True):
-    """The file with a script's own state after ``step`` steps, in the store of its run."""
-
-    step: Counter
-    checksum: ContentDigestField
-
-
-class JobPending(Record, frozen=True):
-    """Request to load and time a job whose script computes its own steps meanwhile.
-
-    The script's machine repeats it. ``request`` is the submission as JSON; an empty one withdraws
-    the job. Members fetch ``state``, and start the job from it if the script ``has_died``.
-    """
-
-    job: JobIdField
-    request: Annotated[bytes, msgspec.Meta(max_length=16 * TEXT_CHARS_MAX)] = b""
-    state: ScriptState | None = None
-    has_died: bool = False
-
-
-class PendingJobLoaded(Record, frozen=True):
-    """Reply to each ``JobPending``, once the member has loaded the job or has refused it.
-
-    ``notes`` are for the user. ``fetched_step`` is that of the newest state that the member has
-    fetched, or has no room for.
-    """
-
-    job: JobIdField
-    refusal: Text = ""
-    spec: JobSpec | None = None
-    step_time: StepTime = StepTime()
-    rounding_signature: Counter = 0
-    notes: Annotated[tuple[Text, ...], msgspec.Meta(max_length=PENDING_NOTES_MAX)] = ()
-    fetched_step: Counter = 0
 
 
 class SoloLosses(Record, frozen=True):

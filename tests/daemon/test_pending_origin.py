@@ -6,7 +6,7 @@ import pytest
 
 from greedw_daemon.jobs.pending import answers, origin
 from greedw_daemon.jobs.pending.records import PendingUpdate
-from greedw_p2p.wire.messages import PendingJobLoaded
+from greedw_p2p.wire.pending_messages import PendingJobLoaded
 
 SECOND_US = 1_000_000
 

@@ -15,7 +15,7 @@ from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.log.hand_over import after_steps, loading_loss_us, planned_job, scaled_time
 from greedw_p2p.node.scheduling.refusals import grouped, left_out_note
 from greedw_p2p.plan.mode_records import ChosenMode, StepTime
-from greedw_p2p.wire.messages import PendingJobLoaded
+from greedw_p2p.wire.pending_messages import PendingJobLoaded
 
 GRACE_US: Final = 5_000_000
 """After the first answer, a hand-over waits this long for the others, plus half of its delay."""

@@ -32,7 +32,7 @@ from greedw_p2p.ids import ContentDigest, JobId, MemberId
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.log.hand_over import after_steps, planned_job
 from greedw_p2p.log.history import RunState
-from greedw_p2p.wire.messages import PENDING_NOTES_MAX, JobPending, PendingJobLoaded
+from greedw_p2p.wire.pending_messages import PENDING_NOTES_MAX, JobPending, PendingJobLoaded
 
 SILENCE_US: Final = 15_000_000
 """Time without a message after which the script counts as dead. An upgrade takes less."""

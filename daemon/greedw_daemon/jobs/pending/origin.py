@@ -42,7 +42,8 @@ from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.log.hand_over import publication_us, transfer_us
 from greedw_p2p.log.history import RunState
 from greedw_p2p.log.job_queue import has_turn, turn_id
-from greedw_p2p.wire.messages import JobExpected, JobPending, PendingJobLoaded, ScriptState
+from greedw_p2p.wire.messages import JobExpected
+from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded, ScriptState
 
 ANNOUNCEMENT_US: Final = 2_000_000
 FORECAST_US: Final = 10_000_000

@@ -11,7 +11,7 @@ from greedw_p2p.config import Member
 from greedw_p2p.ids import JobId, MemberId
 from greedw_p2p.log.history import RunState
 from greedw_p2p.node.core import Node
-from greedw_p2p.wire.messages import JobPending, PendingJobLoaded
+from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from greedw_daemon.store.local import LocalStore
 from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.ids import ContentDigest, JobId
 from greedw_p2p.snapshot import PIECE_BYTES
-from greedw_p2p.wire.messages import ScriptState
+from greedw_p2p.wire.pending_messages import ScriptState
 
 
 def state_name(job: JobId, step: int) -> str:
