@@ -3,18 +3,23 @@
     python benchmarks/wall_clock.py
     python benchmarks/wall_clock.py --contenders powersgd,diloco --peer-python PYTHON
     python benchmarks/wall_clock.py --rows lora --contenders python,fastest --length 0.1
+    python benchmarks/wall_clock.py --rows real-lora
     python benchmarks/wall_clock.py --rows fast4,one_slow8,slow4
     python benchmarks/wall_clock.py --rows placed2,placed4 --jobs 1
     python benchmarks/wall_clock.py --report --details
     python benchmarks/wall_clock.py --rows lm --contenders fastest --jobs 1 --bursts
 
-Needs root, iproute2, two cores, transformers and accelerate, and for ``diloco`` a ``--peer-python``
-that also has torchft. docs/benchmarks.md describes the method.
+Needs root, iproute2, two cores, transformers, accelerate and peft, and for ``diloco`` a
+``--peer-python`` that also has torchft. docs/benchmarks.md describes the method.
 
 Each cell is stored in benchmarks/cells as soon as it is measured, and the command's output and logs
 in build/wall-clock. The table shows the stored cells, so rows and contenders can be measured
 separately. With ``--length``, ``--seed``, ``--bursts`` or ``--output``, the cells are stored with
-the logs instead.
+the logs instead. timed-output.txt has each line of output with its seconds since the start.
+
+The row real-lora also has a timeline. Its hand-over is the start of the job in the daemons' logs.
+Its later steps are the mean after the job's first step, or else after the script's. The samples of
+greedw's machines come from the job's audit; those of the other contenders are fixed by the script.
 
 Two more tables explain the cells of greedw. One counts the daemons' events after the first 20
 steps. Its rules hold if no member has fetched the state, the trees have changed at most twice, and
@@ -42,8 +47,19 @@ from contest.bursts import bursts
 from contest.cells import Results, cell_text
 from contest.diagnosis import diagnosis_tables
 from contest.measurement import Measurement
-from contest.rows import CONTENDERS, MODELS, PLACED, ROWS, RUN_OPTIONS, PlacedRow, Row
+from contest.rows import (
+    CONTENDERS,
+    MINILM,
+    MODELS,
+    PLACED,
+    REAL_LORA,
+    ROWS,
+    RUN_OPTIONS,
+    PlacedRow,
+    Row,
+)
 from contest.throughput import throughput_table
+from contest.timeline import timeline_table
 from greedw_p2p.errors import DaemonError
 from network.bed import check_requirements, prepare_process
 from network.parallel import run_tasks
@@ -76,7 +92,9 @@ def prepare(measurements: Sequence[Measurement]) -> None:
             steps["compile the kernels"] = sys.executable, COMPILE_KERNELS
         if each.row.workload.name in {"finetune", "lora"}:
             steps["load MiniLM's layers"] = sys.executable, "import scale_models as m; m.finetune()"
-        if not each.row.is_emulated:
+        if each.row.workload.name == REAL_LORA:
+            steps["load SmolLM2"] = sys.executable, "import real_lora_trainer as m; m.build(1)"
+        if each.row.workload.name == MINILM:
             steps["load MiniLM"] = sys.executable, "import minilm_trainer as m; m.build(1)"
     with tempfile.TemporaryDirectory() as scratch:
         for purpose, (python, code) in steps.items():
@@ -140,7 +158,7 @@ def tables(results: Results, rows: Sequence[Row]) -> str:
     """Return the tables of the stored cells."""
     # The summary and the diagnosis assume that all commands have the same global batch.
     fixed = [row for row in rows if not isinstance(row, PlacedRow)]
-    texts = results.summary(fixed), throughput_table(results, rows)
+    texts = results.summary(fixed), timeline_table(results, rows), throughput_table(results, rows)
     return "\n".join(filter(None, [*texts, *diagnosis_tables(results, fixed)]))
 
 

@@ -42,6 +42,13 @@ class Point(NamedTuple):
     """None in a stored cell if the loss was not finite."""
 
 
+class HandOver(NamedTuple):
+    """The steps before a run's first job, and the seconds from the command's start to the job's."""
+
+    step: int
+    seconds: float
+
+
 class Cell(msgspec.Struct):
     """The measurements of one command."""
 
@@ -70,6 +77,13 @@ class Cell(msgspec.Struct):
 
     recommended: dict[str, int] = {}
     """The placement that greedw recommended at the end of the run, by the machines' names."""
+
+    commit: str = ""
+    """The measured commit, with ``-dirty`` if its code was modified; empty if it is unknown."""
+
+    hand_over: HandOver | None = None
+    samples: tuple[int, ...] = ()
+    """The training samples of each machine. Only ``real-lora`` records them and the hand-over."""
 
     @property
     def loss(self) -> float | None:

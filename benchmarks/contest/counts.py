@@ -79,6 +79,12 @@ def count_events(logs: Iterable[str], from_s: float, until_s: float) -> Counts:
     )
 
 
+def job_start_s(logs: Iterable[str], job: str) -> float | None:
+    """Return the Unix time of the first report of a job's start; None without any."""
+    events = (event for log in logs for event in _events(log) if event.job == job)
+    return min((event.at_s for event in events if event.name == "job started"), default=None)
+
+
 def _events(log: str) -> Iterator[_Event]:
     for line in _LINE.finditer(log):
         yield _Event(datetime.fromisoformat(line[1]).timestamp(), line[2], line[3] or "")

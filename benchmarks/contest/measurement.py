@@ -9,18 +9,20 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from contest.cells import Cell, Results
+from contest.cells import Cell, HandOver, Results
 from contest.contention import LoadMeter, Pass, parse_passes, waited_s
-from contest.counts import Counts, count_events, warm_up_end_s
+from contest.counts import Counts, count_events, job_start_s, warm_up_end_s
 from contest.placement import check_passes, with_recommended_placement
-from contest.rows import GPU_VARIABLE, MODELS, PEERS, PLACED, Row
+from contest.rows import GPU_VARIABLE, MODELS, PEERS, PLACED, RealLoraRow, Row
+from contest.timeline import samples_by_machine
 from greedw_p2p.errors import DaemonError
 from network.bed import Bed
 from network.cluster import BedCluster, CommandError
-from network.peers import clean_environment, torchrun_commands
+from network.peers import ROOT, clean_environment, torchrun_commands
 
 VARIABLES: Final = (
     "OMP_NUM_THREADS=1",
@@ -28,6 +30,7 @@ VARIABLES: Final = (
     "CUDA_VISIBLE_DEVICES=",
     "HF_HUB_OFFLINE=1",  # the machines reach only each other
 )
+GIT_S: Final = 60.0
 LINKS_S: Final = 40.0
 POLL_S: Final = 0.5
 START_S: Final = 20.0
@@ -35,6 +38,20 @@ START_S: Final = 20.0
 
 ALLOWANCE_S: Final = 300.0
 """A command times out this long after the longest expected time of its steps."""
+
+
+def current_commit() -> str:
+    """Return the value of ``Cell.commit``. New cells and documentation are no modifications."""
+
+    def git(*arguments: str) -> str:
+        command = ["git", "-C", str(ROOT), *arguments]
+        return subprocess.check_output(command, text=True, timeout=GIT_S).strip()  # noqa: S603
+
+    try:
+        commit = git("rev-parse", "--short=8", "HEAD")
+        return f"{commit}-dirty" if git("status", "--porcelain", "--", "*.py") else commit
+    except (OSError, subprocess.SubprocessError):  # a source archive has no commit
+        return ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +71,7 @@ class Measurement:
 
     def take(self, slot: int) -> Cell:
         """Run the command, and store its cell even if it has failed."""
-        cell = Cell(has_bursts=self.has_bursts)
+        cell = Cell(has_bursts=self.has_bursts, commit=current_commit())
         with contextlib.ExitStack() as stack:
             # Starts take turns, because imports need far more CPU time than emulated steps.
             lock = stack.enter_context((self.results.path / "start.lock").open("wb"))
@@ -84,9 +101,13 @@ class Measurement:
         if self.contender == "python":
             command = [*bed.command_prefix(0), sys.executable, *script]
             self._time(bed, [command], cell, on_started)
+            if isinstance(self.row, RealLoraRow):
+                cell.samples = samples_by_machine(self.row, [])
         elif self.contender in PEERS:
             commands = torchrun_commands(bed, self.peer_python, script)
             self._time(bed, commands, cell, on_started)
+            if isinstance(self.row, RealLoraRow):
+                cell.samples = (self.row.samples // len(commands),) * len(commands)
         else:
             with BedCluster(bed, encrypts=True) as cluster:
                 for machine, daemon in enumerate(cluster.daemons):
@@ -100,6 +121,21 @@ class Measurement:
                 for path in cluster.daemons[0].state_dir.glob("metrics/*.jsonl"):
                     shutil.copy(path, self.directory / f"metrics-{path.name}")
                 cell.counts = self._counts(cell, started_s)
+                if isinstance(self.row, RealLoraRow) and cell.outcome == "finished":
+                    jobs = cluster.daemons[0].call("jobs")["jobs"]
+                    audits = [cluster.answer(0, "jobs", "audit", job["id"]) for job in jobs]
+                    cell.samples = samples_by_machine(self.row, audits)
+                    cell.hand_over = self._hand_over(audits, started_s)
+
+    def _hand_over(self, audits: Sequence[dict[str, Any]], started_s: float) -> HandOver | None:
+        """Return the start of the first job that has computed a step, if any."""
+        trained = [audit for audit in audits if audit["samples"]]
+        if not trained:
+            return None
+        first = min(trained, key=lambda audit: audit["first_round"])
+        if (at_s := job_start_s(self._texts("*.log"), first["job"])) is None:
+            raise CommandError(f"no daemon has logged the start of {first['job']}")
+        return HandOver(first["first_round"], round(at_s - started_s, 3))
 
     def _counts(self, cell: Cell, started_s: float) -> Counts | None:
         """Count the daemons' events after the warm-up; None if the training has not passed it."""
@@ -151,6 +187,10 @@ class Measurement:
                 processes.append(stack.enter_context(process))
                 stack.callback(process.kill)
             source = stack.enter_context(output.open(encoding="utf-8", errors="replace"))
+            timed = stack.enter_context(
+                (self.directory / "timed-output.txt").open("w", buffering=1, encoding="utf-8")
+            )
+            timed.write(f"started at {datetime.fromtimestamp(started_s, UTC).isoformat()}\n")
             rest, python_step_s = "", self._python_step_s()
             while True:
                 with contextlib.suppress(subprocess.TimeoutExpired):
@@ -161,6 +201,7 @@ class Measurement:
                 *lines, rest = (rest + source.read()).split("\n")
                 for line in lines:
                     cell.read_line(line, started_s)
+                    timed.write(f"{cell.total_s:7.1f} s  {line}\n")
                 meter.sample()
                 if cell.training:
                     meter.note_step()

@@ -11,7 +11,9 @@ MODELS: Final = Path(__file__).parent.parent / "models"
 DISTRIBUTED_SCRIPT: Final = "distributed_training.py"
 EMULATION: Final = ("emulated_gpu.py", "emulated_copies.py", "emulated_turns.py")
 GPU_VARIABLE: Final = "BENCHMARK_VISIBLE_DEVICES"
-UNEMULATED, QUICK = "minilm", "quick"
+MINILM: Final = "minilm"
+QUICK: Final = "quick"
+REAL_LORA: Final = "real-lora"
 GPU_SPEEDS: Final = (1.0, 1.0, 0.5, 0.5)
 FIXED_FRACTION: Final = 0.05
 """The fixed cost of a pass on every emulated GPU, as a fraction of the best one's step."""
@@ -74,7 +76,7 @@ class Workload:
     @property
     def is_scale_model(self) -> bool:
         """Whether it stands for a larger training, and needs little CPU time."""
-        return self.name not in {UNEMULATED, QUICK}
+        return self.name not in {MINILM, QUICK, REAL_LORA}
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +112,7 @@ class Row:
     @property
     def is_emulated(self) -> bool:
         """Whether the machines are emulated GPUs. Otherwise, each is one core of the host."""
-        return self.workload.name != UNEMULATED
+        return self.workload.name not in {MINILM, REAL_LORA}
 
     @property
     def speeds(self) -> tuple[float, ...]:
@@ -278,8 +280,34 @@ class PlacedRow(Row):
         return 0.0, 0.0
 
 
+@dataclass(frozen=True, slots=True)
+class RealLoraRow(Row):
+    """One ``Trainer`` script for all contenders, on two equal machines with a core each."""
+
+    may_project: bool = False
+    machine_speeds: tuple[float, ...] = (1.0, 1.0)
+    contenders = ("python", "greedw", "ddp")
+
+    @property
+    def samples(self) -> int:
+        """The samples of the whole training. A step has two batches of four."""
+        return 2 * 4 * self.steps
+
+    def script(self, contender: str) -> list[str]:
+        """Return the script and its arguments. Under torchrun, each rank takes one batch."""
+        script = ["real_lora_trainer.py", f"--steps={self.steps}", f"--seed={self.seed}"]
+        return [*script, "--accumulation=1"] if contender in PEERS else script
+
+    def files(self, contender: str) -> set[str]:
+        """Return the script, which needs no other file."""
+        return {self.script(contender)[0]}
+
+
+_REAL_LORA: Final = Workload(
+    REAL_LORA, "LoRA on SmolLM2-135M on two CPUs", 70, 4.2, 2_442_240, 4.2, 2_442_240, checkpoints=1
+)
 _MINILM: Final = Workload(
-    UNEMULATED, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066, checkpoints=3
+    MINILM, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066, checkpoints=3
 )
 _FINETUNE: Final = Workload("finetune", "full fine-tune", 400, 1.05, 2_705_290, 0.16, 67_000_000)
 _LORA: Final = Workload(
@@ -297,6 +325,7 @@ _PLACED_LORA: Final = replace(_LORA, steps=18, checkpoints=1)
 ROWS: Final = {
     row.name: row
     for row in (
+        RealLoraRow(REAL_LORA, _REAL_LORA, 1000),
         # A projection omits the evaluations, which are a fifth of this row's time.
         Row(
             "minilm",

@@ -1,0 +1,84 @@
+"""The workload ``real-lora`` of benchmarks/wall_clock.py: LoRA on SmolLM2, with Trainer and PEFT.
+
+python real_lora_trainer.py --steps 70
+torchrun --nproc-per-node 2 real_lora_trainer.py --steps 70 --accumulation 1
+"""
+
+import argparse
+import gzip
+import time
+from importlib.resources import files
+
+import peft
+import torch
+import transformers
+
+PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
+BATCH = 4
+LENGTH = 32
+HELD_OUT = 16
+DEFINITIONS = 4000
+
+
+class LossPrinter(transformers.TrainerCallback):
+    def on_log(self, _args, state, _control, logs, **_):
+        for key, kind in (("loss", "training"), ("eval_loss", "held-out")):
+            if key in logs and state.is_world_process_zero:
+                loss = float(logs[key])
+                print(
+                    f"step {state.global_step} {kind} {loss:.5f} at {time.time():.3f}", flush=True
+                )
+
+
+def load_samples():
+    packed = files("greedw_p2p").joinpath("data/wordnet/definitions.tsv.gz").read_bytes()
+    lines = gzip.decompress(packed).decode().splitlines()[1 : 1 + DEFINITIONS]
+    tokenizer = transformers.AutoTokenizer.from_pretrained(PRETRAINED)
+    encoded = tokenizer([line.split("\t")[2] + "\n" for line in lines])["input_ids"]
+    tokens = [token for definition in encoded for token in definition]
+    texts = (tokens[end - LENGTH : end] for end in range(LENGTH, len(tokens) + 1, LENGTH))
+    return [{"input_ids": text, "labels": text} for text in texts]
+
+
+def build(steps, seed=1, accumulation=2):
+    transformers.set_seed(seed)
+    samples = load_samples()
+    model = transformers.AutoModelForCausalLM.from_pretrained(PRETRAINED, dtype=torch.float32)
+    lora = peft.LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM")
+    trainer = transformers.Trainer(
+        model=peft.get_peft_model(model, lora),
+        args=transformers.TrainingArguments(
+            "finetuned",
+            max_steps=steps,
+            per_device_train_batch_size=BATCH,
+            gradient_accumulation_steps=accumulation,
+            learning_rate=5e-4,
+            logging_steps=1,
+            save_strategy="no",
+            disable_tqdm=True,
+            use_cpu=True,
+            ddp_find_unused_parameters=False,
+            seed=seed,
+        ),
+        train_dataset=samples[HELD_OUT:],
+        eval_dataset=samples[:HELD_OUT],
+        callbacks=[LossPrinter()],
+    )
+    trainer.remove_callback(transformers.PrinterCallback)
+    return trainer
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--steps", type=int, required=True)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--accumulation", type=int, default=2, help="batches per process and step")
+    options = parser.parse_args()
+    trainer = build(options.steps, options.seed, options.accumulation)
+    trainer.train()
+    trainer.evaluate()
+    trainer.accelerator.end_training()  # gloo can abort at exit while its process group exists
+
+
+if __name__ == "__main__":
+    main()
