@@ -95,6 +95,13 @@ class DataSetInfo:
     parameters: int = field(default=0, compare=False)
     """The number of a program's trainable parameters."""
 
+    warnings: tuple[str, ...] = field(default=(), compare=False)
+
+    @property
+    def lines(self) -> tuple[str, ...]:
+        """The description and the warnings, as the user sees them."""
+        return *self.description, *(f"warning: {warning}" for warning in self.warnings)
+
 
 class Job(Protocol):
     """A job with its data loaded. A single thread calls it, and calls never overlap.

@@ -155,7 +155,7 @@ class JobTable:
                 self._announcer.announce(message, excluded_nodes)
             data_info = await active_job.probe_data(request.kind, data_dir, request.data_use())
             spec = msgspec.structs.replace(request.spec(job, data_info), continued_run=run)
-            return spec, await active_job.initialise(spec), data_info.description
+            return spec, await active_job.initialise(spec), data_info.lines
 
     async def prepare_pending(
         self, job: JobId, request: JobRequest, holder: NodeId
@@ -178,7 +178,7 @@ class JobTable:
             await active_job.initialise(spec)
         if (deferred := self._deferred_loads.pop(job, None)) is not None:
             self.load(deferred)
-        return spec, data_info.description
+        return spec, data_info.lines
 
     def pending(self, job: JobId) -> ActiveJob | None:
         """Return a pending job, until the node asks for it."""
