@@ -22,11 +22,14 @@
     │   └── WorkerError          the worker process failed
     └── DaemonError              a command failed; carries the exit code
 
+Messages are for users. Code that handles a particular failure tests the error's ``cause``.
+
 Internal invariants are checked with ``assert``, so that ``except GreedwError`` never hides a bug.
 """
 
-from enum import IntEnum
-from typing import Final
+import errno
+from enum import IntEnum, StrEnum
+from typing import ClassVar, Final
 
 
 class Exit(IntEnum):
@@ -51,24 +54,108 @@ class Exit(IntEnum):
     INTERRUPTED = 130
 
 
+class Cause(StrEnum):
+    """The failures that code distinguishes. The values are stored, and appear in JSON.
+
+    If the members of a job fail with different causes, the job gets the one that is listed first.
+    """
+
+    NOT_FINITE = "not-finite"
+    USED_GRADIENTS = "used-gradients"
+    """A script's step has read or changed gradients, which members do not have."""
+
+    WROTE_VARIABLE = "wrote-variable"
+    WROTE_TENSOR = "wrote-tensor"
+    UNFROZE_PARAMETER = "unfroze-parameter"
+    """The subject of these three is the name of the variable, tensor or parameter."""
+
+    NOT_ADMITTED = "not-admitted"
+    """A worker's samples, weights, loss or gradient differ from the script's."""
+
+    UNSUITABLE_DEVICE = "unsuitable-device"
+    NO_ROOM = "no-room"
+    MISSING_PACKAGES = "missing-packages"
+    """A machine lacks packages that the job lists, so greedw could install them."""
+
+    MISSING_MODULE = "missing-module"
+    MISSING_CREDENTIALS = "missing-credentials"
+    """The subject is the program's digest and the names of the variables, separated by spaces."""
+
+    NO_CHECKPOINT = "no-checkpoint"
+    QUEUE_FULL = "queue-full"
+    UNSPECIFIED = ""
+
+    @classmethod
+    def named(cls, value: object) -> "Cause":
+        """Return the cause with a JSON value, or UNSPECIFIED for one of a later release."""
+        return next((cause for cause in cls if cause == value), cls.UNSPECIFIED)
+
+    @property
+    def is_unsuitable(self) -> bool:
+        """Whether the machine can never compute the job, although other machines may."""
+        return self in {Cause.NOT_ADMITTED, Cause.UNSUITABLE_DEVICE}
+
+    @property
+    def leaves_member_out(self) -> bool:
+        """Whether a job starts without a member that refuses it with this cause."""
+        return self.is_unsuitable or self is Cause.NO_ROOM
+
+
 NO_ROOM: Final = "has no room for the job's data"
-"""Part of every refusal for lack of disk space. The leader starts a job without such a member."""
+"""Part of every refusal for lack of disk space."""
 
 NO_ROOM_HINT: Final = "free some space there with greedw clean, or lower greedwd --free-disk SIZE"
 
 UNSUITABLE_DEVICE: Final = "the device cannot run the script"
-"""Part of every refusal because of a member's device. The job leaves such a member out."""
+"""Part of every refusal because of a member's device."""
 
 
 class GreedwError(Exception):
-    """Base class of every error that greedw raises deliberately."""
+    """Base class of every error that greedw raises deliberately.
+
+    An error without a cause of its own has that of the error which it was raised ``from``.
+    """
+
+    DEFAULT_CAUSE: ClassVar[Cause] = Cause.UNSPECIFIED
+
+    def __init__(
+        self, message: str = "", *, cause: Cause = Cause.UNSPECIFIED, subject: str = ""
+    ) -> None:
+        super().__init__(message)
+        self.own_cause: Final = cause or self.DEFAULT_CAUSE
+        self.own_subject: Final = subject
+
+    @property
+    def cause(self) -> Cause:
+        """The kind of the failure."""
+        return cause_and_subject(self)[0]
+
+    @property
+    def subject(self) -> str:
+        """The name of the object that the cause refers to; empty for most causes."""
+        return cause_and_subject(self)[1]
+
+
+def cause_and_subject(error: BaseException | None) -> tuple[Cause, str]:
+    """Return the first cause in an exception's chain, with its subject."""
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, GreedwError) and error.own_cause:
+            return error.own_cause, error.own_subject
+        if isinstance(error, OSError) and error.errno == errno.ENOSPC:
+            return Cause.NO_ROOM, ""
+        seen.add(id(error))
+        error = error.__cause__
+    return Cause.UNSPECIFIED, ""
 
 
 class ConfigError(GreedwError):
     """A setting, file or argument is invalid; ``hint`` suggests a fix."""
 
-    def __init__(self, message: str, *, hint: str = "") -> None:
-        super().__init__(message)
+    def __init__(
+        self, message: str, *, hint: str = "", cause: Cause = Cause.UNSPECIFIED, subject: str = ""
+    ) -> None:
+        super().__init__(message, cause=cause, subject=subject)
         self.hint = hint
 
 
@@ -139,15 +226,25 @@ class JobError(GreedwError):
 class WorkerError(JobError):
     """The worker process died or reported an error; ``detail`` holds its last output lines."""
 
-    def __init__(self, message: str, *, detail: str = "") -> None:
-        super().__init__(message)
+    def __init__(
+        self, message: str, *, detail: str = "", cause: Cause = Cause.UNSPECIFIED, subject: str = ""
+    ) -> None:
+        super().__init__(message, cause=cause, subject=subject)
         self.detail = detail
 
 
 class DaemonError(GreedwError):
     """A command failed; carries a message, a suggested fix and the command's exit code."""
 
-    def __init__(self, message: str, *, hint: str = "", exit_code: int = Exit.FAILED) -> None:
-        super().__init__(message)
+    def __init__(
+        self,
+        message: str,
+        *,
+        hint: str = "",
+        exit_code: int = Exit.FAILED,
+        cause: Cause = Cause.UNSPECIFIED,
+        subject: str = "",
+    ) -> None:
+        super().__init__(message, cause=cause, subject=subject)
         self.hint = hint
         self.exit_code = exit_code

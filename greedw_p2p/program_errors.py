@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_p2p.errors import UNSUITABLE_DEVICE, DataSetError
+from greedw_p2p.errors import UNSUITABLE_DEVICE, Cause, DataSetError
 from greedw_p2p.notebook_cells import cell_at
 
 _FRAMES_MAX: Final = 6
@@ -69,9 +69,13 @@ class UnsupportedError(ProgramError):
 class AdmissionError(ProgramError):
     """A worker has other samples, weights, losses or gradients than the script. Others may not."""
 
+    DEFAULT_CAUSE = Cause.NOT_ADMITTED
+
 
 class UnsuitableDeviceError(ProgramError):
     """This machine's device cannot run a script, for example in its precision. Others may."""
+
+    DEFAULT_CAUSE = Cause.UNSUITABLE_DEVICE
 
     def __str__(self) -> str:
         return f"{UNSUITABLE_DEVICE}: {super().__str__()}"
@@ -94,14 +98,18 @@ def wrap_user_errors(directory: Path, operation: str, hint: str = "") -> Generat
         message = "".join(traceback.format_exception_only(error)).strip()
         if isinstance(error, SyntaxError) and error.filename:
             message = format_syntax_error(error, directory)
+        cause = Cause.UNSPECIFIED
         if isinstance(error, ModuleNotFoundError) and error.name:
+            cause = Cause.MISSING_MODULE
             package = error.name.partition(".")[0]  # usually the same as the distribution name
             hint = f"install it: {install_command([package])}"
         if isinstance(error, SystemExit) and error.code == _USAGE_ERROR:
             hint = "if it parses its command line, give its arguments after --: FILE -- --its args"
         hint = _access_hint(error) or hint
         lines = "".join(f"\n{line}" for line in _user_frames(error, directory))
-        raise ProgramError(f"{operation} failed: {_truncate(message)}{lines}", hint=hint) from error
+        raise ProgramError(
+            f"{operation} failed: {_truncate(message)}{lines}", hint=hint, cause=cause
+        ) from error
 
 
 def _access_hint(error: BaseException) -> str:

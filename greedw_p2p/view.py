@@ -13,6 +13,7 @@ from typing import Annotated
 import msgspec
 
 from greedw_p2p.description.mode import MicroBatchSize, PlanStyle, Shares
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.ids import Counter, EntryIndex, EntryIndexField, NodeId, NodeIdField
 from greedw_p2p.limits import ENTRY_LINKS_MAX, MEMBERS_MAX, MESSAGE_ITEMS_MAX
 from greedw_p2p.links.cell import LinkCell
@@ -141,6 +142,7 @@ class RoundReport(Record, frozen=True, order=True):
     is_origin: bool = False
     fault: FaultText = ""
     solo_us: Counter = 0
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
     @property
     def busy_us(self) -> int:

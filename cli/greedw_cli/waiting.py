@@ -14,8 +14,7 @@ from greedw_daemon.control.call import Call
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.scheduling.installations import DEVICE_WAIT, INSTALLING, names_activity
-from greedw_p2p.node.status import JobStage
+from greedw_p2p.node.status import Activity, JobStage
 
 REPORT_AFTER_S: Final = 3.0
 REPORT_INTERVAL_S: Final = 10.0
@@ -31,8 +30,6 @@ _POLL_S: Final = 0.2
 _STARTING: Final = "greedwd is starting"
 _COMPILING: Final = "greedwd is starting and compiling its kernels (first start only)"
 _TRANSFERRING: Final = "the other machines are still receiving the result of the latest job"
-_DATA_TRANSFER_MARKER: Final = " the data: "
-"""Substring of a job's reason while its data is still being sent to some members."""
 
 
 def version_mismatch_text(daemon_version: str) -> str:
@@ -114,12 +111,12 @@ class WaitingClient(ControlClient):
         if self._preparing not in {None, preparing}:  # a daemon prepares one job at a time
             self._progress_s = time.monotonic()
         self._preparing = preparing
-        reasons = [job.reason for job in jobs if job.state is JobStage.PREPARING]
-        for reason in reasons:
-            if any(marker in reason for marker in (_DATA_TRANSFER_MARKER, INSTALLING, DEVICE_WAIT)):
+        active = [job for job in jobs if job.state is JobStage.PREPARING and job.activities]
+        for job in active:
+            if set(job.activities) != {Activity.LOADING}:  # a loading worker may hang
                 self._progress_s = time.monotonic()
-                return reason
-        return next(filter(names_activity, reasons), self._wait_reason)
+                return job.reason
+        return active[0].reason if active else self._wait_reason
 
     def _keeps_waiting(self) -> bool:
         """Return whether a submission has made progress; transfers and installations time out."""

@@ -77,6 +77,8 @@ class Requests:
                 reply.error,
                 hint=SEE_STATUS,
                 exit_code=_EXIT_CODES[reply.fault],
+                cause=reply.diagnosis.cause,
+                subject=reply.diagnosis.subject,
             )
         return reply
 

@@ -83,6 +83,7 @@ from greedw_p2p.node import effects as fx
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.stats.measurements import RoundMeasurement
+from greedw_p2p.node.status import Activity
 from greedw_p2p.ranks.effects import ClusterFacts
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import (
@@ -371,7 +372,10 @@ class NodeRuntime:
         """Return the node's status, with this incarnation's jobs, runs and statistics."""
         node = self._node.status(monotonic_us())
         listed = {job.id for job in node.jobs}
-        preparing = self._jobs.preparing_entries(listed, self._node.describe_loading)
+        preparing = [
+            replace(job, activities=self._node.activities_of(job.id) or (Activity.LOADING.value,))
+            for job in self._jobs.preparing_entries(listed, self._node.describe_loading)
+        ]
         jobs = [*self._history.status_entries(listed), *node.jobs, *preparing]
         jobs.sort(key=lambda job: job.state.is_in_progress)
         jobs = [
@@ -655,9 +659,11 @@ class NodeRuntime:
         """Notify the node of a version mismatch, which also shows that the peer is running."""
         self.post(events.VersionDiffers(node, version, name))
 
-    def identity_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
+    def identity_conflict(
+        self, peer: str, reason: str, *, is_mine: bool, is_evicted: bool = False
+    ) -> None:
         """Report a duplicate node identity; ``is_mine`` is true if this node's is duplicated."""
-        self._alarm.report_conflict(peer, reason, is_mine=is_mine)
+        self._alarm.report_conflict(peer, reason, is_mine=is_mine, is_evicted=is_evicted)
 
     def message_received(
         self, sender: MemberId, lineage: LineageId, message: ControlMessage

@@ -7,7 +7,9 @@ from typing import Annotated, Self
 
 import msgspec
 
+from greedw_p2p.description.old_failures import diagnose_old_reason
 from greedw_p2p.description.spec import JobSpec, Text
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis, primary_diagnosis
 from greedw_p2p.ids import Counter, NodeId, NodeIdField, StateDigestField
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.record import Record
@@ -114,7 +116,17 @@ class JobState(Record, frozen=True):
 
     local_progress: LocalSgdProgress = LocalSgdProgress()
     unsuitable_nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
-    """The members that have refused the job before its start because of their devices."""
+    """The members that are left out because of their devices, or because they failed admission."""
+
+    ended_by: Diagnosis | None = None
+    """The diagnosis that belongs to ``reason``. Releases up to 0.5.0 stored none."""
+
+    @property
+    def diagnosis(self) -> Diagnosis:
+        """The cause with which the job has failed or paused."""
+        if self.ended_by is not None:
+            return self.ended_by
+        return diagnose_old_reason(self.reason) if self.phase is JobPhase.FAILED else NO_DIAGNOSIS
 
     @property
     def excluded_nodes(self) -> tuple[NodeId, ...]:
@@ -123,7 +135,9 @@ class JobState(Record, frozen=True):
 
     def exclusion_cause(self, node: NodeId) -> str:
         """Return why one of ``excluded_nodes`` is left out."""
-        return "unsuitable device" if node in self.unsuitable_nodes else "--without"
+        return (
+            "unsuitable device or other results" if node in self.unsuitable_nodes else "--without"
+        )
 
     @classmethod
     def started(cls, spec: JobSpec, initial_state: StateDigestField) -> Self:
@@ -168,8 +182,9 @@ class JobState(Record, frozen=True):
             faults: why the round's result is unusable.
             failures: why members have stopped computing the job.
         """
+        diagnosis = primary_diagnosis(fault.diagnosis for fault in faults)
         if self.spec.script is not None:
-            return self.ended(JobPhase.FAILED, self._step_failure(faults))
+            return self.ended(JobPhase.FAILED, self._step_failure(faults), diagnosis)
         done, consecutive = self.next_round + 1, self.consecutive_skips + 1
         after = msgspec.structs.replace(
             self,
@@ -198,7 +213,9 @@ class JobState(Record, frozen=True):
         ending = f"{consecutive} rounds in a row were skipped. {advice}"
         causes = "\n".join(map(str, self.with_earlier_machines((*faults, *failures))))
         causes = causes[: TEXT_CHARS_MAX - len(ending) - 2]
-        return after.ended(JobPhase.PAUSED, causes + ("\n" if "\n" in causes else ". ") + ending)
+        return after.ended(
+            JobPhase.PAUSED, causes + ("\n" if "\n" in causes else ". ") + ending, diagnosis
+        )
 
     def _step_failure(self, faults: Sequence[Fault]) -> str:
         """Return the reason for the failure of a script's job in its next round."""
@@ -269,9 +286,13 @@ class JobState(Record, frozen=True):
             return after
         return msgspec.structs.replace(after, phase=JobPhase.FINISHED)
 
-    def ended(self, phase: JobPhase, reason: str) -> "JobState":
+    def ended(
+        self, phase: JobPhase, reason: str, diagnosis: Diagnosis = NO_DIAGNOSIS
+    ) -> "JobState":
         """Return the state after the job is paused, stopped or failed for ``reason``."""
-        return msgspec.structs.replace(self, phase=phase, reason=reason[:TEXT_CHARS_MAX])
+        return msgspec.structs.replace(
+            self, phase=phase, reason=reason[:TEXT_CHARS_MAX], ended_by=diagnosis
+        )
 
     @property
     def has_reached_target(self) -> bool:

@@ -9,6 +9,7 @@ worker and events for the node.
 import msgspec
 
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.executor.reports import Report, SegmentTrained
 from greedw_p2p.executor.requests import Request
 from greedw_p2p.executor.shares import Runs, ShareMetrics
@@ -106,6 +107,7 @@ class WorkerExited(msgspec.Struct, frozen=True):
     is_permanent: bool = False
     is_device_lost: bool = False
     saved: StateDigest = NO_STATE
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 class TimePassed(msgspec.Struct, frozen=True):

@@ -19,6 +19,7 @@ Rules:
 from typing import Final
 
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.attempt_executor import AttemptExecutor
 from greedw_p2p.executor.committed_state import CommittedState
@@ -246,10 +247,12 @@ class JobExecutor:
         if self._spec is None or queue.state is WorkerState.FAILED:
             return  # the code that opens the job handles the error, or the job has already failed
         if event.is_permanent:
-            self._fail(reason, event.saved)
+            self._fail(reason, event.saved, event.diagnosis)
         elif not self._restarts_left and not event.is_device_lost:
             restart_note = f"\nthe worker has already been restarted {self._restarts} times"
-            self._fail(reason + restart_note if had_worker else reason, event.saved)
+            self._fail(
+                reason + restart_note if had_worker else reason, event.saved, event.diagnosis
+            )
         else:
             self._discard_worker(WorkerState.ABSENT, event.saved)
             self._restarts_left -= not event.is_device_lost
@@ -259,11 +262,13 @@ class JobExecutor:
                 self._attempts.abort_share()
             queue.out.append(ev.StartWorker())
 
-    def _fail(self, reason: str, saved: StateDigest = NO_STATE) -> None:
+    def _fail(
+        self, reason: str, saved: StateDigest = NO_STATE, diagnosis: Diagnosis = NO_DIAGNOSIS
+    ) -> None:
         """Fail the job on this node; its results and snapshots remain readable."""
         if self._queue.state is not WorkerState.FAILED:
             self._discard_worker(WorkerState.FAILED, saved)
-            self._queue.out.append(WorkerFailed(self._job, reason))
+            self._queue.out.append(WorkerFailed(self._job, reason, diagnosis))
             self._attempts.abort_share()
 
     def _discard_worker(self, successor: WorkerState, saved: StateDigest) -> None:

@@ -38,6 +38,8 @@ class QueuedJob(Record, frozen=True):
     is_immediate: bool = False
     noise_scale: Counter = 0
     late_nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    unsuitable_nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    """The members that were found unsuitable while the job was pending. They do not load it."""
 
     @property
     def is_reservation(self) -> bool:

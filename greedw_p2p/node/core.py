@@ -239,6 +239,10 @@ class Node:
         is_replicating = submission.queue_requests.is_replicating(job)
         return is_replicating or bool(submission.describe_progress(job))
 
+    def activities_of(self, job: JobId) -> tuple[str, ...]:
+        """Return the ``Activity`` values that ``describe_loading`` describes."""
+        return self._submission.activities_of(job)
+
     def describe_loading(self, job: JobId) -> str:
         """Describe the nodes' activities for a job, which need not be in the log yet."""
         return self._submission.describe_loading(job)

@@ -11,6 +11,7 @@ import msgspec
 from greedw_p2p.config import Address
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.ids import (
     Ballot,
     ContentDigest,
@@ -252,6 +253,7 @@ class Reply(msgspec.Struct, frozen=True):
     fault: RequestFault = RequestFault.FAILED
     text: str = ""
     chosen: ChosenMode | None = None
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 class Severity(IntEnum):

@@ -7,6 +7,7 @@ import msgspec
 
 from greedw_p2p.config import Member
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.ids import (
     Ballot,
     ContentDigest,
@@ -203,6 +204,7 @@ class JobRefused(msgspec.Struct, frozen=True):
 
     job: JobId
     reason: str
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 class JobStored(msgspec.Struct, frozen=True):
@@ -215,6 +217,7 @@ class JobStored(msgspec.Struct, frozen=True):
     job: JobId
     error: str = ""
     is_refusal: bool = False
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 class JobMayLoad(msgspec.Struct, frozen=True):
@@ -267,6 +270,7 @@ class InstallProgress(msgspec.Struct, frozen=True):
     job: JobId
     activity: str
     failure: str = ""
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 class WorkerFailed(msgspec.Struct, frozen=True):
@@ -274,6 +278,7 @@ class WorkerFailed(msgspec.Struct, frozen=True):
 
     job: JobId
     reason: str
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 class StateApplied(msgspec.Struct, frozen=True):
@@ -375,6 +380,9 @@ class SubmitJob(msgspec.Struct, frozen=True):
 
     note: str = ""
     """A warning about this machine, as in ``JobLoaded``."""
+
+    unsuitable_nodes: tuple[NodeId, ...] = ()
+    """The members that were found unsuitable while the job was pending. They do not load it."""
 
 
 class StopJob(msgspec.Struct, frozen=True):

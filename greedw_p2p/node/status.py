@@ -248,6 +248,15 @@ class JobTiming(TimeComparison, frozen=True):
     parallel_rounds: int
 
 
+class Activity(StrEnum):
+    """The kind of work with which a node prepares for a job."""
+
+    FETCHING_DATA = "fetching-data"
+    INSTALLING = "installing"
+    LOADING = "loading"
+    DEVICE_WAIT = "device-wait"
+
+
 class JobStatus(msgspec.Struct, frozen=True):
     """One job. ``digests`` maps a node's name to its state digest after its latest round.
 
@@ -339,6 +348,13 @@ class JobStatus(msgspec.Struct, frozen=True):
 
     baseline: MajorityBaseline | None = msgspec.field(default=None, name="guess")
     """Accuracy and loss of the best constant prediction; None for programs, graphs and old jobs."""
+
+    cause: str = ""
+    """The ``Cause`` of a failed or paused job; a string, because later releases add values."""
+
+    subject: str = ""
+    activities: tuple[str, ...] = ()
+    """The ``Activity`` values of the nodes that ``reason`` describes."""
 
     @property
     def newest_round(self) -> int:

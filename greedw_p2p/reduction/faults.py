@@ -11,6 +11,8 @@ from typing import Annotated, Final
 
 import msgspec
 
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
+from greedw_p2p.errors import Cause
 from greedw_p2p.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.record import Record
 
@@ -33,9 +35,10 @@ class Fault(Record, frozen=True):
     location: _Text = ""
     details: _Text = ""
     machines: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=MACHINES_NAMED_MAX + 1)] = ()
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
     @classmethod
-    def parse(cls, text: str, machine: str = "") -> "Fault":
+    def parse(cls, text: str, machine: str = "", diagnosis: Diagnosis = NO_DIAGNOSIS) -> "Fault":
         """Split an error's text into location, cause and details."""
         line, _, details = text.strip().partition("\n")
         parts = line.split(": ")
@@ -43,18 +46,27 @@ class Fault(Record, frozen=True):
         while first < len(parts) - 1 and _LOCATION.search(parts[first]):
             first += 1
         machines = (machine[:NAME_CHARS_MAX],) if machine else ()
-        return cls(": ".join(parts[first:]), ", ".join(parts[:first]), details, machines)
+        return cls(": ".join(parts[first:]), ", ".join(parts[:first]), details, machines, diagnosis)
+
+    @classmethod
+    def of_round(
+        cls, text: str = "", machine: str = "", diagnosis: Diagnosis = NO_DIAGNOSIS
+    ) -> "Fault":
+        """Return the fault of an unusable result. Without a text, a value was not finite."""
+        if text:
+            return cls.parse(text, machine, diagnosis)
+        return cls.parse(NOT_FINITE, machine, Diagnosis(Cause.NOT_FINITE))
 
     @property
     def is_numeric(self) -> bool:
-        """Whether the cause is a non-finite value; an exception's text always has a colon."""
-        return "not finite" in self.cause and ": " not in self.cause
+        """Whether the cause is a non-finite value."""
+        return self.diagnosis.cause is Cause.NOT_FINITE
 
     def merged(self, other: "Fault") -> "Fault":
         """Return this fault with the machines of a later one that has the same cause."""
         machines = sorted({*self.machines, *other.machines})[: MACHINES_NAMED_MAX + 1]
         details = self.details or other.details
-        return Fault(self.cause, self.location, details, tuple(machines))
+        return Fault(self.cause, self.location, details, tuple(machines), self.diagnosis)
 
     def __str__(self) -> str:
         """Return the cause, then location and machines, then the details on their own lines."""

@@ -13,9 +13,11 @@ from typing import Annotated, Final
 import msgspec
 import numpy as np
 
-from greedw_p2p.errors import ContributionError
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
+from greedw_p2p.errors import Cause, ContributionError
 from greedw_p2p.ids import Counter, MemberId
 from greedw_p2p.record import Record
+from greedw_p2p.reduction.faults import NOT_FINITE
 
 FAULT_CHARS_MAX: Final = 300
 """Maximum fault length: enough for sample numbers and an exception's first line.
@@ -70,7 +72,7 @@ class MetricSums(Record, frozen=True):
     ``skipped`` counts the samples that are missing from ``loss_sum``: the samples of local SGD
     steps that were discarded because of an exception or non-finite values, and held-out samples
     whose loss is not finite. ``fault`` names the first cause of skipped samples or of a non-finite
-    loss, if the job knows it.
+    loss, if the job knows it, and ``diagnosis`` classifies it.
 
     ``named`` has a finite (sum, weight) for each of a program's named metrics, in the order of
     ``ProgramFindings.metric_names``. It is empty unless held-out samples were evaluated.
@@ -86,6 +88,7 @@ class MetricSums(Record, frozen=True):
     named: Annotated[tuple[tuple[float, float], ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
     noise: NoiseSums = NoiseSums()
     step_values: StepRow = b""
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
     @property
     def mean_loss(self) -> float:
@@ -112,6 +115,18 @@ class MetricSums(Record, frozen=True):
             encoded = whole_lines or encoded[:FAULT_CHARS_MAX]
         return msgspec.structs.replace(self, fault=encoded.decode(errors="ignore"))
 
+    def as_failure(self, samples: int) -> "MetricSums":
+        """Return the unusable metrics of so many samples, with this fault."""
+        return MetricSums(samples, math.nan, 0, fault=self.fault, diagnosis=self.diagnosis)
+
+    def with_default_fault(self) -> "MetricSums":
+        """Return a copy with a fault. If the job has reported none, a value was not finite."""
+        if self.fault:
+            return self
+        return msgspec.structs.replace(
+            self, fault=NOT_FINITE, diagnosis=Diagnosis(Cause.NOT_FINITE)
+        )
+
     def plus(self, other: "MetricSums") -> "MetricSums":
         """Return the field-wise sum, with ``self`` as the first operand."""
         return MetricSums(
@@ -123,6 +138,7 @@ class MetricSums(Record, frozen=True):
             self.fault or other.fault,
             _add_named(self.named, other.named) if other.named else self.named,
             step_values=add_rows(self.step_values, other.step_values),
+            diagnosis=self.diagnosis if self.fault else other.diagnosis,
         )
 
 

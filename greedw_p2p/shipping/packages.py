@@ -14,7 +14,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from greedw_p2p.errors import DataSetError, MalformedMessageError
+from greedw_p2p.errors import Cause, DataSetError, MalformedMessageError
 from greedw_p2p.program_errors import format_names, install_command
 from greedw_p2p.record import Record, unpack
 
@@ -24,7 +24,7 @@ PACKAGE_LIST_FILE: Final = ".packages"
 PACKAGES_MAX: Final = 1024
 """Maximum length of each part of a package list. Every member looks up each package."""
 
-INSTALL_HINT: Final = "install it there: "
+_INSTALL_HINT: Final = "install it there: "
 """Text that precedes the install command in the hint for missing packages."""
 
 _Name = Annotated[str, msgspec.Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]*)?\Z")]
@@ -117,10 +117,11 @@ def check_installed(directory: Path) -> str:
             hints.append(_local_hint(local))
         installable = (package for package in lacking if package.is_installable)
         if pins := sorted({*map(str, (*installable, *_missing_pins(listed.indirect)))}):
-            hints.append(INSTALL_HINT + install_command(pins))
+            hints.append(_INSTALL_HINT + install_command(pins))
         raise DataSetError(
             f"no module named {modules} in {sys.executable}, so the program was not run yet",
             hint="\n".join(hints),
+            cause=Cause.MISSING_PACKAGES if pins else Cause.UNSPECIFIED,
         )
     differences = [
         f"{package.distribution} {installed} instead of {package.version}"
@@ -142,13 +143,15 @@ def naming_indirect_packages(directory: Path) -> Generator[None]:
             names = format_names([pin.distribution for pin in lacking])
             hints.append(
                 f"The submitting machine also has {names}, which the program may need; "
-                f"{INSTALL_HINT}{install_command(list(map(str, lacking)))}"
+                f"{_INSTALL_HINT}{install_command(list(map(str, lacking)))}"
             )
         if not (hint := "\n".join(hints)):
             raise
         # The hint for a missing module guesses the distribution's name from the module's.
         other_hint = "" if isinstance(error.__cause__, ImportError) else error.hint
-        raise DataSetError(str(error), hint=f"{other_hint}\n{hint}".strip()) from error
+        may_be_the_cause = lacking and not error.cause.leaves_member_out
+        cause = Cause.MISSING_PACKAGES if may_be_the_cause else Cause.UNSPECIFIED
+        raise DataSetError(str(error), hint=f"{other_hint}\n{hint}".strip(), cause=cause) from error
 
 
 def missing_packages(required: Iterable[Package]) -> tuple[Package, ...]:

@@ -3,7 +3,8 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from greedw_p2p.errors import UNSUITABLE_DEVICE
+from greedw_p2p.diagnosis import Diagnosis
+from greedw_p2p.errors import UNSUITABLE_DEVICE, Cause
 from greedw_p2p.ids import JobId
 from greedw_p2p.node import effects, events
 
@@ -45,6 +46,9 @@ class SimData:
     def __init__(self, host: DataHost) -> None:
         self.is_present = True
         self.unsuitable_jobs: set[JobId] = set()
+        self.refusal_cause = Cause.UNSPECIFIED
+        """The cause that belongs to the host's ``refusal_reason``."""
+
         self._host = host
         self._waiting: dict[JobId, effects.LoadJob] = {}
 
@@ -59,7 +63,8 @@ class SimData:
         """
         job, host = request.spec.id, self._host
         if refusal := self.refusal_of(job):
-            host.deliver_later(host.load_us, events.JobRefused(job, refusal))
+            cause = Cause.UNSUITABLE_DEVICE if job in self.unsuitable_jobs else self.refusal_cause
+            host.deliver_later(host.load_us, events.JobRefused(job, refusal, Diagnosis(cause)))
             return
         if (worker := host.workers.get(job)) is not None:
             (worker.post if worker.spec == request.spec else host.change_mode)(request)

@@ -18,6 +18,7 @@ from greedw_p2p.config import Config, Member
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import Text
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.ids import (
     NO_CONTENT,
     NO_STATE,
@@ -596,6 +597,7 @@ class Propose(Record, frozen=True):
     reason: Text
     queued: QueuedJob | None = None
     known: EntryIndexField = EntryIndex(0)
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 class Evict(Record, frozen=True):
@@ -648,6 +650,7 @@ class JobPrepared(Record, frozen=True):
     chosen: ChosenMode | None = None
     state: StateDigestField = NO_STATE
     rounding_signature: Counter = 0
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 ModuleName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_.]+\Z", max_length=200)]
@@ -830,12 +833,13 @@ class InstallStatus(Record, frozen=True):
     """Report of the sender's installation of a job's packages.
 
     ``activity`` is the current step, or empty once the installation has ended. ``failure`` is set
-    if the sender cannot run the job for lack of packages.
+    if the sender cannot run the job for lack of packages, or is left out as unsuitable.
     """
 
     job: JobIdField
     activity: Text
     failure: Text
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 class TraceRequest(Record, frozen=True):

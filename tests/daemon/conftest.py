@@ -97,8 +97,11 @@ class Host:
 
     # MeshListener
 
-    def identity_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
+    def identity_conflict(
+        self, peer: str, reason: str, *, is_mine: bool, is_evicted: bool = False
+    ) -> None:
         assert peer
+        assert is_mine or not is_evicted
         self.conflicts.append((reason, is_mine))
 
     def version_differs(self, node: NodeId, version: int) -> None:

@@ -98,6 +98,7 @@ def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, c
         if name == "jobs":
             polled.set()
         job = msgspec.to_builtins(job_with(id=next(ids), state="preparing", reason=reason))
+        job["activities"] = [] if reason == "other jobs" else [reason.split()[0]]
         return {"text": "", "jobs": [job], "job": "j"}
 
     async def main():

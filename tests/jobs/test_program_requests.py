@@ -17,7 +17,7 @@ from greedw_p2p.description.tasks import OwnUpdates
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.reduction.faults import NOT_FINITE, Fault
+from greedw_p2p.reduction.faults import Fault
 
 from .test_steps import stored_after
 
@@ -83,7 +83,7 @@ def test_resume_rejects_a_learning_rate() -> None:
 def test_paused_job_advises_optimizer_instead_of_the_lr_option() -> None:
     job = JobState.started(spec_of(request_of()), NO_STATE)
     for _ in range(CONSECUTIVE_SKIPS_MAX):
-        job = job.after_skipped_round([Fault.parse(NOT_FINITE)])
+        job = job.after_skipped_round([Fault.of_round()])
     assert job.phase is JobPhase.PAUSED
     assert "learning rate in optimizer()" in job.reason
     assert "--lr" not in job.reason

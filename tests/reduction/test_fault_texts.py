@@ -2,7 +2,7 @@
 
 import pytest
 
-from greedw_p2p.reduction.faults import NOT_FINITE, Fault, group_by_cause
+from greedw_p2p.reduction.faults import Fault, group_by_cause
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, MetricSums
 
 
@@ -24,7 +24,7 @@ def test_fault_shows_its_cause_first(text: str, shown: str) -> None:
 
 def test_equal_causes_are_merged_and_exceptions_come_first() -> None:
     raised = [Fault.parse(f"sample {n}: ValueError: x is not finite", f"m{n}") for n in range(10)]
-    first, second = group_by_cause([Fault.parse(NOT_FINITE, "a"), *raised])
+    first, second = group_by_cause([Fault.of_round("", "a"), *raised])
     assert str(first).endswith("(sample 0; on m0, m1, m2, m3, m4, m5, m6, m7 and others)")
     assert (first.is_numeric, second.is_numeric) == (False, True)
 

@@ -37,6 +37,7 @@ from greedw_daemon.worker.messages import (
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.shared_memory import SharedMemory, create_memory
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.ids import Ballot, EntryIndex, JobId, NodeId
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.loading.registry import layout_of, open_data
@@ -77,7 +78,7 @@ class Recorder:
     def on_output(self, text: str) -> None:
         pass
 
-    def on_exit(self, reason: str, *, has_raised: bool) -> None:
+    def on_exit(self, reason: str, _diagnosis: Diagnosis, /, *, has_raised: bool) -> None:
         (self.failures if has_raised else self.losses).append(reason)
         self._changed.set()
 

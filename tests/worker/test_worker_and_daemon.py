@@ -170,7 +170,7 @@ class Printer:
         if isinstance(report, BucketReady):
             print("computing", flush=True)
     def on_output(self, text): pass
-    def on_exit(self, reason, *, has_raised): print("ended", reason, flush=True)
+    def on_exit(self, reason, _, *, has_raised): print("ended", reason, flush=True)
 
 async def main(computes):
     worker = await Worker.start(JobId("job-1"), Printer(), JobMemory())

@@ -90,7 +90,7 @@ def _run_round(dry_run: DryRunRequest) -> DryRunResult:
         memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB,
         batch_ms=round(1000 * batch_s, 3),
         device=host.device_description,
-        notes=tuple(line.removeprefix("note: ") for line in data_info.description),
+        notes=tuple(line.removeprefix("note: ") for line in data_info.lines),
     )
 
 

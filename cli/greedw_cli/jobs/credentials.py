@@ -6,9 +6,8 @@ from typing import TypeVar
 
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import ProvideCredentials
-from greedw_daemon.programs.credentials import MISSING
 from greedw_daemon.runs.directory import RunRecord
-from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.errors import Cause, DaemonError, Exit
 from greedw_p2p.shipping.launch import is_secret_variable
 
 _T = TypeVar("_T")
@@ -30,11 +29,13 @@ def with_credentials(client: ControlClient, submit: Callable[[], _T]) -> _T:
     try:
         return submit()
     except DaemonError as error:
-        missing = MISSING.match(str(error))
-        if missing is None or not os.environ.keys() >= set(names := missing["names"].split(", ")):
+        if error.cause is not Cause.MISSING_CREDENTIALS:
+            raise
+        digest, *names = error.subject.split()
+        if not os.environ.keys() >= set(names):
             raise
     values = {name: os.fsencode(os.environ[name]) for name in names}
-    client.send(ProvideCredentials(missing["digest"], values))
+    client.send(ProvideCredentials(digest, values))
     return submit()
 
 

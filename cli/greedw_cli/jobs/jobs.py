@@ -25,6 +25,7 @@ from greedw_cli.jobs.job_text import (
     scores_text,
     terms_of,
 )
+from greedw_cli.jobs.member_notices import print_submission_warning
 from greedw_cli.jobs.mode_text import choice_lines
 from greedw_cli.jobs.progress import Reporter, follow
 from greedw_cli.jobs.run_entries import trains_without_job, with_run_entries
@@ -310,7 +311,7 @@ def _report_submission(
         print_stderr(f"note: {note}")
     skip_warnings = {skip.text for skip in job.skips}  # printed while the job is followed
     for warning in (text for text in job.warnings if text not in skip_warnings):
-        print_stderr(f"warning: {warning}")
+        print_submission_warning(warning)
     return replace(reply, position=job.position)
 
 

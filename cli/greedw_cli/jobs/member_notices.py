@@ -9,22 +9,31 @@ from greedw_cli.console import print_stderr
 from greedw_cli.jobs.time_text import machines_text
 from greedw_cli.status_details import JobDetails
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.scheduling.installations import INSTALLING
+from greedw_p2p.node.status import Activity
 
 _INTERVAL_S: Final = 3.0
 
+_submission_warnings: Final[set[str]] = set()
+"""The warnings that this process has printed before it began to follow a job."""
+
+
+def print_submission_warning(warning: str) -> None:
+    """Print a member's warning about a new job, so that ``MemberNotices`` does not repeat it."""
+    _submission_warnings.add(warning)
+    print_stderr(f"warning: {warning}")
+
 
 class MemberNotices:
-    """Prints each new warning of a job once. Warnings from the submission are already printed."""
+    """Prints each warning of a job once."""
 
     def __init__(self) -> None:
-        self._known: set[str] | None = None
+        self._known: set[str] = set()
         self._progress = self._mode = ""
         self._next_poll_s = 0.0
 
     def print_warnings(self, job: JobDetails) -> None:
         """Print the members' warnings that are new since the previous call."""
-        known = set(job.warnings) if self._known is None else self._known
+        known = self._known | _submission_warnings
         self._known = known | set(job.warnings)
         for warning in job.warnings:
             if warning not in known and all(warning != skip.text for skip in job.skips):
@@ -45,6 +54,6 @@ class MemberNotices:
             if (job := status()) is not None:
                 self.print_warnings(job)
                 self.print_mode(job)
-                if INSTALLING in job.reason and job.reason != self._progress:
+                if Activity.INSTALLING in job.activities and job.reason != self._progress:
                     print_stderr(f"note: {job.reason}")
                 self._progress = job.reason

@@ -34,7 +34,6 @@ from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_membe
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.scheduling.installations import names_activity
 from greedw_p2p.node.status import JobStage, MemberStatus, NodeState
 
 LINE_INTERVAL_S: Final = 10.0
@@ -160,7 +159,7 @@ class Reporter:
 def round_text(job: JobDetails, remaining_s: float | None) -> str:
     """Return a job's progress as one line of plain text."""
     if job.state is JobStage.PREPARING:
-        return job.reason if names_activity(job.reason) else "the members are preparing the job"
+        return job.reason if job.activities else "the members are preparing the job"
     if job.state is JobStage.QUEUED:
         return f"queued: {job.reason}"
     parts = [f"round {job.newest_round:,} of {job.rounds:,}"]

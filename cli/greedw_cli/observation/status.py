@@ -416,7 +416,7 @@ def _excluded_lines(node: NodeDetails) -> list[Line]:
     if len(excluded) > NAMED_MAX:
         named.append(f"{len(excluded) - NAMED_MAX} more")
     verb, them = ("is", "it") if len(excluded) == 1 else ("are", "them")
-    why = f"the job was started without {them} (--without, or an unsuitable device)"
+    why = f"the job was started without {them} (--without, an unsuitable device or other results)"
     return [("excluded", f"{formatting.listing(named)} {verb} not participating: {why}")]
 
 

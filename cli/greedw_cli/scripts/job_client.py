@@ -31,8 +31,9 @@ from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.adapters.member.program import gradient_norm_in
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
 from greedw_p2p.adapters.recipes.step_values import RowLayout
+from greedw_p2p.description.old_failures import diagnose_old_reason
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSettings
-from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
+from greedw_p2p.errors import Cause, CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.node.status import JobStage, NodeState
 from greedw_p2p.programs.device_turn import DEVICE_TURN
@@ -151,7 +152,10 @@ class RemoteJob:
         if not math.isfinite(loss):  # from version 0.3.0; later ones fail the job before the step
             job = self._status()
             causes = "" if job is None else "; ".join(skip.text for skip in job.skips)
-            raise DaemonError(f"step {step:,} has failed: {causes or 'its loss is not finite'}")
+            raise DaemonError(
+                f"step {step:,} has failed: {causes or 'its loss is not finite'}",
+                cause=diagnose_old_reason(causes).cause,
+            )
         self._last_step = self._steps_taken = step
         if self._should_return:
             self._stop_for_return(step)
@@ -284,6 +288,7 @@ class RemoteJob:
         self.end()
         with contextlib.suppress(DaemonError):
             if (job := self._status()) is not None:
+                self._members.print_warnings(job)
                 self._members.print_mode(job)
 
     def _read_model_file(self) -> ModelFile | None:
@@ -385,9 +390,14 @@ class RemoteJob:
                 self._directory.set_stopped(is_stopped=True)
             reason = f": {job.reason}" if job.reason else ""
             self.has_failed = job.state is not JobStage.STOPPED
+            outcome = f"is {job.state} before step {step:,}"
             if job.state is JobStage.FAILED:  # the reason names the step
-                raise DaemonError(f"the job {job.id} has failed{reason}")
-            raise DaemonError(f"the job {job.id} is {job.state} before step {step:,}{reason}")
+                outcome = "has failed"
+            raise DaemonError(
+                f"the job {job.id} {outcome}{reason}",
+                cause=Cause.named(job.cause),
+                subject=job.subject,
+            )
         if run is not None and run.waits_for:
             return _Wait(run.waits_for)
         return _Wait(_ROUTINE_WAITS[job.mode is not None and bool(job.mode.solo_trainer)])

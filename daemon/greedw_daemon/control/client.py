@@ -20,7 +20,7 @@ from greedw_daemon.control.call import Call, ReplyT
 from greedw_daemon.control.server import BODY_PREFIX
 from greedw_daemon.control.starting import is_starting
 from greedw_daemon.system.proc_files import descriptor_path
-from greedw_p2p.errors import ConfigError, DaemonError, Exit
+from greedw_p2p.errors import Cause, ConfigError, DaemonError, Exit
 
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 STARTING_S: Final = 20.0
@@ -224,7 +224,11 @@ def _result_of(line: bytes) -> dict[str, Any]:
             return cast("dict[str, Any]", response["result"])
         error = response["error"]
         failure = DaemonError(
-            str(error["message"]), hint=str(error["hint"]), exit_code=int(error["exit_code"])
+            str(error["message"]),
+            hint=str(error["hint"]),
+            exit_code=int(error["exit_code"]),
+            cause=Cause.named(error.get("cause")),
+            subject=str(error.get("subject", "")),
         )
     except (ValueError, KeyError, TypeError) as error:
         raise DaemonError(

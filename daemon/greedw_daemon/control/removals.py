@@ -72,5 +72,5 @@ class Removals:
         Raises:
             DaemonError: this node was evicted.
         """
-        if EVICTED in self._alarm.text:
+        if self._alarm.is_evicted:
             raise DaemonError(EVICTED, exit_code=Exit.REFUSED)

@@ -225,6 +225,8 @@ def _error_response(error: GreedwError) -> bytes:
     hint = error.hint if isinstance(error, DaemonError | ConfigError) else ""
     exit_code = error.exit_code if isinstance(error, DaemonError) else 1
     described = {"message": str(error), "hint": hint, "exit_code": exit_code}
+    if error.cause:
+        described |= {"cause": error.cause, "subject": error.subject}
     return json.dumps({"ok": False, "error": described}).encode() + b"\n"
 
 

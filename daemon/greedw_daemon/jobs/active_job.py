@@ -39,6 +39,7 @@ from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.messages import DeviceLost, KeptStepReached, Preload, SoloJobFinished
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
@@ -94,6 +95,9 @@ class ActiveJob:
 
         self.is_pending = False
         """Whether the job's script computes its own steps, and the node does not know the job."""
+
+        self.refusal_diagnosis = NO_DIAGNOSIS
+        """The diagnosis of the refusal that ``load`` has returned."""
 
         self.announcement: JobExpected | None = None
         self.environment = JobEnvironment(job, context)
@@ -257,12 +261,15 @@ class ActiveJob:
                 self.dispatch(ev.Loaded(await self._change_mode(self._request.spec)))
         except (DataSetError, WorkerError, PeerError) as error:
             refusal = refusal_reason(error)
+            self.refusal_diagnosis = Diagnosis.of(error)
             if self.lacks_program and isinstance(error, DataSetError):
                 message = f"{error}, so packages and data were not checked yet"
                 refusal = refusal_reason(DataSetError(message, hint=error.hint))
             elif isinstance(error, DataSetError):
-                refusal = refusal_reason(self.environment.explain(error))
-            self.environment.report_refusal(refusal)
+                explained = self.environment.explain(error)
+                refusal = refusal_reason(explained)
+                self.refusal_diagnosis = Diagnosis.of(explained)
+            self.environment.report_refusal(refusal, self.refusal_diagnosis)
         else:
             self._is_loading = False
             self.dispatch(self._request)
@@ -358,7 +365,7 @@ class ActiveJob:
         """Store a line that the worker printed."""
         self._output.add(self.id, text)
 
-    def on_exit(self, reason: str, *, has_raised: bool) -> None:
+    def on_exit(self, reason: str, diagnosis: Diagnosis, *, has_raised: bool) -> None:
         """Handle the exit of the worker."""
         worker, saved, loss = self._worker, NO_STATE, None
         if worker is not None:
@@ -374,7 +381,7 @@ class ActiveJob:
             self._context.device_losses[self.id] = losses
         self.solo_progress = None
         self._snapshots.cancel_publications()
-        self.dispatch(ev.WorkerExited(reason, has_raised, is_round_lost, saved))
+        self.dispatch(ev.WorkerExited(reason, has_raised, is_round_lost, saved, diagnosis))
 
     def dispatch(self, event: ev.Event) -> None:
         """Pass an event to the state machine, after the effects of all earlier events."""
@@ -741,10 +748,18 @@ class ActiveJob:
             await self._pass_credentials(self._worker, spec.kind, spec.data_dir)
             await self._worker.resume(spec, self._context.state_dir, self._device_losses)
         except DataSetError as error:
-            self.dispatch(ev.WorkerExited(refusal_reason(error), is_permanent=True))
+            self.dispatch(
+                ev.WorkerExited(
+                    refusal_reason(error), is_permanent=True, diagnosis=Diagnosis.of(error)
+                )
+            )
+            if self._worker is not None:  # it has refused the job, but still holds the model
+                await self._worker.stop()
         except WorkerError as error:
             has_raised = self._worker is not None and self._worker.has_raised
-            self.dispatch(ev.WorkerExited(refusal_reason(error), has_raised))
+            self.dispatch(
+                ev.WorkerExited(refusal_reason(error), has_raised, diagnosis=Diagnosis.of(error))
+            )
         else:
             self._notify_opened(self.spec, self._worker)
 

@@ -15,7 +15,6 @@ from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import BeginAttempt
 from greedw_p2p.node.events import AttemptFinished
-from greedw_p2p.reduction.faults import NOT_FINITE
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Contribution, UnitRun
 from greedw_p2p.view import RoundReport, Stripe
@@ -52,6 +51,8 @@ def build_round_report(
         sample_us = (cpu_time_us - fixed_us) / max(units, 1)
         cost.record_apply(share.apply_us, sample_us)
         apply_us = cost.estimate_apply_us(sample_us)
+    if metrics.skipped and attempt.kind.trains:
+        metrics = metrics.with_default_fault()
     return RoundReport(
         node=context.me.node,
         units=units,
@@ -66,7 +67,8 @@ def build_round_report(
         correct=metrics.correct,
         is_finite=metrics.is_usable,
         allowed_percent=context.throttle.percent,
-        fault=metrics.fault or (NOT_FINITE if metrics.skipped and attempt.kind.trains else ""),
+        fault=metrics.fault,
+        diagnosis=metrics.diagnosis,
     )
 
 

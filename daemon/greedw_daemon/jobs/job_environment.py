@@ -24,13 +24,13 @@ from greedw_daemon.programs.environments.interpreters import interpreter_problem
 from greedw_daemon.programs.files import ENVIRONMENT_LINK
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.upgrading.installation import installation_of_process
-from greedw_p2p.errors import DataSetError
+from greedw_p2p.diagnosis import Diagnosis
+from greedw_p2p.errors import Cause, DataSetError
 from greedw_p2p.ids import JobId
 from greedw_p2p.node.events import InstallProgress
-from greedw_p2p.shipping.packages import INSTALL_HINT
 
 _PERMISSION_HINT: Final = "Or let greedw install packages, by running there: greedw up --packages"
-_INSTALL_ADVICE: Final = "install it"
+_PACKAGE_CAUSES: Final = (Cause.MISSING_PACKAGES, Cause.MISSING_MODULE)
 
 log = get_logger()
 
@@ -48,7 +48,7 @@ class JobEnvironment:
         """Whether the interpreter is chosen. A later permission must not replace a worker."""
 
         self._may_install = False
-        self._failure = ""
+        self._failure: DataSetError | None = None
         self._fallback = ""
         """The reason for not using the command's interpreter, worded like ``warning``."""
 
@@ -67,7 +67,7 @@ class JobEnvironment:
     @property
     def warning(self) -> str:
         """The environment's faults, worded to follow the machine's name; usually empty."""
-        failure = self._failure and f"could not install the job's packages: {self._failure}"
+        failure = f"could not install the job's packages: {self._failure}" if self._failure else ""
         return ", and ".join(filter(None, (self._fallback, failure)))
 
     async def provide(self, directory: Path) -> bool:
@@ -102,7 +102,8 @@ class JobEnvironment:
             python = await build_environment(self.resources.interpreter, request, self._report)
         except DataSetError as error:
             log.warning("packages not installed", job=self._job, reason=str(error))
-            self._failure, python = str(error), ""
+            self._failure = error
+            python = ""
         finally:
             if self.activity:
                 self._report("")
@@ -119,31 +120,42 @@ class JobEnvironment:
             await build_environment(self.resources.interpreter, request)
         except DataSetError as missing:
             hint = f"{error.hint}\nIt also has {missing}. {missing.hint}".strip()
-            return DataSetError(str(error), hint=hint) if missing.hint else error
+            if missing.hint:
+                return _reworded(error, str(error), hint, missing.cause)
         return error
 
     def explain(self, error: DataSetError) -> DataSetError:
         """Add the state of the installation to the reason for refusing the job."""
         if self._failure:
-            return DataSetError(f"it {self.warning}. Without them: {error}", hint=error.hint)
+            message = f"it {self.warning}. Without them: {error}"
+            return _reworded(error, message, error.hint, self._failure.cause)
         if self._fallback:  # the error's hint may advise changing the daemon's environment
-            hint = "" if _INSTALL_ADVICE in error.hint else error.hint
-            return DataSetError(f"{error}\nThe worker {self._fallback}", hint=hint)
-        if INSTALL_HINT in error.hint and not self._may_install:
+            hint = "" if error.cause in _PACKAGE_CAUSES else error.hint
+            return _reworded(error, f"{error}\nThe worker {self._fallback}", hint)
+        if error.cause is Cause.MISSING_PACKAGES and not self._may_install:
             self.awaits_permission = True
-            return DataSetError(str(error), hint=f"{error.hint}\n{_PERMISSION_HINT}")
+            return _reworded(error, str(error), f"{error.hint}\n{_PERMISSION_HINT}")
         return error
 
-    def report_refusal(self, reason: str) -> None:
+    def report_refusal(self, reason: str, diagnosis: Diagnosis) -> None:
         """Notify all members if packages are the cause, since the job may run without this node."""
         if self.warning or self.awaits_permission:
-            self._context.post(InstallProgress(self._job, "", reason))
+            self._context.post(InstallProgress(self._job, "", reason, diagnosis))
 
     def _report(self, activity: str) -> None:
         if not self.activity:
             log.info("installing packages", job=self._job)
         self.activity = activity
         self._context.post(InstallProgress(self._job, activity))
+
+
+def _reworded(
+    error: DataSetError, message: str, hint: str, cause: Cause = Cause.UNSPECIFIED
+) -> DataSetError:
+    """Return an error with other texts. A new cause never replaces one that the job tolerates."""
+    if cause and not error.cause.leaves_member_out:
+        return DataSetError(message, hint=hint, cause=cause)
+    return DataSetError(message, hint=hint, cause=error.cause, subject=error.subject)
 
 
 def _link_interpreter(link: Path, python: str) -> None:

@@ -25,6 +25,7 @@ from greedw_daemon.system import proc_files
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.snapshot_files import open_snapshot
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import CheckpointError, DataSetError, PeerError, WorkerError
 from greedw_p2p.ids import JobId, NodeId, StateDigest
 from greedw_p2p.jobs.data_files import has_transferable_data
@@ -85,11 +86,13 @@ class QueueStore:
             self._stored[job] = await self._gather(request.job, request.source, loaded)
             outcome = JobStored(job)
         except (PeerError, WorkerError) as error:
-            outcome = JobStored(job, refusal_reason(error))
+            outcome = JobStored(job, refusal_reason(error), diagnosis=Diagnosis.of(error))
         except DataSetError as error:
-            outcome = JobStored(job, refusal_reason(error), is_refusal=True)
+            outcome = JobStored(
+                job, refusal_reason(error), is_refusal=True, diagnosis=Diagnosis.of(error)
+            )
         except CheckpointError as error:
-            outcome = JobStored(job, str(error), is_refusal=True)
+            outcome = JobStored(job, str(error), is_refusal=True, diagnosis=Diagnosis.of(error))
         del self._attempts[job]
         self._context.post(outcome)
 

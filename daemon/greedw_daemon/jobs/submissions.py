@@ -46,7 +46,7 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.config import Config
 from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import CheckpointError, DaemonError, Exit
+from greedw_p2p.errors import Cause, CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import ContentDigest, JobId, NodeId, StateDigest
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.log.history import RunState
@@ -164,6 +164,7 @@ class JobSubmitter:
         script_state: Path | None,
         late_nodes: tuple[NodeId, ...] = (),
         alone_us: int = 0,
+        unsuitable_nodes: tuple[NodeId, ...] = (),
     ) -> None:
         """Start a pending job that this node has loaded; return and raise as ``train`` does.
 
@@ -172,7 +173,14 @@ class JobSubmitter:
         await self._provisional.wait_for_commit()
         state = await self._jobs.take_over(spec, script_state)
         self._results.pin(spec)
-        await self._submit(spec, state, may_queue=True, late_nodes=late_nodes, alone_us=alone_us)
+        await self._submit(
+            spec,
+            state,
+            may_queue=True,
+            late_nodes=late_nodes,
+            alone_us=alone_us,
+            unsuitable_nodes=unsuitable_nodes,
+        )
 
     async def all_reduce(self, request: AllReduceRequest) -> tuple[JobId, list[str]]:
         """Start an all-reduce benchmark on all members.
@@ -324,6 +332,7 @@ class JobSubmitter:
         may_queue: bool,
         late_nodes: tuple[NodeId, ...] = (),
         alone_us: int = 0,
+        unsuitable_nodes: tuple[NodeId, ...] = (),
     ) -> Reply:
         """Propose a prepared job to the log. On failure, make sure that it does not run."""
 
@@ -334,7 +343,16 @@ class JobSubmitter:
                 step_time = msgspec.structs.replace(step_time, solo_us=alone_us)
             note = self._jobs.environment_warning_of(spec.id)
             return events.SubmitJob(
-                number, spec, state, step_time, signature, device, may_queue, late_nodes, note
+                number,
+                spec,
+                state,
+                step_time,
+                signature,
+                device,
+                may_queue,
+                late_nodes,
+                note,
+                unsuitable_nodes,
             )
 
         is_proposed = False
@@ -384,7 +402,12 @@ class JobSubmitter:
                 _require_handed_over(job)
                 _require_ended(job)
         elif ledger is not None and len(ledger.entry.queue) >= QUEUE_LENGTH_MAX:
-            raise DaemonError(QUEUE_FULL, hint="greedw jobs lists them", exit_code=Exit.REFUSED)
+            raise DaemonError(
+                QUEUE_FULL,
+                hint="greedw jobs lists them",
+                exit_code=Exit.REFUSED,
+                cause=Cause.QUEUE_FULL,
+            )
 
 
 def reply_for(

@@ -108,7 +108,7 @@ class Evictor:
     def handle_message(self, message: Evicted) -> None:
         """Apply the evictions that a peer announces."""
         if self._mesh.me.node in message.nodes:
-            self._alarm.report_conflict("the cluster", EVICTED, is_mine=True)
+            self._alarm.report_conflict("the cluster", EVICTED, is_mine=True, is_evicted=True)
         try:
             self.evict(message.nodes)
         except StateDirError as error:

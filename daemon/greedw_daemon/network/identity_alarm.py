@@ -18,8 +18,11 @@ class IdentityAlarm:
         self._reported_s: dict[bool, float] = {}
         self._own_conflict = ""
         self._own_conflict_s = 0.0
+        self._is_eviction = False
 
-    def report_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
+    def report_conflict(
+        self, peer: str, reason: str, *, is_mine: bool, is_evicted: bool = False
+    ) -> None:
         """Report a conflict detected at ``peer``.
 
         ``is_mine`` is true if the conflict concerns this node's own id.
@@ -27,12 +30,18 @@ class IdentityAlarm:
         now_s = asyncio.get_running_loop().time()
         if is_mine:
             self._own_conflict, self._own_conflict_s = reason, now_s
+            self._is_eviction = is_evicted
         if now_s - self._reported_s.get(is_mine, -REPORT_INTERVAL_S) < REPORT_INTERVAL_S:
             return
         self._reported_s[is_mine] = now_s
         severity = Severity.ERROR if is_mine else Severity.WARNING
         event = "identity refused" if is_mine else "copied identity refused"
         self._feed.record(severity, event, peer=peer, reason=reason)
+
+    @property
+    def is_evicted(self) -> bool:
+        """Whether a peer has recently refused this node as evicted."""
+        return self._is_eviction and bool(self.text)
 
     @property
     def text(self) -> str:

@@ -92,7 +92,9 @@ class MeshListener(Protocol):
         """Handle a node's reply that it uses a different protocol version."""
         ...
 
-    def identity_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
+    def identity_conflict(
+        self, peer: str, reason: str, *, is_mine: bool, is_evicted: bool = False
+    ) -> None:
         """Handle two processes that run as one node.
 
         ``is_mine`` is true if this process is one of the two. ``peer`` is a human-readable
@@ -337,7 +339,12 @@ class Mesh:
         except PeerError as error:
             self._dialling.discard(node)
             if isinstance(error, RefusedError) and error.code in _IDENTITY_REFUSALS:
-                self._listener.identity_conflict(str(address), str(error), is_mine=True)
+                self._listener.identity_conflict(
+                    str(address),
+                    str(error),
+                    is_mine=True,
+                    is_evicted=error.code is RefusalCode.EVICTED,
+                )
             if isinstance(error, RefusedError) and error.code is RefusalCode.VERSION:
                 peer_version = parse_refusal_version(str(error))
                 if peer_version is not None:

@@ -5,7 +5,6 @@ members fetch them from any member that has them. A crash therefore leaves no va
 """
 
 import asyncio
-import re
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -16,7 +15,7 @@ import msgspec
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.store.entries import program_entry
 from greedw_daemon.store.file_store import FileStore
-from greedw_p2p.errors import DaemonError, DataSetError, Exit
+from greedw_p2p.errors import Cause, DaemonError, DataSetError, Exit
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.limits import KIB
 
@@ -25,9 +24,6 @@ BYTES_MAX: Final = 32 * KIB
 
 UNUSED_US: Final = 60_000_000
 """Time for which values wait for their job to enter the log."""
-
-MISSING: Final = re.compile(r"no member has the value of (?P<names>.+) for program (?P<digest>\w+)")
-"""Matches the error of ``obtain``, so that a command can provide the values and try again."""
 
 _NAME: Final = "credentials"
 _RETRY_S: Final = 0.5
@@ -84,6 +80,8 @@ class ProgramCredentials:
                     hint="greedw keeps credentials only in memory, until their job ends. On the "
                     f"submitting machine, export {' and '.join(names)}, and then use greedw "
                     "resume or submit the job again",
+                    cause=Cause.MISSING_CREDENTIALS,
+                    subject=" ".join((digest.hex(), *names)),
                 )
             await asyncio.sleep(_RETRY_S)
         self._keep(digest, values)

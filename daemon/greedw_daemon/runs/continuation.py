@@ -4,17 +4,15 @@ import asyncio
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.runs.script_files import open_state
 from greedw_daemon.runs.script_results import ScriptResults
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.errors import CheckpointError, DaemonError, DataSetError, PeerError
+from greedw_p2p.errors import Cause, CheckpointError, DaemonError, DataSetError, PeerError
 from greedw_p2p.log.history import RunSummary
 from greedw_p2p.snapshot import Snapshot
-
-NO_STATE_TEXT: Final = "no connected member has a state of the run"
 
 
 class Continuation(NamedTuple):
@@ -60,8 +58,9 @@ async def find_continuation(
         if local is not None:
             return local
     raise DaemonError(
-        f"{NO_STATE_TEXT} {run.id}",
+        f"no connected member has a state of the run {run.id}",
         hint=f"to train it from the beginning, use greedw resume or greedw run on {run.machine}",
+        cause=Cause.NO_CHECKPOINT,
     )
 
 

@@ -8,8 +8,7 @@ import msgspec
 from greedw_p2p.errors import NO_ROOM_HINT
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.log.history import DeviceLoad, RankStatus, RunState, RunSummary
-from greedw_p2p.node.scheduling.installations import DEVICE_WAIT
-from greedw_p2p.node.status import JobStage, JobStatus, TimeComparison
+from greedw_p2p.node.status import Activity, JobStage, JobStatus, TimeComparison
 
 
 class RankDevice(msgspec.Struct, frozen=True):
@@ -210,7 +209,7 @@ def _wait_of(job: JobStatus, jobs: Sequence[JobStatus], commands: Mapping[JobId,
         return f"{ahead.run or ahead.id}{command}, which is ahead of it in the queue"
     if job.state is JobStage.PREPARING:
         return "the members to load the script" + (f" ({job.reason})" if job.reason else "")
-    if job.state is JobStage.WAITING or DEVICE_WAIT in job.reason:
+    if job.state is JobStage.WAITING or Activity.DEVICE_WAIT in job.activities:
         return f"the cluster: {job.reason}"
     if job.waits_for:
         return f"{job.waits_for}: {NO_ROOM_HINT}"

@@ -26,7 +26,7 @@ from greedw_daemon.store.packs import manifest_in, with_packs
 from greedw_daemon.store.working_copy import remove_working_copy
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, RECORDS_BYTES, missing_bytes, publish_limit
-from greedw_p2p.errors import NO_ROOM, NO_ROOM_HINT, DataSetError, StateDirError
+from greedw_p2p.errors import NO_ROOM, NO_ROOM_HINT, Cause, DataSetError, StateDirError
 from greedw_p2p.sizes import format_size
 
 GRACE_S: Final = 600.0
@@ -46,6 +46,8 @@ log = get_logger()
 
 class NoRoomError(DataSetError):
     """A write would leave less free disk space than the machine's owner requires."""
+
+    DEFAULT_CAUSE = Cause.NO_ROOM
 
 
 class LocalStore:

@@ -71,6 +71,7 @@ from greedw_daemon.worker.process.live_state import LiveState
 from greedw_daemon.worker.process.share_computer import ShareComputer, share_report
 from greedw_daemon.worker.process.solo_trainer import SoloTrainer
 from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import CheckpointError, DataSetError, GreedwError
 from greedw_p2p.ids import NO_STATE
 from greedw_p2p.programs.device_turn import DEVICE_TURN, POLL_S
@@ -256,16 +257,19 @@ class JobRunner:
             message = str(error)
         else:
             detail = "".join(traceback.format_exception(error, limit=-_TRACEBACK_FRAMES))
+        diagnosis = Diagnosis.of(error)
         saved = None
         if self._share_computer is not None:
             with suppress(Exception):  # the job's code has failed once, and may fail again
                 if self._share_computer.opened.replica.is_device_lost():
                     fault = truncate_text(message[:FAULT_CHARS_MAX])
-                    self._report(self.device_loss or DeviceLost(None, fault))
+                    self._report(self.device_loss or DeviceLost(None, fault, diagnosis))
                     return
                 saved = self._require_state().save(self._rounds_done)
         digest = NO_STATE if saved is None else saved.state
-        self._report(Failed(truncate_text(message), truncate_text(detail), digest), saved)
+        self._report(
+            Failed(truncate_text(message), truncate_text(detail), digest, diagnosis), saved
+        )
 
     def step_background(self) -> None:
         """Advance solo training by one step."""
@@ -359,7 +363,10 @@ class JobRunner:
             return
         sizes = info.samples, info.held_out, info.payload_bytes
         description = tuple(map(truncate_text, info.description))
-        self._report(DataProbed(info.digest, *sizes, info.text, description, info.findings))
+        warnings = tuple(map(truncate_text, info.warnings))
+        self._report(
+            DataProbed(info.digest, *sizes, info.text, description, info.findings, warnings)
+        )
 
     def _open(self, request: OpenJob | ReopenJob) -> JobOpened | None:
         """Open the job and return its report, or report a refusal and return None."""
@@ -413,7 +420,9 @@ class JobRunner:
         self._report(msgspec.structs.replace(opened, state=state.digest))
 
     def _refuse(self, error: DataSetError) -> None:
-        self._report(DataRefused(truncate_text(str(error)), truncate_text(error.hint)))
+        self._report(
+            DataRefused(truncate_text(str(error)), truncate_text(error.hint), Diagnosis.of(error))
+        )
 
     def _compute(self, request: Compute) -> None:
         apply_ns, self._apply_ns = self._apply_ns, 0

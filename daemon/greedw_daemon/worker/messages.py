@@ -25,6 +25,7 @@ from greedw_p2p.description.program_settings import ProgramFindings, ProgramOpti
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec, Text
 from greedw_p2p.description.text_settings import TextSettings
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.executor.reports import Applied as Applied
 from greedw_p2p.executor.reports import BucketReady as BucketReady
@@ -78,6 +79,7 @@ class DeviceLost(Record, frozen=True, tag="device-lost"):
 
     round_number: Counter | None
     fault: FaultText
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 # -- requests ---------------------------------------------------------------------------------
@@ -210,6 +212,7 @@ class DataProbed(Record, frozen=True, tag="data-probed"):
     text: TextSettings | None = None
     description: tuple[Text, ...] = ()
     findings: ProgramFindings | None = None
+    warnings: tuple[Text, ...] = ()
 
 
 class JobOpened(Record, frozen=True, tag="job-opened"):
@@ -245,6 +248,7 @@ class DataRefused(Record, frozen=True, tag="refused"):
 
     message: Text
     hint: Text
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 class SoloJobFinished(Record, frozen=True, tag="trained-to-end"):
@@ -278,6 +282,7 @@ class Failed(Record, frozen=True, tag="failed"):
     message: Text
     detail: Text
     saved: StateDigestField = NO_STATE
+    diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
 Report = (

@@ -17,12 +17,13 @@ from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.errors import Cause
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.tensors import Tensor, torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 USES_GRADIENTS: Final = "the step's own code uses gradients"
-"""The cause with which a job fails. The script then computes that step itself."""
+"""A running script of release 0.5.0 recognizes the failure by this text."""
 
 _UNRELATED_READERS: Final = ("torch._dynamo", "torch._functorch", "torch._subclasses")
 """Modules that read a parameter's gradient only to describe the parameter."""
@@ -166,4 +167,4 @@ def refusing_gradients() -> Generator[None]:
     finally:
         stop_listening(note)
         if uses:
-            raise ProgramError(USES_GRADIENTS)
+            raise ProgramError(USES_GRADIENTS, cause=Cause.USED_GRADIENTS)

@@ -10,8 +10,8 @@ from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.guards.gradient_access import refusing_gradients
 from greedw_p2p.adapters.guards.write_checks import is_temporary, step_dependent
 from greedw_p2p.adapters.inputs.input_records import InputChange
-from greedw_p2p.adapters.inputs.own_variables import WRITES_VARIABLE
 from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.errors import Cause
 from greedw_p2p.program_errors import ProgramError
 
 
@@ -58,5 +58,9 @@ class MemberGuard:
             return
         lasting = (one for one in writes if not is_temporary(self._recipe, one, step))
         for change in chain(self._lost_writes, lasting):
-            raise ProgramError(f"{WRITES_VARIABLE}{change.name};")
+            raise ProgramError(
+                f"the step's own code changes {change.name};",
+                cause=Cause.WROTE_VARIABLE,
+                subject=change.name,
+            )
         self._variables.ignore(writes)

@@ -166,7 +166,7 @@ class LocalSgdReplica(ABC):
         total = MetricSums(0, 0.0, 0)
         for positions in trajectory.steps_of(round_number, range(start, start + count)):
             if self._device_fault or math.isnan(total.loss_sum):
-                total = MetricSums(count, math.nan, 0, fault=total.fault)
+                total = total.as_failure(count)
                 break
             total = total.plus(self._take_step(round_number, positions, trajectory))
             trajectory.samples_done += len(positions)
@@ -199,7 +199,7 @@ class LocalSgdReplica(ABC):
         )
         self._trajectory = None
         if not metrics.is_usable or not finite.is_finite(local := self._local_parameters()):
-            return MetricSums(stop - start, math.nan, 0, fault=metrics.fault)
+            return metrics.as_failure(stop - start)
         self._agreed[...], self._is_at_agreed = local, True
         return metrics
 
@@ -225,7 +225,14 @@ class LocalSgdReplica(ABC):
             self._device_fault = metrics.fault
         if not self._may_skip_steps:
             return metrics
-        return MetricSums(len(positions), 0.0, 0, skipped=len(positions), fault=metrics.fault)
+        return MetricSums(
+            len(positions),
+            0.0,
+            0,
+            skipped=len(positions),
+            fault=metrics.fault,
+            diagnosis=metrics.diagnosis,
+        )
 
     def _return_to_agreed(self) -> None:
         if not self._is_at_agreed:

@@ -8,7 +8,7 @@ Rules:
    continue without it. Evicted and long-unreachable members are removed too. Joining nodes are
    admitted when they are ready.
 3. A job fails only when the members without a failed worker are no longer a quorum. Members
-   that report an unsuitable device after the start are left out first.
+   that turn out to be unsuitable after the start are left out first.
 4. The next leader is the preferred root of the next view, if it reaches a quorum, can compute, and
    reaches as many peers as any other member. After a round, this node remains the leader if it has
    a change to propose.
@@ -28,6 +28,7 @@ import msgspec
 from greedw_p2p.config import Config, Member, config_for_job
 from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.diagnosis import NO_DIAGNOSIS
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, EntryIndex, MemberId, NodeId
 from greedw_p2p.limits import ENTRY_LINKS_MAX
 from greedw_p2p.links.cell import LinkCell
@@ -50,7 +51,7 @@ from greedw_p2p.node.scheduling.submission import JobSubmission
 from greedw_p2p.plan.fold import preferred_root
 from greedw_p2p.plan.mode import substitutes
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.faults import NOT_FINITE, Fault, group_by_cause
+from greedw_p2p.reduction.faults import Fault, group_by_cause
 from greedw_p2p.reduction.parts import Evaluation, MetricSums
 from greedw_p2p.view import RoundReport, ViewDelta
 
@@ -158,9 +159,11 @@ class Proposals:
 
     def _faults(self, event: AttemptFinished, reports: Sequence[RoundReport]) -> tuple[Fault, ...]:
         """Return the distinct errors of the reports, or else the error of the reduced result."""
-        named = sorted((self._context.name_of(report.node), report.fault) for report in reports)
-        faults = group_by_cause(Fault.parse(fault or NOT_FINITE, name) for name, fault in named)
-        return faults or (Fault.parse(event.outcome.fault or NOT_FINITE),)
+        named = sorted((self._context.name_of(report.node), report) for report in reports)
+        faults = group_by_cause(
+            Fault.of_round(one.fault, name, one.diagnosis) for name, one in named
+        )
+        return faults or (Fault.of_round(event.outcome.fault, "", event.outcome.diagnosis),)
 
     def round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
         """Return the entry for a finished attempt that has this node as its root."""
@@ -337,7 +340,7 @@ class Proposals:
             reduced = msgspec.structs.replace(job, unsuitable_nodes=tuple(nodes))
             if config_for_job(ledger.config, reduced.excluded_nodes).is_quorum(able):
                 return reduced
-        return job.ended(JobPhase.FAILED, self._submission.lost_workers.summary(job))
+        return self._submission.lost_workers.failed_state(job)
 
     def _removed(self) -> tuple[MemberId, ...]:
         """Return the leaving and evicted members; never all machines."""
@@ -448,7 +451,9 @@ def _with_finite_metrics(sums: MetricSums) -> MetricSums:
 
 def _without_fault(report: RoundReport) -> RoundReport:
     """Strip the error from a report; the entry's job state lists each distinct error once."""
-    return msgspec.structs.replace(report, fault="") if report.fault else report
+    if not report.fault:
+        return report
+    return msgspec.structs.replace(report, fault="", diagnosis=NO_DIAGNOSIS)
 
 
 def _without_units(report: RoundReport) -> RoundReport:

@@ -8,6 +8,7 @@ from greedw_p2p.config import Member
 from greedw_p2p.description.kinds import SCRIPT_TURN
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import NO_DIAGNOSIS
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.peers import Condition, Peer
@@ -244,13 +245,7 @@ def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobS
     states = [s for s in ledger.jobs() if s is ledger.job or s.phase is not JobPhase.RUNNING]
     jobs: list[JobStatus] = []
     for state in states:
-        job = _job(
-            context,
-            state,
-            pause,
-            submission.describe_progress(state.spec.id),
-            newest=state is ledger.job,
-        )
+        job = _job(context, state, pause, submission, newest=state is ledger.job)
         warnings = *submission.warnings_of(job.id), *job.warnings
         jobs.append(msgspec.structs.replace(job, warnings=warnings))
     starting: list[JobStatus] = []
@@ -260,7 +255,9 @@ def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobS
         if refusers := submission.refusers(spec.id):
             reason = "; ".join(filter(None, (f"{', '.join(refusers)} cannot run it", reason)))
         queued = waiting.pop(spec.id, None)
-        status = job_status(spec, JobStage.PREPARING, None, {}, reason)
+        status = _with_activities(
+            job_status(spec, JobStage.PREPARING, None, {}, reason), submission
+        )
         starting.append(msgspec.structs.replace(status, position=queued and queued.position))
     return (*jobs[:-1], *waiting.values(), *jobs[-1:], *starting)
 
@@ -282,6 +279,8 @@ def _waiting_jobs(context: Context, submission: JobSubmission) -> dict[JobId, Jo
                 progress or "the members are storing it for the queue",
             )
         status = job_status(job.spec, state, None, {}, reason)
+        if not job.is_replicated:
+            status = _with_activities(status, submission)
         jobs[job.spec.id] = msgspec.structs.replace(status, position=position)
     for spec in submission.queue_requests.specs:
         jobs.setdefault(
@@ -291,20 +290,26 @@ def _waiting_jobs(context: Context, submission: JobSubmission) -> dict[JobId, Jo
 
 
 def _job(
-    context: Context, state: JobState, pause: str, progress: str, *, newest: bool
+    context: Context, state: JobState, pause: str, submission: JobSubmission, *, newest: bool
 ) -> JobStatus:
-    """Describe a job in the log; ``progress`` names the members that lack data or packages."""
+    """Describe a job in the log."""
     running = state.phase is JobPhase.RUNNING
     # A stalled non-member does not stall the job.
     is_waiting = running and bool(pause) and context.is_member
     digests = state_digests(context) if newest else context.final_digests.get(state.spec.id, {})
     stage = JobStage.WAITING if is_waiting else JobStage(state.phase)
-    reason = pause if is_waiting else state.reason or (progress if running else "")
+    reason = pause if is_waiting else state.reason
     status = job_status(state.spec, stage, state, digests, reason)
+    if running and not reason and (progress := submission.describe_progress(status.id)):
+        status = _with_activities(msgspec.structs.replace(status, reason=progress), submission)
     if not newest or not running:
         return status
     mode, live = _mode_status(context, state.spec), _live_status(context, state)
     return msgspec.structs.replace(status, mode=mode, live=live, waits_for=context.job_waits_for)
+
+
+def _with_activities(job: JobStatus, submission: JobSubmission) -> JobStatus:
+    return msgspec.structs.replace(job, activities=submission.activities_of(job.id))
 
 
 def _live_status(context: Context, state: JobState) -> LiveStatus | None:
@@ -348,6 +353,7 @@ def job_status(
 ) -> JobStatus:
     """Describe a job; ``state`` is None until the job is in the log."""
     skips = () if state is None else tuple(_skips(state))
+    diagnosis = NO_DIAGNOSIS if state is None else state.diagnosis
     return JobStatus(
         id=spec.id,
         kind=spec.kind,
@@ -363,6 +369,8 @@ def job_status(
         accuracy_round=0 if state is None else state.evaluated,
         digests=digests,
         reason=reason,
+        cause=diagnosis.cause.value,
+        subject=diagnosis.subject,
         first_round=spec.first_round,
         resumed_from=spec.resumed_from,
         run=spec.run,

@@ -2,8 +2,10 @@
 
 An installing node reports its activity to all members every second. The reports only inform the
 user and extend the timeout of a submission; the leader waits for such a node as for any member that
-is loading a program. A node that joins with an unsuitable device reports a failure in the same way,
-and a node whose worker waits for its turn on a GPU reports that as its activity.
+is loading a program. A node whose worker waits for its turn on a GPU reports that as its activity.
+
+A node that has an unsuitable device or fails admission reports a failure in the same way. It
+repeats the report while the job runs, because the user's machine may have been absent.
 
 The same reports carry a node's ``LoadingStep``. It extends no timeout, because a worker may hang.
 """
@@ -11,12 +13,15 @@ The same reports carry a node's ``LoadingStep``. It extends no timeout, because 
 from enum import StrEnum
 from typing import Final
 
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.ids import JobId, MemberId
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.events import InstallProgress
 from greedw_p2p.node.scheduling.job_data import REPORT_TTL_US, join_names
+from greedw_p2p.node.scheduling.queue_storage import REASON_CHARS_MAX
 from greedw_p2p.node.scheduling.refusals import left_out_note
+from greedw_p2p.node.status import Activity
 from greedw_p2p.wire.messages import InstallStatus
 
 INSTALLING: Final = "installing packages"
@@ -24,6 +29,8 @@ INSTALLING: Final = "installing packages"
 
 DEVICE_WAIT: Final = "a script is using the GPU"
 """The activity of a node whose worker waits for its turn, which is also part of a job's reason."""
+
+UNSUITABLE_REPEAT_US: Final = 5_000_000
 
 
 class LoadingStep(StrEnum):
@@ -40,9 +47,10 @@ class LoadingStep(StrEnum):
 _STEPS: Final = tuple(LoadingStep)
 
 
-def names_activity(reason: str) -> bool:
-    """Return whether a job's reason names an installation or a loading step."""
-    return any(f"{activity} on " in reason for activity in (INSTALLING, *_STEPS))
+def _kind_of(activity: str) -> Activity:
+    if activity in _STEPS:
+        return Activity.LOADING
+    return Activity.DEVICE_WAIT if activity == DEVICE_WAIT else Activity.INSTALLING
 
 
 class Installations:
@@ -53,7 +61,9 @@ class Installations:
         self._activities: dict[tuple[JobId, MemberId], tuple[str, int]] = {}
         """The newest activity of each installation, and the time at which it expires."""
 
-        self._failures: dict[tuple[JobId, MemberId], str] = {}
+        self._failures: dict[tuple[JobId, MemberId], InstallStatus] = {}
+        self._unsuitable: InstallProgress | None = None
+        self._repeat_us = 0
 
     def report(self, event: InstallProgress) -> None:
         """Send the daemon's report to all members, including this node."""
@@ -61,7 +71,23 @@ class Installations:
         members = () if config is None else config.ids
         texts = event.activity[:TEXT_CHARS_MAX], event.failure[:TEXT_CHARS_MAX]
         recipients = members if me in members else (*members, me)
-        self._context.out.send_all(recipients, InstallStatus(event.job, *texts))
+        self._context.out.send_all(recipients, InstallStatus(event.job, *texts, event.diagnosis))
+
+    def report_unsuitable(self, job: JobId, reason: str, diagnosis: Diagnosis) -> None:
+        """Tell all members why this node is left out of a job."""
+        # The leader forwards a refusal with this length, and equal warnings are shown once.
+        self._unsuitable = InstallProgress(job, "", reason[:REASON_CHARS_MAX], diagnosis)
+        self._repeat_us = 0
+        self._repeat_unsuitable()
+
+    def _repeat_unsuitable(self) -> None:
+        context = self._context
+        running = None if context.ledger is None else context.ledger.running_job
+        if self._unsuitable is None or running is None or context.now_us < self._repeat_us:
+            return
+        if running.spec.id == self._unsuitable.job:
+            self._repeat_us = context.now_us + UNSUITABLE_REPEAT_US
+            self.report(self._unsuitable)
 
     def on_status(self, sender: MemberId, message: InstallStatus) -> None:
         """Record a node's report."""
@@ -70,12 +96,13 @@ class Installations:
         if message.activity:
             self._activities[key] = message.activity, self._context.now_us + REPORT_TTL_US
         if message.failure:
-            self._failures[key] = message.failure
+            self._failures[key] = message
             if len(self._failures) > MEMBERS_MAX:
                 del self._failures[next(iter(self._failures))]
 
     def tick(self) -> None:
-        """Expire the reports of nodes that have stopped sending them."""
+        """Expire the reports of nodes that have stopped sending them, and repeat this node's."""
+        self._repeat_unsuitable()
         now_us = self._context.now_us
         self._activities = {k: one for k, one in self._activities.items() if now_us < one[1]}
 
@@ -94,6 +121,10 @@ class Installations:
         names = self._names_by_activity(job)
         return "; ".join(f"{step} on {names[step]}" for step in _STEPS if step in names)
 
+    def activities_of(self, job: JobId) -> set[Activity]:
+        """Return the kinds of the nodes' reported activities for a job."""
+        return set(map(_kind_of, self._names_by_activity(job)))
+
     def _names_by_activity(self, job: JobId) -> dict[str, str]:
         names: dict[str, list[str]] = {}
         for (of, member), (activity, _) in sorted(self._activities.items()):
@@ -102,11 +133,11 @@ class Installations:
         return {activity: join_names(sorted(group)) for activity, group in names.items()}
 
     def warnings_of(self, job: JobId) -> tuple[str, ...]:
-        """Return a warning for each node that lacks a job's packages or a suitable device."""
+        """Return a warning for each node that lacks a job's packages or is unsuitable."""
         name_of = self._context.name_of
         return tuple(
-            left_out_note(name_of(member.node), failure)
-            or f"{name_of(member.node)} cannot run it: {failure}"
-            for (of, member), failure in self._failures.items()
+            left_out_note(name_of(member.node), status.failure, status.diagnosis.cause)
+            or f"{name_of(member.node)} cannot run it: {status.failure}"
+            for (of, member), status in self._failures.items()
             if of == job
         )

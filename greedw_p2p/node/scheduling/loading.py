@@ -16,6 +16,7 @@ from typing import Final
 
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.ids import NO_STATE, JobId, MemberId
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.log.job_queue import QueuedJob
@@ -48,7 +49,7 @@ class _Load:
     """The timing of the job as it is listed."""
 
     warning: str = ""
-    refusal: str = ""
+    refusal: JobPrepared | None = None
 
 
 class JobLoading:
@@ -128,10 +129,11 @@ class JobLoading:
         load.warning = self._warning(event.note) or load.warning
         self._answer(load)
 
-    def refuse(self, job: JobId, reason: str) -> None:
+    def refuse(self, job: JobId, reason: str, diagnosis: Diagnosis) -> None:
         """Report that this member cannot run a job that it was loading."""
         load = self._loads[job]
-        load.loaded, load.refusal = None, reason[:REASON_CHARS_MAX]
+        load.loaded = None
+        load.refusal = JobPrepared(job, reason[:REASON_CHARS_MAX], diagnosis=diagnosis)
         self._context.out.log(Severity.ERROR, "job refused here", job=job, reason=reason)
         self._context.out.emit(UnloadJob(job, None))
         self._answer(load)
@@ -156,7 +158,7 @@ class JobLoading:
         if self._is_saving():  # peers serve a job's final state only until the next job starts
             return False
         if refusal := self._storage.refusal_of(job):
-            self._context.out.send(leader, JobPrepared(job, refusal))
+            self._context.out.send(leader, refusal)
         return job in self._context.stored_jobs
 
     def _answer(self, load: _Load) -> None:
@@ -166,7 +168,7 @@ class JobLoading:
         if load.leader is None or request is None or is_excluded:
             return
         if load.refusal:
-            out.send(load.leader, JobPrepared(request.job, load.refusal))
+            out.send(load.leader, load.refusal)
         elif load.loaded is None or load.step_time is None:
             return
         elif (spec := load.job.spec_in(request.chosen)) != load.spec:

@@ -8,11 +8,13 @@ as it can compute.
 
 from typing import Final
 
-from greedw_p2p.description.progress import JobState
-from greedw_p2p.errors import UNSUITABLE_DEVICE
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.diagnosis import Diagnosis, primary_diagnosis
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import JobId, MemberId, NodeId
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
+from greedw_p2p.node.scheduling.refusals import ADMISSION_HINT
 from greedw_p2p.reduction.faults import Fault, group_by_cause
 from greedw_p2p.wire.messages import Propose, RequestKind
 
@@ -26,14 +28,14 @@ class LostWorkers:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._own_failure: tuple[JobId, str] | None = None
-        self._reported_failures: dict[JobId, dict[MemberId, str]] = {}
+        self._own_failure: Propose | None = None
+        self._reported_failures: dict[JobId, dict[MemberId, Propose]] = {}
 
-    def record_failure(self, job: JobId, reason: str) -> None:
+    def record_failure(self, job: JobId, reason: str, diagnosis: Diagnosis) -> None:
         """Record that the job's worker has failed permanently, and notify the leader."""
         # Every message that quotes the reason already says that the worker has failed.
         reason = reason.removeprefix(f"worker of job {job} failed: ")[:4000]
-        self._own_failure = (job, reason)
+        self._own_failure = Propose(RequestKind.FAIL_JOB, job, reason, diagnosis=diagnosis)
         reason = str(Fault.parse(reason))
         self._context.lost_job = job
         self._context.lost_job_reason = reason
@@ -58,10 +60,8 @@ class LostWorkers:
         context, running = self._context, self._running_job()
         if self._own_failure is None or context.leader is None or not context.is_member:
             return
-        job, reason = self._own_failure
-        if running is not None and running.spec.id == job:
-            propose = Propose(RequestKind.FAIL_JOB, job, reason)
-            context.out.send(context.leader, propose)
+        if running is not None and running.spec.id == self._own_failure.job:
+            context.out.send(context.leader, self._own_failure)
 
     def on_failure_report(self, sender: MemberId, message: Propose) -> None:
         """Record a member's worker failure, and log it once."""
@@ -75,7 +75,7 @@ class LostWorkers:
             self._context.out.log(
                 Severity.WARNING, "member cannot compute", peer=name, reason=reason
             )
-        reported[sender] = message.reason
+        reported[sender] = message
 
     def all(self) -> dict[MemberId, str]:
         """Return the members that are excluded from the running job or failed, with reasons."""
@@ -88,17 +88,14 @@ class LostWorkers:
             for member in config.ids
             if member.node in running.excluded_nodes
         }
-        reported = self._reported_failures.get(running.spec.id, {})
-        return excluded | {
-            m: reason for m, reason in reported.items() if not self._computes_again(m)
-        }
+        return excluded | {member: report.reason for member, report in self._reports().items()}
 
     def newly_unsuitable(self) -> list[NodeId]:
-        """Return the nodes that report an unsuitable device, but are not left out yet."""
+        """Return the nodes that are reported as unsuitable, but are not left out yet."""
         return [
             member.node
-            for member, reason in self.all().items()
-            if UNSUITABLE_DEVICE in reason and not self._context.job_excludes(member.node)
+            for member, report in self._reports().items()
+            if report.diagnosis.cause.is_unsuitable and not self._context.job_excludes(member.node)
         ]
 
     def faults(self) -> tuple[Fault, ...]:
@@ -106,19 +103,23 @@ class LostWorkers:
         context = self._context
         members = () if context.config is None else context.config.ids
         named = sorted(
-            (context.name_of(member.node), reason)
-            for member, reason in self.all().items()
+            (context.name_of(member.node), report.reason, report.diagnosis)
+            for member, report in self._reports().items()
             if member in members and not context.job_excludes(member.node)
         )
-        return group_by_cause(Fault.parse(reason, name) for name, reason in named)
+        return group_by_cause(Fault.parse(text, name, found) for name, text, found in named)
 
-    def summary(self, job: JobState) -> str:
-        """Return why members do not compute the job: each error once, then the excluded members."""
+    def failed_state(self, job: JobState) -> JobState:
+        """Return the failed job. Its reason has each error once, then the excluded members."""
         excluded = (
             reason for m, reason in self.all().items() if self._context.job_excludes(m.node)
         )
-        causes = job.with_earlier_machines(self.faults()) or (_MEMBERS_LEFT,)
-        return "\n".join((*map(str, causes), *excluded))
+        faults = job.with_earlier_machines(self.faults())
+        diagnosis = primary_diagnosis(fault.diagnosis for fault in faults)
+        lines = [*map(str, faults or (_MEMBERS_LEFT,)), *excluded]
+        if diagnosis.cause is Cause.NOT_ADMITTED:
+            lines.append(ADMISSION_HINT)
+        return job.ended(JobPhase.FAILED, "\n".join(lines), diagnosis)
 
     def committed(self, job: JobState, *, is_start: bool) -> None:
         """Record that a job starts without this node, or discard the failures of an ended job."""
@@ -129,8 +130,14 @@ class LostWorkers:
             context.lost_job_reason = f"it was started without this machine ({cause})"
         if self._running_job() is None:
             self._reported_failures.pop(job.spec.id, None)
-            if self._own_failure is not None and self._own_failure[0] == job.spec.id:
+            if self._own_failure is not None and self._own_failure.job == job.spec.id:
                 self._own_failure = None
+
+    def _reports(self) -> dict[MemberId, Propose]:
+        """Return the reports of the members that still cannot compute the running job."""
+        running = self._running_job()
+        reported = {} if running is None else self._reported_failures.get(running.spec.id, {})
+        return {m: report for m, report in reported.items() if not self._computes_again(m)}
 
     def _computes_again(self, member: MemberId) -> bool:
         """Return whether a member that reported a failure is able to compute again."""

@@ -13,7 +13,7 @@ Rules:
    still loading a pending job.
 4. A refusal fails an immediate job, whose user can exclude the member. A job that has waited starts
    without that member, and fails only if the others are not a quorum. So does any job if the
-   member lacks only disk space or a suitable device.
+   member lacks only disk space or a suitable device, or has failed admission.
 5. A submitter that the job excludes gets the requests too, for its user. It does not answer them.
 """
 
@@ -23,6 +23,7 @@ import msgspec
 
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.progress import JobState
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.ids import MemberId, NodeId, StateDigest
 from greedw_p2p.log.job_mode import choose_job_mode
 from greedw_p2p.log.job_queue import QueuedJob
@@ -74,7 +75,7 @@ class Preparation:
         """The members that have loaded the job in the current mode, with their initial states."""
 
         self._asked: set[MemberId] = set()
-        self._refusals = Refusals()
+        self._refusals = Refusals(job.unsuitable_nodes)
 
     def request(self, holder: NodeId) -> PrepareJob:
         """Return the request for the members that fetch missing files from ``holder``."""
@@ -103,7 +104,7 @@ class Preparation:
         if message.refusal:
             self._ready.pop(sender, None)
             self._times.pop(sender.node, None)
-            self._refusals.add(sender, message.refusal, self._context.now_us)
+            self._refusals.add(sender, message.refusal, message.diagnosis, self._context.now_us)
         elif message.chosen == self._chosen:
             self._ready[sender], self._times[sender.node] = message.state, message.step_time
             self._signatures[sender.node] = message.rounding_signature
@@ -145,11 +146,17 @@ class Preparation:
             self._times, job.spec.round_samples, job.origin, chosen, job.spec.mode.rank
         )
 
+    @property
+    def diagnosis(self) -> Diagnosis:
+        """The diagnosis that belongs to ``failure``."""
+        return self._refusals.diagnosis
+
     def failure(self) -> str:
         """Return why the job cannot start; empty if it may still start."""
         context, config, spec = self._context, self._ledger.config, self.job.spec
         refusals, unanswered = self._refusals, self._unanswered()
-        if error := exclusion_error(config, spec.excluded_nodes, context.name_of):
+        excluded = spec.excluded_nodes + self.job.unsuitable_nodes
+        if error := exclusion_error(config, excluded, context.name_of):
             return error
         if self._tolerates_refusals():
             if refusals.config_for(config, spec).is_quorum(self._able()):
@@ -185,7 +192,8 @@ class Preparation:
         return config.is_quorum(filter(self._context.peers.is_reachable, ready))
 
     def _tolerates_refusals(self) -> bool:
-        return not self.job.is_immediate or self._refusals.are_tolerated(self.origin)
+        job = self.job
+        return not job.is_immediate or self._refusals.are_tolerated(self.origin, job.late_nodes)
 
     def _able(self) -> tuple[MemberId, ...]:
         """Return the members that are not excluded and have not refused the job."""

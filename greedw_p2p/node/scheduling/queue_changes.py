@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 
 from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.ids import EntryIndex, JobId, MemberId
 from greedw_p2p.limits import QUEUE_LENGTH_MAX, TICK_US
 from greedw_p2p.log.job_queue import JobQueue, QueuedJob, has_turn, without_job
@@ -75,10 +76,11 @@ class QueueChanges:
         if job is None or job.may_start or sender not in ledger.config:
             return
         refusals, origin = self._refusals.setdefault(message.job, Refusals()), self.origin_of(job)
-        refusals.add(sender, message.refusal, context.now_us)
+        refusals.add(sender, message.refusal, message.diagnosis, context.now_us)
         has_quorum = refusals.config_for(ledger.config, job.spec).is_quorum(self._able(job, ledger))
-        if not (has_quorum and refusals.are_tolerated(origin)):
-            self.drop(job, JobPhase.FAILED, refusals.text(context, job.spec, origin, ()))
+        if not (has_quorum and refusals.are_tolerated(origin, job.late_nodes)):
+            reason = refusals.text(context, job.spec, origin, ())
+            self.drop(job, JobPhase.FAILED, reason, refusals.diagnosis)
 
     def origin_of(self, job: QueuedJob) -> MemberId:
         """Return the member that submitted a job, or this node if the submitter has left."""
@@ -86,9 +88,11 @@ class QueueChanges:
         origin = None if config is None else config.find(job.origin)
         return self._context.id if origin is None else origin.id
 
-    def drop(self, job: QueuedJob, phase: JobPhase, reason: str) -> None:
+    def drop(
+        self, job: QueuedJob, phase: JobPhase, reason: str, diagnosis: Diagnosis = NO_DIAGNOSIS
+    ) -> None:
         """End a waiting job without starting it. The first reason counts."""
-        ended = JobState.started(job.spec, job.initial_state).ended(phase, reason)
+        ended = JobState.started(job.spec, job.initial_state).ended(phase, reason, diagnosis)
         self._drops.setdefault(job.spec.id, ended)
 
     def next_job(self, ledger: Ledger) -> QueuedJob | None:

@@ -23,6 +23,8 @@ from msgspec.structs import astuple
 from greedw_p2p.config import config_for_job
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import QUEUE_LENGTH_MAX, TEXT_CHARS_MAX, TICK_US
 from greedw_p2p.log.job_mode import choose_job_mode
@@ -98,7 +100,12 @@ class QueueRequests:
     def submit(self, event: SubmitJob) -> None:
         """Accept a job that a local worker has loaded."""
         fields = event.spec, event.state, self._context.me.node
-        job = QueuedJob(*fields, is_immediate=True, late_nodes=event.late_nodes)
+        job = QueuedJob(
+            *fields,
+            is_immediate=True,
+            late_nodes=event.late_nodes,
+            unsuitable_nodes=event.unsuitable_nodes,
+        )
         self._withdrawn.pop(job.spec.id, None)
         self._loading.add_submitted(job, event.step_time, event.rounding_signature, event.note)
         request = self._requests[job.spec.id] = _QueueRequest(event, job)
@@ -112,7 +119,7 @@ class QueueRequests:
         self._unload(request)
         if event.error:
             error = f"{self._context.my_name} cannot store the job for the queue: {event.error}"
-            self.withdraw(event.job, RequestFault.FAILED, error)
+            self.withdraw(event.job, RequestFault.FAILED, error, event.diagnosis)
 
     def tick(self) -> None:
         """Resend or expire the pending submissions, and stop the jobs of failed ones."""
@@ -139,7 +146,7 @@ class QueueRequests:
             states = filter(None, (ledger.entry.dropped, *ledger.jobs()))
             logged = next((state for state in states if state.spec.id == job), None)
             if logged is not None and logged.phase is JobPhase.FAILED:
-                self._reply(job, logged.reason, RequestFault.UNFIT)
+                self._reply(job, logged.reason, RequestFault.UNFIT, logged.diagnosis)
             elif logged is not None and logged.phase is JobPhase.STOPPED:
                 subject = "" if request.job.is_immediate else f"job {job} was "
                 self._reply(job, subject + logged.reason)
@@ -157,12 +164,14 @@ class QueueRequests:
             elif request.job.is_immediate:
                 self._propose(request)
 
-    def withdraw(self, job: JobId, fault: RequestFault, error: str) -> None:
+    def withdraw(
+        self, job: JobId, fault: RequestFault, error: str, diagnosis: Diagnosis = NO_DIAGNOSIS
+    ) -> None:
         """Fail a pending submission, and make sure that its job does not stay in the queue."""
         self._withdrawn[job] = error[:TEXT_CHARS_MAX]
         if len(self._withdrawn) > QUEUE_LENGTH_MAX:
             del self._withdrawn[next(iter(self._withdrawn))]
-        self._reply(job, error, fault)
+        self._reply(job, error, fault, diagnosis)
 
     def _can_queue(self, request: _QueueRequest) -> bool:
         """Return whether there is a leader, and the job's reachable members are a quorum."""
@@ -185,7 +194,7 @@ class QueueRequests:
         if ahead and not request.event.may_queue:
             self.withdraw(spec.id, RequestFault.BUSY, ahead)
         elif ahead and len(ledger.entry.queue) >= QUEUE_LENGTH_MAX:
-            self.withdraw(spec.id, RequestFault.BUSY, QUEUE_FULL)
+            self.withdraw(spec.id, RequestFault.BUSY, QUEUE_FULL, Diagnosis(Cause.QUEUE_FULL))
         elif error := exclusion_error(ledger.config, spec.excluded_nodes, context.name_of):
             self.withdraw(spec.id, RequestFault.USAGE, error)
         elif ahead and job.is_immediate:
@@ -202,7 +211,13 @@ class QueueRequests:
             self._context.out.emit(UnloadJob(request.job.spec.id, None))
         request.is_storing = False
 
-    def _reply(self, job: JobId, error: str, fault: RequestFault = RequestFault.FAILED) -> None:
+    def _reply(
+        self,
+        job: JobId,
+        error: str,
+        fault: RequestFault = RequestFault.FAILED,
+        diagnosis: Diagnosis = NO_DIAGNOSIS,
+    ) -> None:
         request, prepared = self._requests.pop(job), self._loading.request_for(job)
         if not request.job.is_immediate:
             self._unload(request)
@@ -212,7 +227,9 @@ class QueueRequests:
         chosen = None if prepared is None else prepared.chosen
         if not error and not request.job.is_immediate:
             chosen = _forecast_mode(self._context, request.job, request.event.step_time)
-        self._context.out.emit(Reply(request.event.request, error, job, fault, chosen=chosen))
+        self._context.out.emit(
+            Reply(request.event.request, error, job, fault, chosen=chosen, diagnosis=diagnosis)
+        )
 
 
 def _forecast_mode(context: Context, job: QueuedJob, own: StepTime) -> ChosenMode | None:

@@ -14,6 +14,7 @@ Rules:
 from dataclasses import dataclass
 from typing import Final
 
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.ids import JobId, MemberId, NodeId
 from greedw_p2p.log.job_queue import QueuedJob, stored_jobs
 from greedw_p2p.node.context import Context
@@ -39,7 +40,7 @@ class _Copy:
     may_be_on_disk: bool = True
     source: NodeId | None = None
     failures: int = 0
-    refusal: str = ""
+    refusal: JobPrepared | None = None
     retry_us: int = 0
 
 
@@ -94,7 +95,9 @@ class QueueStorage:
             if copy.is_stored or context.me.node in job.spec.excluded_nodes:
                 continue
             if copy.refusal and not job.is_replicated and context.leader is not None:
-                context.out.send(context.leader, JobPrepared(job.spec.id, copy.refusal))
+                context.out.send(context.leader, copy.refusal)
+            if copy.refusal and copy.refusal.diagnosis.cause.is_unsuitable:
+                continue  # another attempt would have the same outcome
             is_idle = all(other.source is None for other in self._copies.values())
             if is_idle and context.now_us >= copy.retry_us and (source := self._source_for(copy)):
                 self._store(copy, source)
@@ -106,14 +109,15 @@ class QueueStorage:
             return
         source, copy.source = copy.source, None
         if not event.error:
-            copy.is_stored, copy.refusal = True, ""
+            copy.is_stored = True
+            copy.refusal = None
             self.update()
         elif source == context.me.node and not event.is_refusal:
             copy.may_be_on_disk = False
         else:
             copy.failures += 1
             if event.is_refusal or copy.failures >= FAILURES_MAX:
-                self._refuse(copy, event.error[:REASON_CHARS_MAX])
+                self._refuse(copy, event.error[:REASON_CHARS_MAX], event.diagnosis)
             copy.retry_us = context.now_us + (REFUSED_RETRY_US if copy.refusal else RETRY_US)
 
     def is_stored(self, job: JobId) -> bool:
@@ -124,9 +128,9 @@ class QueueStorage:
         """Return whether an attempt to store a job is in progress."""
         return job in self._copies and self._copies[job].source is not None
 
-    def refusal_of(self, job: JobId) -> str:
-        """Return why this node cannot store a job; empty if it has stored it or may still do so."""
-        return self._copies[job].refusal if job in self._copies else ""
+    def refusal_of(self, job: JobId) -> JobPrepared | None:
+        """Return why this node cannot store a job; None if it has stored it or may still do so."""
+        return self._copies[job].refusal if job in self._copies else None
 
     def _source_for(self, copy: _Copy) -> NodeId | None:
         context, me = self._context, self._context.me.node
@@ -139,8 +143,9 @@ class QueueStorage:
         copy.source = source
         self._context.out.emit(StoreJob(copy.job, source))
 
-    def _refuse(self, copy: _Copy, reason: str) -> None:
-        if reason != copy.refusal:
-            job = copy.job.spec.id
+    def _refuse(self, copy: _Copy, reason: str, diagnosis: Diagnosis) -> None:
+        job = copy.job.spec.id
+        refusal = JobPrepared(job, reason, diagnosis=diagnosis)
+        if refusal != copy.refusal:
             self._context.out.log(Severity.ERROR, "job refused here", job=job, reason=reason)
-        copy.refusal = reason
+        copy.refusal = refusal

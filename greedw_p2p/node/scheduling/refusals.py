@@ -8,7 +8,8 @@ from typing import Final
 from greedw_p2p.config import Config, config_for_job
 from greedw_p2p.description.kinds import PROGRAM, training_kinds
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import NO_ROOM, UNSUITABLE_DEVICE
+from greedw_p2p.diagnosis import Diagnosis, primary_diagnosis
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.node.context import Context
@@ -23,6 +24,11 @@ LOADING_WAIT_US: Final = 60_000_000
 is not permitted to run programs refuses immediately, but a missing file is detected only after
 PyTorch has been imported."""
 
+ADMISSION_HINT: Final = (
+    "Too few members compute the script's results. Give them the same files, variables and "
+    "package versions as the script."
+)
+
 _OVERHEAD_CHARS: Final = 100
 """Characters reserved for the text around each reason, excluding the names."""
 
@@ -35,37 +41,53 @@ def needs_all_answers(spec: JobSpec) -> bool:
     return spec.kind == PROGRAM or bool(spec.data_dir)
 
 
-def left_out_note(name: str, reason: str) -> str:
+def left_out_note(name: str, reason: str, cause: Cause = Cause.UNSPECIFIED) -> str:
     """Return the user's note for a refusal that does not fail a job; empty for any other."""
-    is_tolerated = NO_ROOM in reason or UNSUITABLE_DEVICE in reason
-    return f"{name} is left out: {reason}"[:TEXT_CHARS_MAX] if is_tolerated else ""
+    return f"{name} is left out: {reason}"[:TEXT_CHARS_MAX] if cause.leaves_member_out else ""
 
 
 @dataclass(slots=True)
 class Refusals:
     """The members that cannot run a submitted job, with their reasons."""
 
+    left_out: tuple[NodeId, ...] = ()
+    """The nodes that were found unsuitable before the job was submitted."""
+
     reasons: dict[MemberId, str] = field(default_factory=dict[MemberId, str])
+    _diagnoses: dict[MemberId, Diagnosis] = field(default_factory=dict[MemberId, Diagnosis])
     _first_refusal_us: int = 0
 
-    def add(self, member: MemberId, reason: str, now_us: int) -> None:
+    def add(self, member: MemberId, reason: str, diagnosis: Diagnosis, now_us: int) -> None:
         """Record a member's refusal."""
         if not self.reasons:
             self._first_refusal_us = now_us
         self.reasons[member] = reason
+        self._diagnoses[member] = diagnosis
+
+    @property
+    def diagnosis(self) -> Diagnosis:
+        """The diagnosis of a job that fails because of these refusals."""
+        return primary_diagnosis(self._diagnoses.values())
 
     @property
     def unsuitable_nodes(self) -> tuple[NodeId, ...]:
-        """The nodes whose devices cannot run the job, sorted."""
-        return tuple(sorted({m.node for m, r in self.reasons.items() if UNSUITABLE_DEVICE in r}))
+        """The nodes that have an unsuitable device or have failed admission, sorted."""
+        nodes = {m.node for m, one in self._diagnoses.items() if one.cause.is_unsuitable}
+        return tuple(sorted(nodes.union(self.left_out)))
 
     def config_for(self, config: Config, spec: JobSpec) -> Config:
         """Return the config in which the job would run."""
         return config_for_job(config, spec.excluded_nodes + self.unsuitable_nodes)
 
-    def are_tolerated(self, origin: MemberId) -> bool:
-        """Return whether each refusal is for a device or a full disk, and not the submitter's."""
-        return all(m != origin and left_out_note("", r) for m, r in self.reasons.items())
+    def are_tolerated(self, origin: MemberId, late_nodes: Collection[NodeId]) -> bool:
+        """Return whether each refusal only leaves its member out, and is not the submitter's.
+
+        The job does not wait for ``late_nodes``, so it must not depend on the time of their answer.
+        """
+        return all(
+            member != origin and (diagnosis.cause.leaves_member_out or member.node in late_nodes)
+            for member, diagnosis in self._diagnoses.items()
+        )
 
     def should_decline(self, awaited: Sequence[MemberId], now_us: int, *, is_loading: bool) -> bool:
         """Return whether to decline the job now.
@@ -83,7 +105,7 @@ class Refusals:
         """Return the refusal for the job's user; the ``awaited`` members have not answered."""
         groups = grouped(sorted((context.name_of(m.node), r) for m, r in self.reasons.items()))
         ending = _exclusion_hint(context, spec, origin, self.reasons)
-        ending = ending or self._device_hint(context, spec)
+        ending = ending or self._unsuitable_hint(context, spec)
         if awaited and needs_all_answers(spec):
             names = join_names(sorted(context.name_of(member.node) for member in awaited))
             ending = f"\nNot checked (no answer in time): {names}{ending}"
@@ -97,11 +119,13 @@ class Refusals:
         ]
         return ("\n".join(lines) + ending)[:TEXT_CHARS_MAX]
 
-    def _device_hint(self, context: Context, spec: JobSpec) -> str:
-        """Return what to do if too few members have a suitable device; otherwise empty."""
+    def _unsuitable_hint(self, context: Context, spec: JobSpec) -> str:
+        """Return what to do if too few members are suitable; otherwise empty."""
         config, without = context.config, {*spec.excluded_nodes, *self.unsuitable_nodes}
         if config is None or not self.unsuitable_nodes:
             return ""
+        if self.diagnosis.cause is Cause.NOT_ADMITTED:
+            return f"\n{ADMISSION_HINT}"
         if without.issuperset(config.nodes):
             return "\nNo member of the job can run it. Change the script, or add a machine."
         error = exclusion_error(config, without, context.name_of)

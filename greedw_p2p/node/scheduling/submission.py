@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import UNSUITABLE_DEVICE
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.ids import JobId, MemberId
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX, TICK_US
 from greedw_p2p.log.entry import Entry
@@ -26,7 +26,6 @@ from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Reply, UnloadJob
 from greedw_p2p.node.events import (
-    InstallProgress,
     JobLoaded,
     JobRefused,
     JobStored,
@@ -44,6 +43,7 @@ from greedw_p2p.node.scheduling.queue_changes import QueueChanges
 from greedw_p2p.node.scheduling.queue_requests import QueueRequests
 from greedw_p2p.node.scheduling.queue_storage import QueueStorage
 from greedw_p2p.node.scheduling.refusals import left_out_note
+from greedw_p2p.node.status import Activity
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import (
     DataFetchStatus,
@@ -161,10 +161,7 @@ class JobSubmission:
 
     def worker_failed(self, event: WorkerFailed) -> None:
         """Handle a failed worker: refuse a job that is starting, or record it for a running one."""
-        if event.job in self._loading:
-            self._refuse(event.job, event.reason)
-        elif self._is_running(event.job):
-            self.lost_workers.record_failure(event.job, event.reason)
+        self._on_failure(event, event.reason)
 
     def is_outdated(self, event: JobLoaded) -> bool:
         """Return whether a job has started in another mode while this node was loading it."""
@@ -185,14 +182,17 @@ class JobSubmission:
 
     def refused(self, event: JobRefused) -> None:
         """Report to the leader why this member cannot run the job."""
+        self._on_failure(event, f"cannot join the running job: {event.reason}")
+
+    def _on_failure(self, event: JobRefused | WorkerFailed, reason_if_running: str) -> None:
         if event.job in self._loading:
-            self._refuse(event.job, event.reason)
+            self._refuse(event.job, event.reason, event.diagnosis)
         elif self._is_running(event.job):
-            if UNSUITABLE_DEVICE in event.reason:
-                self.installations.report(InstallProgress(event.job, "", event.reason))
-            self.lost_workers.record_failure(
-                event.job, f"cannot join the running job: {event.reason}"
-            )
+            self.lost_workers.record_failure(event.job, reason_if_running, event.diagnosis)
+        else:
+            return
+        if event.diagnosis.cause.is_unsuitable:
+            self.installations.report_unsuitable(event.job, event.reason, event.diagnosis)
 
     def on_propose(self, sender: MemberId, message: Propose, *, is_leader: bool) -> None:
         """Handle a request as the leader. Other nodes ignore it, because it will be resent.
@@ -241,7 +241,8 @@ class JobSubmission:
             self._forward_warning(message)
         if (preparation := self._preparation_of(message.job)) is not None:
             preparation.on_prepared(sender, message)
-            if note := left_out_note(self._context.name_of(sender.node), message.refusal):
+            name = self._context.name_of(sender.node)
+            if note := left_out_note(name, message.refusal, message.diagnosis.cause):
                 self._forward_warning(JobPrepared(message.job, "", note=note))
         elif message.refusal and self._context.ledger is not None:
             self.queue_changes.on_refusal(sender, message, self._context.ledger)
@@ -265,6 +266,13 @@ class JobSubmission:
         """Describe the activities of all nodes that are loading a job; empty if none is known."""
         texts = self.describe_progress(job), self.installations.describe_steps(job)
         return "; ".join(filter(None, texts))
+
+    def activities_of(self, job: JobId) -> tuple[str, ...]:
+        """Return the ``Activity`` values that ``describe_loading`` describes."""
+        activities = self.installations.activities_of(job)
+        if self.data.describe_progress(job):
+            activities.add(Activity.FETCHING_DATA)
+        return tuple(sorted(activity.value for activity in activities))
 
     def _forward_warning(self, message: JobPrepared) -> None:
         """Store a member's warning for the user, or forward it to the submitting node."""
@@ -311,7 +319,7 @@ class JobSubmission:
             self._preparation = Preparation(context, ledger, job, self.queue_changes, self.data)
             self._preparation.ask_members()
         if failure := self._preparation.failure():
-            self.queue_changes.drop(job, JobPhase.FAILED, failure)
+            self.queue_changes.drop(job, JobPhase.FAILED, failure, self._preparation.diagnosis)
             self._preparation = None
         else:
             self._preparation.choose_mode(has_new_links=job.is_mode_open and self._has_new_links())
@@ -421,12 +429,12 @@ class JobSubmission:
     def _can_be_stopped(self, job: JobId) -> bool:
         return self._is_running(job) or self._is_queued(job)
 
-    def _refuse(self, job: JobId, reason: str) -> None:
+    def _refuse(self, job: JobId, reason: str, diagnosis: Diagnosis) -> None:
         """Report that this member cannot run a job that has not started."""
-        self._loading.refuse(job, reason)
+        self._loading.refuse(job, reason, diagnosis)
         if self.queue_requests.is_pending(job):
             error = f"{self._context.my_name} cannot run it: {reason}"
-            self.queue_requests.withdraw(job, RequestFault.UNFIT, error)
+            self.queue_requests.withdraw(job, RequestFault.UNFIT, error, diagnosis)
 
     def _confirm_stop(self, job: JobId) -> None:
         """Reply to the requests to stop a job that has ended or has left the queue."""

@@ -20,6 +20,7 @@ from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import LossKind
 from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
 from greedw_p2p.programs.batches import BatchSlice
 from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
@@ -167,7 +168,9 @@ class ProgramRunner:
             ProgramError: this machine cannot continue the job (``_record_fault``).
         """
         self._record_fault(round_number, fault)
-        return MetricSums(samples, math.nan, 0, fault=_summarize_error(fault))
+        return MetricSums(
+            samples, math.nan, 0, fault=_summarize_error(fault), diagnosis=Diagnosis.of(fault)
+        )
 
     def evaluate(self, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples. Those with a non-finite loss are excluded and reported.

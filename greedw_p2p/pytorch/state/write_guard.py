@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from greedw_p2p.errors import Cause
 from greedw_p2p.program_errors import UnsupportedError
 from greedw_p2p.pytorch.tensors import Tensor, TensorSlot, are_same, torch
 
@@ -48,6 +49,8 @@ class WriteGuard:
                 f"loss() writes to {slot.name}, although it did not on the first batch",
                 hint="write to it in every call, if only the same values:"
                 f" {slot.name.rpartition('.')[2]}.data.add_(0)",
+                cause=Cause.WROTE_TENSOR,
+                subject=slot.name,
             )
         for slot in self._frozen:
             if slot.tensor.requires_grad:
@@ -55,6 +58,8 @@ class WriteGuard:
                     f"loss() unfreezes {slot.name}, which model() has frozen",
                     hint="leave it trainable in model(), and detach() its output until it is to be"
                     " trained",
+                    cause=Cause.UNFROZE_PARAMETER,
+                    subject=slot.name,
                 )
 
     def _slots_with_changed_elements(self) -> Iterator[TensorSlot]:

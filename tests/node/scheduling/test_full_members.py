@@ -2,7 +2,7 @@
 
 import pytest
 
-from greedw_p2p.errors import NO_ROOM
+from greedw_p2p.errors import NO_ROOM, Cause
 from greedw_p2p.node.events import StorageReported
 from greedw_p2p.testing.cluster import SimCluster
 from tests.node.scheduling.test_queue import SECOND_US, busy, reply_to, status_of, wait_for_state
@@ -12,10 +12,12 @@ from tests.node.scheduling.test_queue import SECOND_US, busy, reply_to, status_o
 @pytest.mark.parametrize("full", range(3))
 def test_job_starts_without_one_full_member_but_not_without_two(full: int) -> None:
     cluster, origin = SimCluster.formed(3, seed=11), (full + 1) % 3
+    cluster.hosts[full].data.refusal_cause = Cause.NO_ROOM
     cluster.hosts[full].refusal_reason = f"it {NO_ROOM}"
     job = cluster.submit(origin)
     wait_for_state(cluster, job, "finished")
     assert f"host-{full} is left out: it {NO_ROOM}" in status_of(cluster, origin, job).warnings
+    cluster.hosts[full - 1].data.refusal_cause = Cause.NO_ROOM
     cluster.hosts[full - 1].refusal_reason = f"it {NO_ROOM}"
     assert NO_ROOM in reply_to(cluster, origin, cluster.submit(origin)).error
 

@@ -8,12 +8,14 @@ from msgspec.structs import replace
 from greedw_p2p.description.mode import ExecutionMode, OpenChoice
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TrainingTask, UpdateRule
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import ContentDigest, JobId
 from greedw_p2p.node.events import JobLoaded, SubmitJob
 from greedw_p2p.node.scheduling.loading import JobLoading
 from greedw_p2p.program_errors import UnsuitableDeviceError
 from greedw_p2p.testing.cluster import INITIAL_STATE, JOB_SIZES, SimCluster
 from greedw_p2p.testing.faults import KINDS
+from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.profiles import EXCLUSIONS
 from greedw_p2p.testing.run_plan import plan_seed
 from greedw_p2p.testing.runner import run
@@ -39,6 +41,11 @@ MODES = {
         solo_enabled=True, choice=OpenChoice(may_quantize=True), is_fastest=True
     ),
 }
+
+
+def make_unsuitable(host: SimHost, cause: Cause = Cause.UNSUITABLE_DEVICE) -> None:
+    host.refusal_reason = REFUSAL
+    host.data.refusal_cause = cause
 
 
 def submit_without_first(
@@ -135,12 +142,13 @@ def test_job_without_its_submitter_finishes_after_a_restart(seed: int) -> None:
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("is_queued", [False, True])
 @pytest.mark.parametrize(("hosts", "unsuitable"), [(2, 0), (2, 1), (3, 0), (3, 2)])
+@pytest.mark.parametrize("cause", [Cause.NOT_ADMITTED, Cause.UNSUITABLE_DEVICE])
 def test_unsuitable_member_is_left_out_with_a_note(
-    hosts: int, unsuitable: int, is_queued: bool
+    hosts: int, unsuitable: int, is_queued: bool, cause: Cause
 ) -> None:
     (cluster, first), origin = busy(hosts), (unsuitable + 1) % hosts
     job = queue(cluster, origin, LONG) if is_queued else None
-    cluster.hosts[unsuitable].refusal_reason = REFUSAL
+    make_unsuitable(cluster.hosts[unsuitable], cause)
     cluster.stop_job(0, first)
     wait_for_state(cluster, first, "stopped")
     job = job or queue(cluster, origin, LONG)
@@ -161,7 +169,7 @@ def test_unsuitable_joiner_is_left_out_with_a_note(hosts: int) -> None:
     for host in cluster.hosts:
         host.unit_us = 20_000
     job = queue(cluster, 0, LONG)
-    cluster.hosts[1].refusal_reason = REFUSAL
+    make_unsuitable(cluster.hosts[1])
     cluster.restart(1)
     note = f"host-1 is left out: {REFUSAL}"
     cluster.run_until(lambda: note in status_of(cluster, 0, job).warnings, within_us=30 * SECOND_US)
@@ -179,7 +187,7 @@ def test_unsuitable_joiner_is_left_out_with_a_note(hosts: int) -> None:
 def test_job_is_refused_if_no_machine_suits_it(machines: int, secondaries: int, error: str) -> None:
     cluster = cluster_of(machines=machines, secondaries=secondaries)
     for number in range(1, machines):
-        cluster.hosts[number].refusal_reason = REFUSAL
+        make_unsuitable(cluster.hosts[number])
     submit_without_first(cluster)
     assert f"cannot run it: {REFUSAL}\n{error}" in reply_to(cluster, 0, JOB).error
     assert has_vote(cluster, 0)

@@ -10,6 +10,7 @@ from tests.node.scheduling.test_mixed_members import (
     JOB,
     MODES,
     REFUSAL,
+    make_unsuitable,
     submit_without_first,
     wait_for_progress,
 )
@@ -29,7 +30,7 @@ def training(laptops=2, desktops=1, mode="auto"):
     """Return a cluster whose first host has submitted a job that only the last hosts can run."""
     cluster = SimCluster.formed(laptops + desktops, seed=6)
     for host in cluster.hosts[1:laptops]:
-        host.refusal_reason = REFUSAL
+        make_unsuitable(host)
     submit_without_first(cluster, MODES[mode], epochs=LONG)
     wait_for_state(cluster, JOB, "running")
     wait_for_progress(cluster, 0)
@@ -103,7 +104,7 @@ def test_unsuitable_majority_that_joins_through_a_recovery_is_left_out():
     submit_without_first(cluster, epochs=LONG)
     wait_for_state(cluster, JOB, "running")
     wait_for_progress(cluster, 0)
-    cluster.hosts[1].refusal_reason = REFUSAL
+    make_unsuitable(cluster.hosts[1])
     for action, number in itertools.product((cluster.crash, cluster.restart), range(3)):
         action(number)
     wait_for_voters(cluster, 2)

@@ -36,11 +36,10 @@ from greedw_daemon.control.job_calls import SubmitResume, SubmitTraining
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.jobs.resumption import ResumeRequest
-from greedw_daemon.runs.continuation import NO_STATE_TEXT
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.description.spec import STEPS_MAX
-from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.errors import Cause, DaemonError, Exit
 from greedw_p2p.log.history import RunState
 
 
@@ -210,10 +209,12 @@ def _continue_training(
     try:
         return submit(client, SubmitResume(replace(request, run=run.id), may_queue))
     except DaemonError as error:
-        if NO_STATE_TEXT in str(error) and directory is not None and restart_alone(directory):
+        if error.cause is not Cause.NO_CHECKPOINT:
+            raise
+        if directory is not None and restart_alone(directory):
             return SubmissionReply(run.job or run.id)
         submitted = b"" if directory is None else directory.read().request
-        if NO_STATE_TEXT not in str(error) or not submitted:
+        if not submitted:
             raise
     print_stderr(f"The run {run.id} has no stored state, so its job starts from the beginning.")
     again = JobRequest.parse(json.loads(submitted))

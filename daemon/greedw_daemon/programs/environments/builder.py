@@ -30,7 +30,7 @@ from greedw_daemon.programs.environments.cache import (
 from greedw_daemon.programs.environments.client import BuildReport, BuildRequest
 from greedw_daemon.programs.environments.installer import Choice, Installer
 from greedw_daemon.programs.environments.torch_build import torch_backend
-from greedw_p2p.errors import NO_ROOM, NO_ROOM_HINT, DataSetError
+from greedw_p2p.errors import NO_ROOM, NO_ROOM_HINT, Cause, DataSetError
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
 from greedw_p2p.shipping.packages import (
@@ -140,7 +140,8 @@ class _Build:
         if room < _MARGIN_BYTES:
             raise DataSetError(
                 f"this machine {NO_ROOM}: less than {format_size(self._request.free_bytes)} "
-                f"would stay free on the disk of {self._cache.directory} ({NO_ROOM_HINT})"
+                f"would stay free on the disk of {self._cache.directory} ({NO_ROOM_HINT})",
+                cause=Cause.NO_ROOM,
             )
         return room
 
@@ -180,7 +181,7 @@ def main() -> None:
             check_installed(Path(os.fsdecode(request.program)))
             _send(BuildReport())
     except DataSetError as error:
-        _send(BuildReport(error=str(error), hint=error.hint))
+        _send(BuildReport(error=str(error), hint=error.hint, cause=error.cause))
     except (OSError, InvalidRequirement) as error:
         _send(BuildReport(error=str(error)))
 

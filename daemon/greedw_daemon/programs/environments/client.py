@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from greedw_daemon.system.terminal_text import plain
-from greedw_p2p.errors import DataSetError
+from greedw_p2p.errors import Cause, DataSetError
 
 DIRECTORY: Final = "environments"
 
@@ -52,6 +52,7 @@ class BuildReport(msgspec.Struct, frozen=True, omit_defaults=True):
 
     error: str = ""
     hint: str = ""
+    cause: Cause = Cause.UNSPECIFIED
 
 
 async def build_environment(
@@ -86,7 +87,7 @@ async def build_environment(
         with contextlib.suppress(TimeoutError):  # the builder is still deleting files
             await asyncio.wait_for(process.wait(), _EXIT_TIMEOUT_S)
     if outcome.error:
-        raise DataSetError(outcome.error, hint=outcome.hint)
+        raise DataSetError(outcome.error, hint=outcome.hint, cause=outcome.cause)
     return outcome.python
 
 

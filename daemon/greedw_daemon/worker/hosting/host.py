@@ -55,6 +55,7 @@ from greedw_daemon.worker.number_formats import load_daemon_kernel
 from greedw_daemon.worker.resources import WorkerResources, resolve_threads
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.errors import (
     CheckpointError,
     DataSetError,
@@ -89,7 +90,7 @@ class WorkerListener(Protocol):
         """Handle a line that the worker printed. The line has already been logged."""
         ...
 
-    def on_exit(self, reason: str, *, has_raised: bool) -> None:
+    def on_exit(self, reason: str, diagnosis: Diagnosis, /, *, has_raised: bool) -> None:
         """Handle the worker's exit, after a crash or a kill. Called at most once, and last.
 
         ``has_raised`` means that the job's code raised an exception, which another worker would
@@ -286,6 +287,7 @@ class Worker:
             probed.text,
             probed.description,
             probed.findings,
+            warnings=probed.warnings,
         )
 
     async def prepare(
@@ -504,19 +506,21 @@ class Worker:
                 reply_future = self._pending_replies.popleft()
                 if not reply_future.done():  # the caller may have been canceled
                     reply_future.set_result(report)
-            case DataRefused(message=message, hint=hint):
+            case DataRefused(message=message, hint=hint, diagnosis=found):
                 reply_future = self._pending_replies.popleft()
                 if not reply_future.done():
-                    reply_future.set_exception(DataSetError(message, hint=hint))
+                    reply_future.set_exception(
+                        DataSetError(message, hint=hint, cause=found.cause, subject=found.subject)
+                    )
             case SoloJobFinished() | KeptStepReached():
                 if snapshot is not None:  # None if the daemon is out of file descriptors
                     self._listener.on_solo_state(report, snapshot)
             case Failed(message=message, detail=detail):
                 self.has_raised, self.saved = True, snapshot
-                self._failure = self._error(f"failed: {message}", detail)
+                self._failure = self._error(f"failed: {message}", detail, report.diagnosis)
             case DeviceLost(fault=fault):
                 self.device_loss = report
-                self._failure = self._error(f"lost its device: {fault}", "")
+                self._failure = self._error(f"lost its device: {fault}", "", report.diagnosis)
             case _ if snapshot is None and _needs_snapshot(report):
                 self._kill_for_bad_report("the daemon has no descriptor left for its snapshot")
             case _:
@@ -573,7 +577,7 @@ class Worker:
         if not self._is_stopping and not self._fail_pending_replies(error):
             self._is_stopping = True
             reason = f"{error}\n{error.detail}".strip()
-            self._listener.on_exit(reason, has_raised=self.has_raised)
+            self._listener.on_exit(reason, Diagnosis.of(error), has_raised=self.has_raised)
 
     def _remove_reader(self, descriptor: int) -> None:
         if not self._loop.is_closed():
@@ -589,10 +593,15 @@ class Worker:
             reply_future.set_exception(error)
         return bool(waiting)
 
-    def _error(self, problem: str, detail: str) -> WorkerError:
+    def _error(self, problem: str, detail: str, diagnosis: Diagnosis = NO_DIAGNOSIS) -> WorkerError:
         """Return an error whose message and detail together fit into one protocol text field."""
         message = f"worker of job {self._job} {problem}"[: TEXT_CHARS_MAX // 2]
-        return WorkerError(message, detail=truncate_text(detail)[-TEXT_CHARS_MAX // 2 + 1 :])
+        return WorkerError(
+            message,
+            detail=truncate_text(detail)[-TEXT_CHARS_MAX // 2 + 1 :],
+            cause=diagnosis.cause,
+            subject=diagnosis.subject,
+        )
 
 
 def _needs_snapshot(report: Report) -> bool:

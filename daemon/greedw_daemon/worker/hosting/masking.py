@@ -6,7 +6,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 _TEXT_FIELDS: Final = frozenset(
-    {"message", "hint", "detail", "error", "fault", "warning", "description"}
+    {"message", "hint", "detail", "error", "fault", "warning", "warnings", "description", "subject"}
 )
 """The fields of reports that users read. Other strings, such as metric names, must stay exact."""
 

@@ -16,9 +16,9 @@ from typing import Final
 
 from greedw_daemon.worker.duty_cycle import ShareAbortedError
 from greedw_daemon.worker.messages import DeviceLost
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.replica import Replica
-from greedw_p2p.reduction.faults import NOT_FINITE
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 
@@ -30,7 +30,7 @@ class DeviceGuard:
         """This process's device loss, if any. The worker then computes nothing more."""
 
         self._replica: Final = replica
-        self._faults = {loss.round_number: loss.fault for loss in earlier_losses}
+        self._faults = {loss.round_number: loss for loss in earlier_losses}
 
     def compute(
         self,
@@ -69,12 +69,14 @@ class DeviceGuard:
         """Call ``Replica.evaluate``. Exceptions propagate, even after a device loss."""
         metrics = self._replica.evaluate(start, count).with_truncated_fault()
         if self._has_lost_device(metrics):
-            self.loss = DeviceLost(None, metrics.fault or NOT_FINITE)
+            failed = metrics.with_default_fault()
+            self.loss = DeviceLost(None, failed.fault, failed.diagnosis)
         return metrics
 
     def _run(self, round_number: int, samples: int, work: Callable[[], MetricSums]) -> MetricSums:
         if round_number in self._faults:
-            return MetricSums(samples, math.nan, 0, fault=self._faults[round_number])
+            loss = self._faults[round_number]
+            return MetricSums(samples, math.nan, 0, fault=loss.fault, diagnosis=loss.diagnosis)
         try:
             metrics = work()
         except (ShareAbortedError, ConnectionError):
@@ -83,13 +85,13 @@ class DeviceGuard:
             if not self._replica.is_device_lost():
                 raise
             fault = f"{type(error).__name__}: {error}"
+            metrics = MetricSums(samples, math.nan, 0, fault=fault, diagnosis=Diagnosis.of(error))
         else:
             if not self._has_lost_device(metrics):
                 return metrics
-            fault = metrics.fault or NOT_FINITE
-        metrics = MetricSums(samples, math.nan, 0, fault=fault).with_truncated_fault()
-        self._faults[round_number] = metrics.fault
-        self.loss = DeviceLost(round_number, metrics.fault)
+        metrics = metrics.with_default_fault().as_failure(samples).with_truncated_fault()
+        self.loss = DeviceLost(round_number, metrics.fault, metrics.diagnosis)
+        self._faults[round_number] = self.loss
         return metrics
 
     def _has_lost_device(self, metrics: MetricSums) -> bool:

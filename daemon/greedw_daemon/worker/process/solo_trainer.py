@@ -23,7 +23,6 @@ requests between rounds. Rules:
    request considers only the state's bytes, but each tensor has a fixed cost too.
 """
 
-import math
 import time
 from contextlib import suppress
 from typing import Final
@@ -98,8 +97,8 @@ class SoloTrainer:
         self._reported_losses, self._are_losses_due = 0, True
         self._weights: list[float] = []
         self._step_values: list[bytes] = []
-        self._last_fault = ""
-        """Fault of the most recent round that was not applied."""
+        self._unapplied = MetricSums(0, 0.0, 0)
+        """Metrics of the most recent round that was not applied."""
 
         self._previous_segment: SegmentTrained | None = None
         """The previously delivered segment, which may not be committed yet."""
@@ -207,7 +206,8 @@ class SoloTrainer:
             self._weights.append(metrics.weight)
             self._must_pause = spec.held_out == 0 and metrics.mean_loss <= spec.target_loss > 0
         else:
-            self._must_pause, self._last_fault = True, metrics.fault
+            self._must_pause = True
+            self._unapplied = metrics
         self._run_queue_ns += opened.run_queue.wait_since_begin_ns()
         self._compute_ns += time.perf_counter_ns() - started_ns
         if self._is_paused or len(self._step_values) * len(metrics.step_values) > _STEP_VALUE_BYTES:
@@ -309,12 +309,13 @@ class SoloTrainer:
         snapshot = self._save() if rounds else None
         result = NO_CONTENT if snapshot is None else ContentDigest(snapshot.state)
         if not rounds:
-            segment_metrics = MetricSums(0, math.nan, 0, fault=self._last_fault)
+            segment_metrics = self._unapplied.as_failure(0)
         times_us = self._compute_ns // 1000, self._run_queue_ns // 1000
         last_loss = self._losses[-1] if rounds else 0.0
         history = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes()
         weights = self._packed_weights()
-        self._evaluations, self._losses, self._weights, self._last_fault = [], [], [], ""
+        self._evaluations, self._losses, self._weights = [], [], []
+        self._unapplied = MetricSums(0, 0.0, 0)
         self.pending_request, self._reported_losses = None, 0
         self._first_round, self._segment_metrics, self._must_pause = (
             self._round,
