@@ -16,6 +16,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, JobError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs import pagerank as job_module
+from greedw_p2p.jobs.flat_replica import flat_replica
 from greedw_p2p.jobs.job import Gradient, StateBytes
 from greedw_p2p.jobs.pagerank import pagerank_layout
 from greedw_p2p.kernels import pagerank as kernels
@@ -242,3 +243,17 @@ def test_converged_ranks_are_a_fixed_point() -> None:
     inflow = np.bincount(targets, (ranks / np.maximum(degrees, 1))[graph.sources], len(ranks))
     jumps = 1 - 0.85 * (1 - ranks[degrees == 0].sum())
     np.testing.assert_allclose(ranks, 0.85 * inflow + jumps / len(ranks), rtol=0, atol=1e-12)
+
+
+def test_single_node_mode_gives_the_ranks_of_an_all_reduce(tmp_path: Path) -> None:
+    file = tmp_path / "edges.txt"
+    file.write_text("0 1\n0 2\n1 2\n2 0\n3 2\n" * 500)
+    spec = spec_of(str(file))
+    assert spec.samples > 1, "a division by one would change nothing"
+    together = Replica(spec)
+    solo = flat_replica(spec, open_job(spec), state_arrays(spec))
+    solo.initialize()
+    for round_number in range(5):
+        together.round([1])
+        assert solo.train(round_number).is_usable
+        assert solo.state.tobytes() == together.states[0].tobytes()

@@ -120,12 +120,6 @@ class ExactFormat(NumberFormat):
             partials.append(metrics)
         return sum_metrics(self._spec, partials, self._spec.batch)
 
-    def write_result(self, total: Gradient, samples: int, result: Gradient, part: slice) -> bool:
-        """Copy a part of a round's sum. Each replica divides it, in ``mean_of``."""
-        del samples
-        result[part] = total[part]
-        return True
-
     def mean_of(self, round_number: int, result: Gradient) -> Floats:
         """Convert the sum to a float32 mean with a single rounding.
 

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 from greedw_p2p.jobs.job import Gradient, JobLayout
 from greedw_p2p.kernels import finite, summation
 from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.reduction.layout import ElementKind
 from greedw_p2p.reduction.parts import MetricSums
 
 ElementIndices = NDArray[np.intp]
@@ -68,6 +69,9 @@ class NumberFormat:
 
     def write_result(self, total: Gradient, samples: int, result: Gradient, part: slice) -> bool:
         """Finish a part of a round's sum as an all-reduce root does; return if it is finite."""
+        if self.layout.gradient.kind is ElementKind.INT64:  # a root never divides integers
+            result[part] = total[part]
+            return True
         divisor = np.float32(samples)
         summation.sum_slots(result, total, NO_CHILD_SUMS, 0, part.start, part.stop, divisor)
         return finite.is_finite(total[part])
