@@ -68,7 +68,7 @@ def build(steps, seed=1, accumulation=2):
     return trainer
 
 
-def main():
+if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--seed", type=int, default=1)
@@ -77,8 +77,7 @@ def main():
     trainer = build(options.steps, options.seed, options.accumulation)
     trainer.train()
     trainer.evaluate()
-    trainer.accelerator.end_training()  # gloo can abort at exit while its process group exists
-
-
-if __name__ == "__main__":
-    main()
+    if torch.distributed.is_initialized():
+        # A rank can hang if it frees its process group right after a collective.
+        torch.distributed.barrier()
+        torch.distributed.destroy_process_group()
