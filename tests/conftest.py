@@ -39,8 +39,6 @@ os.environ["GREEDW_NODE_ROLE"] = "single"  # also on a host with several GPUs
 os.environ.pop("NOTIFY_SOCKET", None)
 # Without this directory, greedw finds no systemd user instance, and creates no service or scope.
 os.environ["XDG_RUNTIME_DIR"] = os.devnull
-# Most test scripts would end before a member has loaded them. test_own_loop.py removes this.
-os.environ["GREEDW_TEST_SCRIPTS_WAIT"] = "1"
 
 # Idle threads of PyTorch and OpenBLAS would spin, and take the cores from the other tests.
 os.environ["OMP_WAIT_POLICY"] = "PASSIVE"

@@ -169,11 +169,8 @@ def test_job_keeps_its_environment_after_a_restart_of_the_daemon(prepare, greedw
 
 
 @pytest.mark.slow
-def test_notebook_without_a_job_is_exported_from_another_environment(
-    prepare, greedw, tmp_path, monkeypatch
-):
+def test_notebook_without_a_job_is_exported_from_another_environment(prepare, greedw, tmp_path):
     torch = pytest.importorskip("torch", reason="PyTorch is not installed")
-    monkeypatch.delenv("GREEDW_TEST_SCRIPTS_WAIT", raising=False)
     _, python = second_environment(tmp_path / "second")
     directory = tmp_path / "project" / "notebooks"
     directory.mkdir(parents=True)

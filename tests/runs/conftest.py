@@ -13,12 +13,13 @@ import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.runs.directory import RunDirectory
-from tests.scripts.conftest import ENVIRONMENT, WAIT_S
+from tests.scripts.conftest import ENVIRONMENT, WAIT_S, waiting_options
 from tests.shell.conftest import closing, greedw, start_greedw  # noqa: F401
 from tests.support.forked_process import ForkedPopen
 
 SCRIPT = Path(__file__).with_name("gated.py")
 EPOCHS = 40
+WAITING = waiting_options(16)
 STATE_BYTES = 2 * 257 * 256 * 4
 RESERVE_BYTES = 200_000_000
 DISK_BYTES = RESERVE_BYTES + 26 * STATE_BYTES

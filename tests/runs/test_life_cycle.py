@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.runs.conftest import EPOCHS, RESERVE_BYTES, SCRIPT, WAIT_S, enlarge_disk
+from tests.runs.conftest import EPOCHS, RESERVE_BYTES, SCRIPT, WAIT_S, WAITING, enlarge_disk
 
 pytestmark = pytest.mark.slow
 
 
 def test_run_can_be_debugged_stopped_and_completed_in_every_phase(home):
-    viewer = home.submit("first", "--debug")
+    viewer = home.submit("first", "--debug", options=WAITING)
     run = home.wait_for("first", "input: greedw run --attach", on=home.desk)["id"]
     viewer.stdin.write("p step.number * 21\nc\n")
     viewer.stdin.flush()

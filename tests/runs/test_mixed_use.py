@@ -12,18 +12,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.runs.conftest import EPOCHS, SCRIPT
+from tests.runs.conftest import EPOCHS, SCRIPT, WAITING
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 SEEDS = range(*map(int, os.environ.get("GREEDW_RUN_SEEDS", "0:1").split(":")))
 ALIVE = "queued", "running", "finishing"
+STARTS = (), WAITING, ("--together",)
 
 
-def submit(home, rng, count=1):
+def submit(home, starts):
     shutil.copy(SCRIPT, ".")
-    names = [f"run{len(home.rates) + number}" for number in range(count)]
-    viewers = [home.submit(name, options=rng.choice([[], ["--together"]])) for name in names]
+    viewers = [home.submit(f"run{len(home.rates)}", options=options) for options in starts]
     for viewer in viewers:
         assert any(line.startswith("Job ") for line in viewer.stderr)
     edit()
@@ -75,8 +75,13 @@ def revive(home, rng, names=None):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_run_ends_with_pythons_weights_in_bounded_disk_space(home, seed):
     rng = random.Random(seed)  # noqa: S311
-    submit(home, rng, 2)
-    actions = [submit, stop, stop, kill_script, kill_daemon, revive]
+    starts = rng.sample(STARTS, len(STARTS))
+
+    def submit_last(home, _rng):
+        submit(home, starts[-1:])
+
+    submit(home, starts[:-1])
+    actions = [submit_last, stop, stop, kill_script, kill_daemon, revive]
     for action in rng.sample(actions, len(actions)):
         for name in home.rates:
             home.allow(name, rng.randrange(EPOCHS // 2))

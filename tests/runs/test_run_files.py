@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.runs.directory import RUNS_KEPT, WAITING_VARIABLE, RunDirectory, RunRecord
+from greedw_daemon.runs.directory import RUNS_KEPT, RunDirectory, RunRecord
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.interception import interceptor
 
@@ -66,11 +66,9 @@ def test_restart_sees_submitted_modules_and_settings_and_leaves_the_edits(tmp_pa
         (b"{}", [False, False]),
         (b'{"fastest": true}', [False, True]),
         (b'{"together": true}', [True, True]),
+        (b'{"micro_batch": 4}', [True, True]),
     ],
 )
-def test_worker_competes_with_the_set_up_only_if_the_script_will_wait(
-    monkeypatch, options, expected
-):
-    monkeypatch.delenv(WAITING_VARIABLE, raising=False)
+def test_worker_competes_with_the_set_up_only_if_the_script_will_wait(options, expected):
     record = RunRecord(b"/", (b"train.py",), 0, options=options)
     assert [record.needs_early_worker(processors) for processors in (2, 4)] == expected

@@ -15,6 +15,7 @@ import pytest
 from greedw_daemon.harness.cluster import LocalCluster
 from tests.shell.conftest import closing, form, greedw, prepare, start_greedw  # noqa: F401
 from tests.support.forked_process import ForkedPopen
+from tests.support.hand_over import run_with_hand_over
 
 SAMPLES = Path(__file__).parent / "samples"
 WAIT_S = 180.0
@@ -116,6 +117,7 @@ def assert_same_files(found, expected, tolerance=1e-5):
 def assert_stays_on_cluster(done):
     """Check that a run has succeeded, and that its job has computed all steps."""
     assert done.code == 0, done
+    assert "trains by itself" not in done.err, done
     assert "continues on this machine" not in done.err, done
 
 
@@ -137,6 +139,29 @@ def compare_composed(run_command, cluster, framework, *features):
     reference.output()
     assert_same_files(Path("out"), Path("alone"), tolerance=1e-4)
     return done.err
+
+
+def assert_job_takes_over(start_command, cluster, framework, *features):
+    """Compare a run without options with python: own steps, a job, and own steps after a change."""
+    changed_step = 110
+    arguments = framework, *features, "long", f"ignored-label:{changed_step}:{changed_step}:112"
+    reference = Reference.start("composed.py", "alone", *arguments)
+    own_steps, output = run_with_hand_over(
+        start_command, cluster, "composed.py", "out", *arguments, limit_s=WAIT_S
+    )
+
+    job = newest_job(cluster.first)
+    assert 0 < own_steps == job["first_round"] < changed_step, output
+    assert output.count("warning: ") == 1, output
+    assert f"after step {changed_step} the script has changed" in output
+    assert "are computed again for their weights" in output  # the script was following the job
+    reference.output()
+    assert_same_files(Path("out"), Path("alone"), tolerance=1e-4)
+
+
+def waiting_options(batch):
+    """Return options that make a script wait for its job, but still allow single-node mode."""
+    return "--micro-batch", str(batch)
 
 
 def newest_job(daemon):

@@ -44,6 +44,7 @@ class DeviceCluster:
         with self.shell_of(name) as command:
             done = self._greedw(*command, *words, limit_s=self._limit_s)
         assert done.code == code, done
+        assert "trains by itself" not in done.err, "the script must wait for its job"
         assert "cannot verify" not in done.err, done
         return done
 

@@ -32,5 +32,5 @@ def test_moments_stay_paged_and_none_leak_when_catching_up_or_resuming(machines,
     machines.assert_memory_like_python("gpu", alone_bytes)
 
     shutil.copytree("out/checkpoint-2", "resumed/checkpoint-2")
-    machines.run("gpu", script, "resumed", *options, "resume")
+    machines.run("gpu", "--together", script, "resumed", *options, "resume")
     assert_same_log("resumed", "alone", 0.01)

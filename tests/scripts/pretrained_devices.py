@@ -28,7 +28,7 @@ def script(project):
 @pytest.mark.usefixtures("gpu_turns")
 def test_fine_tune_has_pythons_losses_and_memory(machines, script, precision, tolerance):
     alone_bytes = machines.python(script, "alone", "pretrained", "lora", precision)
-    done = machines.run("gpu", script, "out", "pretrained", "lora", precision)
+    done = machines.run("gpu", "--together", script, "out", "pretrained", "lora", precision)
 
     print(f"peak memory relative to python: {machines.peak_bytes('gpu') / alone_bytes:.3f}")  # noqa: T201
     assert "continues on this machine" not in done.err
@@ -37,12 +37,14 @@ def test_fine_tune_has_pythons_losses_and_memory(machines, script, precision, to
 
 
 def test_changed_gradient_is_refused_despite_the_noise_of_bfloat16(machines, script):
-    words = script, "out", "pretrained", "lora", "bfloat16", "change-gradient"
+    words = "--together", script, "out", "pretrained", "lora", "bfloat16", "change-gradient"
     found = re.search(r"first gradient differs .*", machines.run("gpu", *words, code=1).err)
     assert found
     print(found[0])  # noqa: T201
 
 
 def test_batches_are_split_although_their_halves_use_another_kernel(machines, script):
-    done = machines.run("gpu", script, "out", "pretrained", "lora", "bfloat16", "kernels")
+    done = machines.run(
+        "gpu", "--together", script, "out", "pretrained", "lora", "bfloat16", "kernels"
+    )
     assert "stay whole" not in done.err, done.err

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from greedw_p2p.programs.weight_file import USERS_FILE
-from tests.scripts.conftest import WAIT_S, newest_job
+from tests.scripts.conftest import WAIT_S, newest_job, waiting_options
 from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -26,7 +26,8 @@ def script(project):
 
 
 def test_unseeded_script_with_a_default_device_and_unordered_sums_is_followed(machines, script):
-    done = machines.run("gpu", script, "out", "unseeded", "default-device", "unordered")
+    options = "unseeded", "default-device", "unordered"
+    done = machines.run("gpu", "--together", script, "out", *options)
     assert "warning" not in done.err
     assert newest_job(machines.cluster.first)["steps_done"] == 12
 
@@ -45,7 +46,7 @@ def test_lightning_changes_saves_and_resumes_an_lstm_in_float16(machines, script
     assert checkpoint.pop("MixedPrecision")["scale"] > 1
 
     torch.save(checkpoint, "start.ckpt")  # version 0.3.0 saved no scaler
-    machines.run("gpu", script, "resumed", *options, "resume")
+    machines.run("gpu", *waiting_options(4), script, "resumed", *options, "resume")
     assert log_of("resumed")["held-out 3"] == pytest.approx(log_of("alone")["held-out 3"], rel=0.01)
 
 
@@ -89,7 +90,7 @@ def test_waiting_run_and_further_job_need_little_more_memory_than_python(
     alone_bytes, daemon = machines.python(script, "alone", "wide", "change"), machines.cluster.first
     machines.device_of("gpu").unlink(missing_ok=True)
     with machines.shell_of("gpu") as command:
-        first = start_greedw(*command, script, "first", "wide", "endless")
+        first = start_greedw(*command, *waiting_options(4), script, "first", "wide", "endless")
         machines.cluster.wait_for(Path("first/has-evaluated").exists, WAIT_S, "an evaluation")
         running = newest_job(daemon)["id"]
         second = start_greedw(*command, "--together", script, "out", "wide", "change", "hold")

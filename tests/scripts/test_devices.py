@@ -9,7 +9,7 @@ import pytest
 
 from greedw_daemon.cluster.state_dir import secondary_directory
 from greedw_daemon.harness.cluster import alive_members
-from tests.scripts.conftest import WAIT_S
+from tests.scripts.conftest import WAIT_S, waiting_options
 from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
 from tests.support.device_runs import peak_bytes
 
@@ -72,7 +72,7 @@ def test_resumed_float16_training_uses_and_saves_the_stored_scale(machines, scri
     def resume(submitter, scale):
         scaler = copy_checkpoint("first", submitter)
         torch.save(torch.load(scaler) | {"scale": scale}, scaler)
-        machines.run(submitter, *ONLY_GPUS, script, submitter, "float16", "resume")
+        machines.run(submitter, "--together", *ONLY_GPUS, script, submitter, "float16", "resume")
         assert torch.load(f"{submitter}/checkpoint-4/scaler.pt")["scale"] == scale
 
     machines.python(script, "alone", "float16")
@@ -119,8 +119,8 @@ def test_script_and_worker_together_need_little_more_memory_than_python(machines
 
 def test_members_use_the_compiled_model_and_the_scripts_device(machines, script):
     """The script asserts that its loss gets the compiled model."""
-    others = "--without", "other-cpu", "--without", "other-gpu"
-    done = machines.run("cpu", *others, script, "out", "compile", "dropout", "use-cpu")
+    options = "--together", "--without", "other-cpu", "--without", "other-gpu"
+    done = machines.run("cpu", *options, script, "out", "compile", "dropout", "use-cpu")
     assert "continues on this machine" not in done.err
     assert "gpu has a GPU, but the script chooses the CPU" in done.err
 
@@ -128,13 +128,14 @@ def test_members_use_the_compiled_model_and_the_scripts_device(machines, script)
 @pytest.mark.boundary
 def test_script_that_catches_up_in_float16_scales_its_loss(machines, script):
     machines.python(script, "alone", "float16", "late-change")
-    done = machines.run("gpu", *ONLY_GPUS, script, "out", "float16", "late-change")
+    options = *waiting_options(8), *ONLY_GPUS
+    done = machines.run("gpu", *options, script, "out", "float16", "late-change")
     assert "after step 1 the script has used the gradients" in done.err
     assert_same_log("out", "alone", TOLERANCES["float16"])
 
 
 def test_gpu_without_bfloat16_is_left_out(greedw, script):
     with device_cluster(greedw, "old-gpu", "gpu") as pair:
-        done = pair.run("gpu", script, "out", "bfloat16")
+        done = pair.run("gpu", "--together", script, "out", "bfloat16")
     assert "old-gpu is left out: the device cannot run the script" in done.err
     assert "Machines: gpu." in done.err

@@ -10,7 +10,7 @@ import pytest
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_p2p.kernels.cache_dirs import SUFFIX
 
-from .conftest import ENVIRONMENT, WAIT_S, closing
+from .conftest import ENVIRONMENT, WAIT_S, closing, waiting_options
 
 pytestmark = [
     pytest.mark.slow,
@@ -56,7 +56,7 @@ def first_run(tmp_path_factory):
         cluster.form()
         greedw = [sys.executable, "-P", "-m", "greedw_cli", "--state-dir", cluster.first.state_dir]
         done = subprocess.run(
-            [*greedw, "run", "count.py"],
+            [*greedw, "run", *waiting_options(4), "count.py"],
             cwd=project, env=os.environ | environment,
             capture_output=True, text=True, check=False, timeout=WAIT_S,
         )  # fmt: skip
@@ -71,6 +71,7 @@ def first_run(tmp_path_factory):
 
 def test_script_sees_the_losses_of_another_machines_unfinished_segment(first_run):
     done, _ = first_run
+    assert "Machines: b. Mode: single-node." in done.stderr
     assert done.stdout.split() == [str(100 - step) for step in range(8)]
 
 

@@ -11,10 +11,12 @@ from tests.scripts.conftest import (
     WAIT_S,
     Reference,
     assert_further_job_takes_over,
+    assert_job_takes_over,
     assert_same_output,
     assert_same_values,
     assert_stays_on_cluster,
     compare_composed,
+    waiting_options,
 )
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -118,7 +120,8 @@ for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).mean(), epo
 @pytest.mark.usefixtures("fork_scripts")
 def test_sample_that_raises_ends_the_script_at_its_step(greedw, pair):
     Path("script.py").write_text(DAMAGED_SAMPLE)
-    done = greedw("run", "--state-dir", pair.first.state_dir, "script.py", limit_s=WAIT_S)
+    words = *waiting_options(64), "script.py"
+    done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
 
     assert (done.code, done.out.split()) == (1, ["1", "2", "3", "4"]), done
     assert "step 5 has failed" in done.err
@@ -132,6 +135,11 @@ def test_further_job_takes_over_after_a_plateau_with_the_weight_average(greedw, 
 
 
 @pytest.mark.boundary
+@pytest.mark.usefixtures("fork_scripts")
+def test_job_takes_over_the_scripts_own_steps_with_pythons_result(start_greedw, pair):
+    assert_job_takes_over(start_greedw, pair, "lightning", "normalization", "average-in-step")
+
+
 @pytest.mark.parametrize("seed", seeds("3:4"))
 @pytest.mark.usefixtures("fork_scripts")
 def test_composed_script_has_pythons_result(greedw, pair, seed):

@@ -11,7 +11,13 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.scripts.conftest import ENVIRONMENT, SAMPLES, WAIT_S, assert_same_output
+from tests.scripts.conftest import (
+    ENVIRONMENT,
+    SAMPLES,
+    WAIT_S,
+    assert_same_output,
+    assert_stays_on_cluster,
+)
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
 
@@ -103,10 +109,9 @@ def start_endless_job(laptop, *options):
 
 def test_laptop_runs_a_gated_script_on_the_desktop_only(cluster, laptop, hub, expected):
     done = laptop("run", "--without", "laptop", *hub, "--env", f"HF_TOKEN={TOKEN}", SCRIPT)
-    assert done.code == 0, done
+    assert_stays_on_cluster(done)
     assert_same_output(done.out, expected)
     assert "Machines: desk. Mode: single-node." in done.err, done
-    assert "continues on this machine" not in done.err, done
     assert "logged in with ****" in cluster.daemons["desk"].log_path.read_text()
     assert_no_token(cluster, done, laptop("jobs", "--json"), laptop("bugreport", "-o", "r.zip"))
     with zipfile.ZipFile("r.zip") as report:
@@ -126,19 +131,18 @@ def _netbook(cluster):
 @pytest.mark.usefixtures("_netbook")
 def test_desktop_trains_without_the_submitter_and_an_unsuitable_member(cluster, laptop, expected):
     done = laptop("run", "--without", "laptop", "--env", "UNSUITABLE=netbook", SCRIPT)
-    assert done.code == 0, done
+    assert_stays_on_cluster(done)
     assert_same_output(done.out, expected)
     assert "netbook is left out: the device cannot run the script: it has no bfloat16" in done.err
     assert "Machines: desk. Mode: single-node." in done.err, done
-    assert "continues on this machine" not in done.err, done
     cluster.wait_for(lambda: cluster.first.call("status")["quorum"] == 2, WAIT_S, "three votes")
 
 
 def test_errors_name_the_remedy_for_a_401_and_hide_the_token(cluster, laptop, hub, monkeypatch):
     monkeypatch.setenv("HF_TOKEN", TOKEN)
-    denied = laptop("run", *hub, SCRIPT)
+    denied = laptop("run", "--together", *hub, SCRIPT)
     assert "add --env HF_TOKEN to the command" in denied.err, denied
-    failed = laptop("run", *hub, "--env", "HF_TOKEN", "--env", "FAILING=desk", SCRIPT)
+    failed = laptop("run", "--together", *hub, "--env", "HF_TOKEN", "--env", "FAILING=desk", SCRIPT)
     assert "no quota for ****" in failed.err, failed
     assert_no_token(cluster, denied, failed)
 

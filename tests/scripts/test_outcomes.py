@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.scripts.conftest import WAIT_S, Reference, assert_same_output
+from tests.scripts.conftest import WAIT_S, Reference, assert_same_output, waiting_options
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project", "fork_scripts")]
 
+MODES = [["--together"], ["--without", "b", *waiting_options(8)], ["--local-steps", "2"]]
 SCRIPT = """
 import os, greedw, torch
 from torch import nn
@@ -48,14 +49,14 @@ def run(greedw, pair):
 
 
 @pytest.mark.boundary(cases=1)
-@pytest.mark.parametrize("options", [["--together"], ["--without", "b"], ["--local-steps", "2"]])
+@pytest.mark.parametrize("options", MODES)
 def test_script_computes_its_own_steps_if_the_members_have_another_gradient(run, options):
     errors = run(options, "if 'GREEDW_MEMBER' in os.environ: return 2 * value - value.detach()")
 
     assert "after step 0, because the gradient norm of the same samples is" in errors
 
 
-@pytest.mark.parametrize("options", [["--together"], ["--without", "b"], ["--local-steps", "2"]])
+@pytest.mark.parametrize("options", MODES)
 def test_later_check_compares_the_members_at_a_kept_step(run, options):
     statement = "value *= 1 + ('GREEDW_MEMBER' in os.environ and model[-1].bias[0] != start)"
 
@@ -108,9 +109,11 @@ optimizer = Own("""
     source = SCRIPT.format(statement="pass", first="nn.Linear(4, 6)", accumulate=1)
     Path("script.py").write_text(source.replace("optimizer = torch.optim.SGD(", own))
     reference = Reference.start("script.py", "alone")
-    done = greedw("run", "--state-dir", pair.first.state_dir, "script.py", limit_s=WAIT_S)
+    words = *waiting_options(8), "script.py"
+    done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
 
     assert_same_output(done.out, reference.output())
+    assert "trains by itself" not in done.err
     assert ("after step 0 the script has changed seen" in done.err) == (statement != "pass"), done
 
 

@@ -16,10 +16,12 @@ from tests.scripts.conftest import (
     WAIT_S,
     Reference,
     assert_further_job_takes_over,
+    assert_job_takes_over,
     assert_same_output,
     assert_same_values,
     compare_composed,
     newest_job,
+    waiting_options,
 )
 from tests.support.training import Training
 
@@ -58,7 +60,8 @@ def test_script_that_stops_early_has_that_steps_weights_and_ends_its_job(run, pa
     options = "--norm", "--long", "--stop-early"
     reference = Reference.start("own_loop.py", "alone", *options)
     Path("paused").touch()
-    done = run("--env", f"PAUSE_FILE={Path.cwd()}/paused", "own_loop.py", "out", *options)
+    pause = "--env", f"PAUSE_FILE={Path.cwd()}/paused"
+    done = run("--together", *pause, "own_loop.py", "out", *options)
 
     assert done.code == 0, done
     assert "batch normalization, so batches stay whole" in done.err
@@ -72,7 +75,7 @@ def test_script_that_stops_early_has_that_steps_weights_and_ends_its_job(run, pa
 def test_script_that_changes_each_step_computes_them_itself_with_pythons_result(run):
     options = "--evaluate-always", "--set-rate", "--change-loss"
     reference = Reference.start("own_loop.py", "alone", *options)
-    done = run("own_loop.py", "out", *options)
+    done = run(*waiting_options(16), "own_loop.py", "out", *options)
 
     assert done.code == 0, done
     assert done.err.count("which the members do not repeat. It continues on this machine") == 1
@@ -82,9 +85,10 @@ def test_script_that_changes_each_step_computes_them_itself_with_pythons_result(
 
 @pytest.mark.usefixtures("fork_scripts")
 def test_fastest_reports_its_mode_and_trains_to_the_end(run, pair):
-    done = run("--fastest", "own_loop.py", "out")
+    done = run("--fastest", *waiting_options(16), "own_loop.py", "out")
     assert (done.code, done.err.count("Estimated time per step")) == (0, 1), done
     assert "step 12 loss" in done.out
+    assert "trains by itself" not in done.err
     assert re.search(r"^Machines: [ab].*\. Mode: ", done.err, re.MULTILINE), done
     timing = pair.first.call("status")["runs"][-1]["timing"]
     assert done.err.splitlines()[-1].startswith(
@@ -126,7 +130,8 @@ list(greedw.train(model, loader, optimizer, lambda m, b: m(b).square().mean(), e
 def test_script_that_cannot_run_says_why(run, source, message):
     Path("gymnasium.py").touch()
     Path("script.py").write_text(source)
-    done = run("script.py")
+    options = ["--together"] if source == BATCHED_READING else []  # that check needs passes
+    done = run(*options, "script.py")
     assert (done.code, message in done.err, "runpy" in done.err) == (1, True, False), done
 
 
@@ -322,6 +327,12 @@ def test_further_jobs_take_over_changed_and_later_trainings(project, greedw, pai
     assert_further_job_takes_over(greedw, pair, "loop", *features)
 
 
+@pytest.mark.boundary
+@pytest.mark.usefixtures("fork_scripts")
+def test_job_takes_over_the_scripts_own_steps_with_pythons_result(start_greedw, pair):
+    assert_job_takes_over(start_greedw, pair, "loop", "average", "average-in-step")
+
+
 @pytest.mark.parametrize("seed", seeds("5:6"))
 @pytest.mark.usefixtures("fork_scripts")
 def test_composed_script_has_pythons_result(greedw, pair, seed):
@@ -358,7 +369,7 @@ for step in greedw.train(model, loader, optimizer, loss, epochs=1):
 @pytest.mark.usefixtures("fork_scripts")
 def test_script_that_sets_up_another_training_on_members_is_refused(run, difference, reason):
     Path("train.py").write_text(DIFFERING)
-    done = run("train.py", difference)
+    done = run("--together", "train.py", difference)
 
     assert (done.code, done.out) == (1, ""), done
     assert reason in " ".join(done.err.split())

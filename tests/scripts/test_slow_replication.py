@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.scripts.conftest import ENVIRONMENT, WAIT_S, closing, newest_job
+from tests.scripts.conftest import ENVIRONMENT, WAIT_S, closing, newest_job, waiting_options
 from tests.support.forked_process import ForkedPopen
 from tests.support.relay_network import RelayNetwork
 
@@ -44,7 +44,8 @@ def test_script_reads_all_kept_states_before_the_followers_have_them(greedw):
             return topology["links_known"] >= topology["links_wanted"]
 
         cluster.wait_for(are_measured, WAIT_S, "the links to be measured")
-        done = greedw("run", "--state-dir", a.state_dir, "wide.py", limit_s=WAIT_S)
+        words = *waiting_options(4), "wide.py"
+        done = greedw("run", "--state-dir", a.state_dir, *words, limit_s=WAIT_S)
         assert done.code == 0, done
         assert done.out.splitlines() == [f"{n} {1 - n} {n}" for n in range(2, STEPS + 1, 2)]
         assert "Machines: a. Mode: single-node." in done.err

@@ -1,4 +1,4 @@
-"""A script is loaded in two stages: by the user's process, and then by all workers at once."""
+"""A script that waits for its job is loaded by the user's process, then by all workers at once."""
 
 import json
 from pathlib import Path
@@ -51,9 +51,8 @@ def test_each_worker_loads_the_script_once_and_all_at_the_same_time(greedw, pair
     loads = cache / "loads"  # the other writes of a member are private
     Path("counted.py").write_text(SCRIPT.format(loads=str(loads)))
     here = "--state-dir", pair.first.state_dir
-    done = greedw(
-        "run", *here, *options, "--env", f"TORCH_HOME={cache}", "counted.py", limit_s=WAIT_S
-    )
+    words = "--together", *options, "--env", f"TORCH_HOME={cache}", "counted.py"
+    done = greedw("run", *here, *words, limit_s=WAIT_S)
 
     assert done.code == 0, done
     assert list(map(json.loads, loads.read_text().split())) == [False, True, True]

@@ -12,6 +12,7 @@ from tests.scripts.conftest import (
     WAIT_S,
     Reference,
     assert_further_job_takes_over,
+    assert_job_takes_over,
     assert_same_output,
     assert_same_values,
     assert_stays_on_cluster,
@@ -58,7 +59,7 @@ def test_trainer_logs_saves_stops_early_and_resumes_as_it_does_alone(greedw, pai
 
 @pytest.mark.usefixtures("fork_scripts")
 def test_callback_that_changes_the_gradient_is_refused_unless_checks_are_ignored(greedw, pair):
-    words = "trainer_lm.py", "out", "--change-gradient"
+    words = "--together", "trainer_lm.py", "out", "--change-gradient"
     done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
     assert (done.code, done.out) == (1, ""), done
     assert "first gradient differs from the script's own" in done.err
@@ -101,6 +102,11 @@ def test_further_job_takes_over_a_training_that_a_callback_has_changed(greedw, p
 
 
 @pytest.mark.boundary
+@pytest.mark.usefixtures("fork_scripts")
+def test_job_takes_over_the_scripts_own_steps_with_pythons_result(start_greedw, pair):
+    assert_job_takes_over(start_greedw, pair, "trainer", "normalization", "average")
+
+
 @pytest.mark.parametrize("seed", seeds("4:5"))
 @pytest.mark.usefixtures("fork_scripts")
 def test_composed_script_has_pythons_result(greedw, pair, seed):

@@ -44,7 +44,7 @@ def test_sft_trainer_logs_the_metrics_of_python_from_parts_of_batches(greedw, pa
     not find_spec("sentence_transformers"), reason="pip install sentence-transformers"
 )
 def test_sentence_transformer_with_negatives_from_its_batch_trains_as_with_python(greedw, pair):
-    done = compare(greedw, pair, [])
+    done = compare(greedw, pair, ["--together"])
 
     assert "grad_norm" in done.out
     assert "batches stay whole" in done.err

@@ -5,6 +5,7 @@
 - ``relay``, ``relay_network``: Partitions and bandwidth limits without privileges.
 - ``faulty_namespaces``: The same faults between network namespaces; needs root.
 - ``training``: Start a job and wait for its rounds.
+- ``hand_over``: Slow a script down until its job takes over.
 - ``commit_log``: Commit times from a daemon's log.
 - ``strict_device``, ``device_runs``: A PyTorch device that stands in for a GPU, and ways to use it.
 - ``file_times``, ``skipped_before``: Plugins of pytest.

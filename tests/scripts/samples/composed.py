@@ -6,7 +6,9 @@ Nothing in it draws from the global generators after the set-up, so every correc
 import collections
 import copy
 import json
+import os
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -15,7 +17,8 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader, WeightedRandomSampler
 
 OUT, FRAMEWORK, FEATURES = Path(sys.argv[1]), sys.argv[2], set(sys.argv[3:])
-EPOCHS, BATCH, ACCUMULATE = 4, 8, 2 if "accumulation" in FEATURES else 1
+EPOCHS = 20 if "long" in FEATURES else 4
+BATCH, ACCUMULATE = 8, 2 if "accumulation" in FEATURES else 1
 torch.manual_seed(0)
 POINTS = torch.randn(80, 4)
 penalty = 0.0
@@ -122,6 +125,7 @@ class Training:
     def after_step(self, step):
         """Return whether the training ends."""
         global penalty  # noqa: PLW0603
+        pause(step)
         self.steps_seen += 1
         if "kept-gradient-log" in FEATURES and step == 12 // ACCUMULATE:
             gradients = (one.grad for one in self.network.parameters())
@@ -168,6 +172,13 @@ class Training:
         torch.save(tensors, self.directory / "final.pt")
         self.data.cache.clear()  # a use outside the step, which must cause no refusal
         (self.directory / "log.json").write_text(json.dumps(self.log))
+
+
+def pause(step):
+    """Wait while the file in PACE_FILE exists. Later steps wait longer, for slow members."""
+    for _ in range(20 + step):
+        if os.path.exists(os.environ.get("PACE_FILE", "")):
+            time.sleep(0.05)
 
 
 def add_group(training):
