@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
@@ -21,8 +22,20 @@ from greedw_p2p.view import View
 LOADING_US: Final = 20_000_000
 """The assumed time in which a machine loads a script."""
 
-CHECK_STEPS: Final = 8
-"""The assumed passes of a worker's checks and timing, in whole steps."""
+MEMBER_CHECK_STEPS: Final = 8
+LOCAL_CHECK_STEPS: Final = 2
+"""The assumed passes of a worker, in whole steps. A member analyzes and times the job. The worker
+on the script's machine makes only about six passes of two samples."""
+
+MOVED_BYTES_PER_US: Final = 3_000
+MOVES_PER_TURN: Final = 4
+"""A turn on a GPU moves the weights of both processes to the host and back."""
+
+KEPT_STEPS_WINDOW: Final = 2_000
+"""The number of steps in which the frequency of kept steps is counted."""
+
+STATE_PER_GRADIENT: Final = 3
+"""A state has the trained weights, and usually two moments of Adam."""
 
 HAND_OVER_US: Final = 5_000_000
 COPIED_BYTES_PER_US: Final = 50
@@ -56,6 +69,27 @@ def scaled_time(reference: StepTime, alone_us: int) -> StepTime:
         )
     )
     return StepTime(step_us, fixed_us, alone_us, 0, compression_us, copy_us=copy_us)
+
+
+def round_time(step: StepTime, spec: JobSpec) -> StepTime:
+    """Return a step's timing as a worker reports it. A round of local SGD has several steps."""
+    if spec.mode.local is None:
+        return step
+    parts_us = step.step_us, step.fixed_us, step.solo_us
+    return StepTime(*(us * spec.round_samples // spec.batch for us in parts_us))
+
+
+def equal_members_us(alone_us: int, links_us: Iterable[int]) -> int:
+    """Return the time of a step with the best set of members that are as fast as the script.
+
+    ``links_us`` has the ``transfer_us`` of the script's state to each member. The gradient and the
+    result both cross the set's slowest link.
+    """
+    steps_us = (
+        alone_us // machines + 2 * link_us // STATE_PER_GRADIENT
+        for machines, link_us in enumerate(sorted(links_us), start=2)
+    )
+    return min(steps_us, default=alone_us)
 
 
 def planned_job(
@@ -111,8 +145,24 @@ def loading_loss_us(members: Iterable[StepTime], alone_us: int, *, has_spare_cor
     """
     timed = ((one.solo_us or one.step_us, one.check_us) for one in members if one.step_us)
     step_us, check_us = min(timed, default=(0, 0))
-    checks_us = CHECK_STEPS * alone_us + max(check_us - CHECK_STEPS * step_us, 0)
+    checks_us = LOCAL_CHECK_STEPS * alone_us + max(check_us - MEMBER_CHECK_STEPS * step_us, 0)
     return checks_us if has_spare_core else checks_us + LOADING_US
+
+
+def loading_turn_us(members: Iterable[StepTime], device_bytes: int) -> int:
+    """Return the further loss of a script that leaves its GPU while the worker runs the set-up."""
+    load_us = min((one.load_us for one in members if one.load_us), default=LOADING_US)
+    return load_us + MOVES_PER_TURN * device_bytes // MOVED_BYTES_PER_US
+
+
+def kept_steps_us(script: ScriptSettings, steps_done: int, alone_us: int, device_bytes: int) -> int:
+    """Return the mean time per step for which a job stops because its script takes the GPU.
+
+    Each kept step costs a turn, and three small passes that count as one step.
+    """
+    steps = range(steps_done + 1, script.steps + 1)[:KEPT_STEPS_WINDOW]
+    turn_us = MOVES_PER_TURN * device_bytes // MOVED_BYTES_PER_US + alone_us
+    return sum(map(script.keeps, steps)) * turn_us // max(len(steps), 1)
 
 
 def is_worth_loading(

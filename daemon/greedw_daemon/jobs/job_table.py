@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Container
 from dataclasses import dataclass
 from functools import partial
@@ -76,6 +77,8 @@ ERROR_OUTPUT_LINES: Final = 20
 RECHECK_INTERVAL_S: Final = 2.0
 """Interval at which a refused program is checked again while its job runs."""
 
+_EXIT_POLL_S: Final = 0.05
+
 _SUBMIT_ELSEWHERE: Final = (
     "The submitting machine must load the script, even with --without. Submit it on a member with "
     "a suitable device."
@@ -115,6 +118,9 @@ class JobTable:
 
         self.baselines: Final[dict[JobId, MajorityBaseline]] = {}
         """Majority-class baselines of ended jobs, where known."""
+
+        self.submitted: Final = deque[JobId](maxlen=JOB_HISTORY_MAX)
+        """The newest jobs that were submitted on this node, except pending jobs."""
 
         self._first_seen_us: dict[JobId, int] = {}
         self._past_progress = 0
@@ -157,32 +163,30 @@ class JobTable:
             spec = msgspec.structs.replace(request.spec(job, data_info), continued_run=run)
             return spec, await active_job.initialise(spec), data_info.lines
 
-    async def prepare_pending(
-        self, job: JobId, request: JobRequest, holder: NodeId
-    ) -> tuple[JobSpec, tuple[str, ...]]:
-        """Load, inspect and time a pending job. ``holder`` is the machine of its script.
+    async def add_pending(self, job: JobId) -> None:
+        """Register a pending job, once its earlier worker has exited; raises DaemonError."""
+        while job in self._ending_jobs:  # noqa: ASYNC110 - several tasks may be discarding it
+            await asyncio.sleep(_EXIT_POLL_S)
+        if job not in self._jobs:
+            self._add(job, PROGRAM).is_pending = True
 
-        Returns:
-            The spec, and the notes for the user.
+    @contextlib.asynccontextmanager
+    async def loading_pending(self, job: JobId) -> AsyncGenerator[ActiveJob]:
+        """Return a context for one stage of a pending job. The node may claim it between stages.
 
         Raises:
-            DaemonError: preparation failed; the job has been discarded.
+            DaemonError: the stage has failed; the job has been discarded.
         """
-        digest = ContentDigest(bytes.fromhex(request.program))
-        message = JobExpected(job, PROGRAM, None, digest, request.program_bytes)
-        async with self._registered(job, PROGRAM, is_pending=True) as active_job:
-            main = await self._context.programs.prepare_announced(message, holder)
-            data_info = await active_job.probe_data(PROGRAM, main, request.data_use())
-            run = None if job == request.run else request.run
-            spec = msgspec.structs.replace(request.spec(job, data_info), continued_run=run)
-            await active_job.initialise(spec)
+        if (active_job := self.pending(job)) is None:
+            raise DaemonError(f"the worker of job {job} has ended")
+        async with self._preparing(active_job):
+            yield active_job
         if (deferred := self._deferred_loads.pop(job, None)) is not None:
             self.load(deferred)
-        return spec, data_info.lines
 
     def pending(self, job: JobId) -> ActiveJob | None:
         """Return a pending job, until the node asks for it."""
-        active_job = self._jobs.get(job)
+        active_job = None if job in self._ending_jobs else self._jobs.get(job)
         return active_job if active_job is not None and active_job.is_pending else None
 
     def discard_pending(self, job: JobId) -> None:
@@ -319,7 +323,11 @@ class JobTable:
             self._first_seen_us[job] = monotonic_us()
         if known is not None:
             known.request_load(request)
-            if job not in self._load_tasks and known.spec not in {None, request.spec}:
+            is_unopened = is_pending and known.spec is None
+            if is_unopened:
+                known.is_pending = False
+            has_other_spec = known.spec not in {None, request.spec}
+            if job not in self._load_tasks and (is_unopened or has_other_spec):
                 self._load_tasks[job] = self._tasks.start(
                     self._load(known, request), f"reopen {job}"
                 )
@@ -548,16 +556,7 @@ class JobTable:
 
     # -- internals --------------------------------------------------------------------------------
 
-    @contextlib.asynccontextmanager
-    async def _registered(
-        self,
-        job: JobId,
-        kind: str,
-        excluded_nodes: Collection[str] = (),
-        *,
-        is_pending: bool = False,
-    ) -> AsyncGenerator[ActiveJob]:
-        """Register a job while a user's command prepares it; discard the job on failure."""
+    def _add(self, job: JobId, kind: str) -> ActiveJob:
         if len(self._jobs.keys() - self._ending_jobs) >= ACTIVE_JOBS_MAX:
             raise DaemonError(
                 "too many jobs are starting or ending on this node",
@@ -565,10 +564,22 @@ class JobTable:
                 exit_code=Exit.REFUSED,
             )
         active_job = self._jobs[job] = self._announced.take(JobExpected(job, kind))
-        active_job.is_pending = is_pending
-        if not is_pending:
-            self._kinds[job] = kind
-            self._announcer.announce(JobExpected(job, kind), excluded_nodes)
+        return active_job
+
+    def _registered(
+        self, job: JobId, kind: str, excluded_nodes: Collection[str] = ()
+    ) -> contextlib.AbstractAsyncContextManager[ActiveJob]:
+        """Register and announce a job, and return the context in which a command prepares it."""
+        active_job = self._add(job, kind)
+        self._kinds[job] = kind
+        self.submitted.append(job)
+        self._announcer.announce(JobExpected(job, kind), excluded_nodes)
+        return self._preparing(active_job)
+
+    @contextlib.asynccontextmanager
+    async def _preparing(self, active_job: ActiveJob) -> AsyncGenerator[ActiveJob]:
+        """Let ``stop_preparing`` cancel the context, and discard the job on failure."""
+        job = active_job.id
         preparation = _Preparation(asyncio.timeout(None), asyncio.Event())
         try:
             async with preparation.timeout:

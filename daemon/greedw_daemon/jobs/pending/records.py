@@ -6,15 +6,7 @@ import msgspec
 
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_p2p.ids import Counter, JobIdField
-
-
-class SavedState(msgspec.Struct, frozen=True):
-    """A script's own state after ``step`` steps: a file in the directory of its run."""
-
-    step: Counter
-    path: bytes
-    is_published: bool = False
-    """Whether the members get it now. Otherwise they do only if the script dies."""
+from greedw_p2p.pending.events import SavedState as SavedState  # noqa: PLC0414
 
 
 class PendingUpdate(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
-"""The parts of a node that both sides of a pending job use."""
+"""The parts of a node that pending jobs use."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.jobs.context import JobContext
@@ -9,7 +9,10 @@ from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.submissions import JobSubmitter
 from greedw_p2p.config import Member
 from greedw_p2p.ids import JobId, MemberId
-from greedw_p2p.log.history import RunState
+from greedw_p2p.log.job_queue import has_turn
+from greedw_p2p.pending.facts import Facts, Place
+from greedw_daemon.system.clock import monotonic_us
+from greedw_daemon.worker.resources import has_spare_core
 from greedw_p2p.node.core import Node
 from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
@@ -26,21 +29,42 @@ class PendingServices:
     history: JobHistoryStore
     peers: Callable[[], Sequence[Member]]
     send: Callable[[MemberId, JobPending | PendingJobLoaded], None]
+    has_spare_core: bool = field(default_factory=has_spare_core)
 
-    def is_in_log(self, job: JobId) -> bool:
-        """Return whether a job is queued, running or has ended."""
+    def facts(self, job: JobId, run: JobId | None) -> Facts:
+        """Return this node's current knowledge for a job."""
+        now_us = monotonic_us()
         ledger = self.node.ledger
-        if ledger is not None and (ledger.queued(job) is not None or ledger.has_job(job)):
-            return True
-        return any(state.spec.id == job for state in self.history.states())
+        summary = None if run is None else self.history.runs.get(run)
+        return Facts(
+            now_us,
+            self.me,
+            tuple(self.peers()),
+            config=None if ledger is None else ledger.config,
+            view=None if ledger is None else ledger.view,
+            place=self.place_of(job),
+            run_state=None if summary is None else summary.state,
+            can_submit=not self.node.submission_blocker(now_us),
+            has_worker=self.jobs.pending(job) is not None,
+            is_resubmitted=job in self.jobs.submitted,
+            has_new_links=self.node.rank_facts().has_new_links,
+            has_spare_core=self.has_spare_core,
+        )
 
-    def is_active(self, job: JobId) -> bool:
-        """Return whether a job is queued or running."""
+    def place_of(self, job: JobId) -> Place:
+        """Return a job's place in the log."""
         ledger = self.node.ledger
-        logged = () if ledger is None else (ledger.running_job, *ledger.waiting_jobs)
-        return any(one is not None and one.spec.id == job for one in logged)
+        active = () if ledger is None else (ledger.running_job, *ledger.waiting_jobs)
+        if any(one is not None and one.spec.id == job for one in active):
+            return Place.ACTIVE
+        states = *self.history.states(), *(() if ledger is None else ledger.jobs())
+        if any(state.spec.id == job for state in states):
+            return Place.ENDED
+        is_head = ledger is not None and has_turn(ledger.entry.queue, job)
+        return Place.HAS_TURN if is_head else Place.WAITING
 
-    def state_of(self, run: JobId) -> RunState | None:
-        """Return the state of a run's script, as far as this node knows it."""
-        summary = self.history.runs.get(run)
-        return None if summary is None else summary.state
+    def first_step_of(self, job: JobId) -> int | None:
+        """Return the step after which a job has started, if it has."""
+        states = *self.history.states(), *(one.state for one in self.node.records())
+        scripts = (state.spec.script for state in states if state.spec.id == job)
+        return next((script.first_step for script in scripts if script is not None), None)

@@ -1,0 +1,230 @@
+"""Connects the state machines of pending jobs to the scripts' calls, the peers and the clock."""
+
+import json
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from greedw_daemon.jobs.job_request import JobRequest, given_fields
+from greedw_daemon.jobs.pending.actions import JobActions
+from greedw_daemon.jobs.pending.records import Forecast, PendingStatus, PendingUpdate, SavedState
+from greedw_daemon.jobs.pending.services import PendingServices
+from greedw_daemon.jobs.replies import SubmissionReply
+from greedw_daemon.jobs.submissions import reply_for
+from greedw_daemon.store.entries import PACKED, program_entry
+from greedw_daemon.system.clock import monotonic_us
+from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.ids import ContentDigest, JobId, MemberId, NodeId
+from greedw_p2p.limits import QUEUE_LENGTH_MAX
+from greedw_p2p.log.job_queue import has_turn, turn_id
+from greedw_p2p.pending import effects as fx
+from greedw_p2p.pending import events as ev
+from greedw_p2p.pending.facts import Place
+from greedw_p2p.pending.forecast import JobPlan
+from greedw_p2p.pending.node import JobEffects, PendingNode
+from greedw_p2p.pending.origin import Origin, OriginPhase, OriginStatus
+from greedw_p2p.wire.pending_messages import JobOffer, JobPending, PendingJobLoaded
+
+
+class PendingJobs:
+    """The pending jobs of this machine's scripts, and those of other machines."""
+
+    def __init__(self, services: PendingServices) -> None:
+        self._services = services
+        self._node = PendingNode()
+        self._actions: dict[JobId, JobActions] = {}
+        self._tasks = TaskSet()
+
+    @property
+    def jobs(self) -> tuple[JobId, ...]:
+        """The jobs that need a reservation."""
+        return self._node.reservations
+
+    def programs(self) -> list[ContentDigest]:
+        """Return the programs that are in use."""
+        return self._node.programs()
+
+    def on_message(self, sender: MemberId, message: JobPending | PendingJobLoaded) -> None:
+        """Handle a peer's message."""
+        self._post(message.job, ev.Received(sender, message))
+
+    def tick(self) -> None:
+        """Advance all jobs."""
+        self._perform(self._node.tick(self._services.facts))
+
+    async def close(self) -> None:
+        """Forget all jobs. Their scripts offer them again to the next incarnation."""
+        self._perform(self._node.close())
+        await self._tasks.close()
+
+    # -- the scripts' calls -----------------------------------------------------------------------
+
+    def update(self, update: PendingUpdate) -> PendingStatus:
+        """Take a script's news, and return the job's status; raises DaemonError."""
+        services = self._services
+        if services.place_of(update.job).is_in_log:
+            return PendingStatus(services.me.name, has_started=True)
+        if (origin := self._node.origin(update.job)) is None:
+            excluded = services.submissions.resolve_excluded(update.without)
+            lacks_place = update.replaces is not None and not self._has_spare_place()
+            if services.me.node in excluded or lacks_place:
+                return PendingStatus(services.me.name, must_wait=True)
+        else:
+            excluded = origin.without
+        call = ev.ScriptCalled(
+            update.run,
+            excluded,
+            self._offer_of(update, origin, excluded),
+            update.state,
+            state_bytes=update.state_bytes,
+            steps_done=update.steps_done,
+            steps_left=update.steps_left,
+            step_us=update.step_us,
+            wants_worker=update.wants_worker,
+            takes_turns=update.takes_turns,
+            device_bytes=update.device_bytes,
+        )
+        self._post(update.job, call)
+        origin = self._node.origin(update.job)
+        return self._status(update, OriginStatus() if origin is None else origin.status)
+
+    async def hand_over(self, job: JobId, state: SavedState | None) -> SubmissionReply:
+        """Start a job from its script's state, or else from its own start; raises DaemonError."""
+        origin = self._node.origin(job)
+        effects = self._node.handle(job, ev.HandOverRequested(state), self._services.facts)
+        start = next((one for _, one in effects if isinstance(one, fx.StartJob)), None)
+        self._perform([pair for pair in effects if pair[1] is not start])
+        if origin is None or origin.plan is None or start is None:
+            raise self._hand_over_error(job, origin)
+        reply = _reply(origin.plan)
+        try:  # the start runs in the call's task, so that the script's death cancels it
+            await self._actions_of(job).start(start)
+        finally:
+            self._post(job, ev.StartEnded())
+        assert start.spec.script is not None, "a pending job has a script"
+        if self._services.first_step_of(job) not in {None, start.spec.script.first_step}:
+            raise self._hand_over_error(job, origin)
+        self._services.history.set_data_description(job, reply.data_description)
+        return reply
+
+    async def withdraw(self, job: JobId) -> None:
+        """End a pending job, also if the members have started it."""
+        self._post(job, ev.Withdrawn())
+        if self._services.place_of(job) is Place.ACTIVE:
+            await self._stop(job)
+
+    def first_step_of(self, job: JobId) -> int | None:
+        """Return the step after which a job has started, if it has; raises DaemonError."""
+        node = self._services.node
+        if reason := node.submission_blocker(monotonic_us()):
+            raise DaemonError(reason, exit_code=Exit.UNREACHABLE)
+        origin = self._node.origin(job)
+        is_starting = origin is not None and origin.phase is OriginPhase.STARTING
+        if is_starting or (node.ledger is not None and node.ledger.queued(job)):
+            raise DaemonError(f"the job {job} is starting", exit_code=Exit.UNREACHABLE)
+        return self._services.first_step_of(job)
+
+    def _has_spare_place(self) -> bool:
+        """Return whether a run may take a second place in the queue. Other jobs need them more."""
+        ledger = self._services.node.ledger
+        return ledger is not None and 2 * len(ledger.entry.queue) <= QUEUE_LENGTH_MAX
+
+    def _offer_of(
+        self, update: PendingUpdate, origin: Origin | None, excluded: tuple[NodeId, ...]
+    ) -> JobOffer | None:
+        """Return the script's offer, and pin the files of a new one."""
+        known = None if origin is None else origin.offer
+        is_current = known is not None and (update.is_observing or not known.is_observing)
+        if update.request is None or is_current:
+            return known
+        context = self._services.context
+        request = JobRequest.parse(update.request)
+        digest = ContentDigest(bytes.fromhex(request.program))
+        try:
+            nbytes = context.store.path(program_entry(digest), PACKED).stat().st_size
+        except OSError as error:
+            raise DaemonError(f"the job's files are not stored: {error}") from error
+        if known is None:
+            actions = self._actions_of(update.job)
+            actions.pins.enter_context(context.programs.submitting(request))
+            if (imports := self._services.jobs.end_announcement(update.run)) is not None:
+                actions.imports = replace(imports, job=update.job)
+        elif known.program != digest:
+            raise DaemonError(f"the files of job {update.job} have changed since its offer")
+        encoded = json.dumps(given_fields(replace(request, without=excluded, program_bytes=nbytes)))
+        flags = update.is_observing, request.is_repeated
+        return JobOffer(update.run, digest, encoded.encode(), *flags)
+
+    def _status(self, update: PendingUpdate, status: OriginStatus) -> PendingStatus:
+        services = self._services
+        if (ledger := services.node.ledger) is None:
+            return PendingStatus(services.me.name)
+        forecast = None
+        if (known := status.forecast) is not None:
+            reply = _reply(known.plan)
+            forecast = Forecast(known.step_us, known.alone_us, reply, known.loading_loss_us)
+        is_idle = ledger.running_job is None
+        specs = [one.spec for one in (ledger.running_job, *ledger.waiting_jobs) if one]
+        order = [spec.id for spec in specs]
+        return PendingStatus(
+            services.me.name,
+            has_turn=is_idle and has_turn(ledger.entry.queue, update.job),
+            must_wait=bool(specs) and not _is_of(specs[0], update),
+            transfer_us=status.transfer_us,
+            refusal=status.refusal,
+            warnings=status.warnings,
+            loading=status.loading,
+            activities=services.node.describe_loading(update.job),
+            forecast=forecast,
+            has_worker=status.has_worker,
+            wants_state=status.wants_state,
+            is_queued=update.replaces in order[1:],
+            is_next=is_idle and order[:2] == [update.replaces, turn_id(update.job)],
+            awaits_members=status.awaits_members,
+            may_gain=status.may_gain,
+        )
+
+    def _hand_over_error(self, job: JobId, origin: Origin | None) -> DaemonError:
+        if self._services.place_of(job).is_in_log:
+            return DaemonError("the members have started it while this machine was unreachable")
+        if origin is not None and origin.status.refusal:
+            return DaemonError(origin.status.refusal, exit_code=Exit.INCOMPATIBLE)
+        return DaemonError("the daemon has restarted", exit_code=Exit.NOT_RUNNING)
+
+    # -- effects ----------------------------------------------------------------------------------
+
+    def _post(self, job: JobId, event: ev.Event) -> None:
+        self._perform(self._node.handle(job, event, self._services.facts))
+
+    def _perform(self, effects: JobEffects) -> None:
+        for job, effect in effects:
+            if isinstance(effect, fx.Send):
+                self._services.send(effect.to, effect.message)
+            elif isinstance(effect, fx.StopJob):
+                self._tasks.start(self._stop(job), f"stop {job}")
+            else:
+                self._actions_of(job).perform(effect)
+                if isinstance(effect, fx.Release):
+                    del self._actions[job]
+
+    def _actions_of(self, job: JobId) -> JobActions:
+        if job not in self._actions:
+            post = partial(self._post, job)
+            self._actions[job] = JobActions(job, self._services, self._tasks, post)
+        return self._actions[job]
+
+    async def _stop(self, job: JobId) -> None:
+        with suppress(DaemonError):  # it has ended by itself, or the request will be repeated
+            await self._services.submissions.stop(job, "the script no longer uses this job")
+
+
+def _reply(plan: JobPlan) -> SubmissionReply:
+    return reply_for(plan.offered, plan.notes, plan.chosen, plan.names)
+
+
+def _is_of(spec: JobSpec, update: PendingUpdate) -> bool:
+    """Return whether a job in the log is a pending job's reservation, or belongs to its run."""
+    return spec.id == turn_id(update.job) or spec.run == update.run

@@ -1,0 +1,124 @@
+"""The plan and the forecast that follow from the members' answers and the script's steps."""
+
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from greedw_p2p.config import config_for_job
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.ids import NodeId
+from greedw_p2p.log import hand_over
+from greedw_p2p.pending.answers import Answers
+from greedw_p2p.pending.events import ScriptCalled
+from greedw_p2p.pending.facts import Facts
+from greedw_p2p.plan.mode_records import ChosenMode, StepTime
+
+
+@dataclass(frozen=True, slots=True)
+class JobPlan:
+    """A job before and after the choice of its mode, with the origin's timing."""
+
+    offered: JobSpec
+    final: JobSpec
+    chosen: ChosenMode
+    own_time: StepTime
+    notes: tuple[str, ...]
+    names: dict[NodeId, str]
+
+
+@dataclass(frozen=True, slots=True)
+class JobForecast:
+    """The job's time per step, the script's, and the script's loss while its machine loads."""
+
+    plan: JobPlan
+    step_us: int
+    alone_us: int
+    loading_loss_us: int
+
+
+def plan_job(answers: Answers, step: int | None, alone_us: int, facts: Facts) -> JobPlan | None:
+    """Plan a start after a step, or else at the job's own start; None without a timing."""
+    best = answers.best()
+    own_time = _own_time(answers, alone_us)
+    if best is None or own_time is None or facts.config is None or facts.view is None:
+        return None
+    loaded, analysis = best
+    me = facts.me.node
+    if me not in facts.config.nodes:
+        return None
+    spec = replace(loaded.spec, excluded_nodes=answers.excluded)
+    if step is not None:
+        spec = hand_over.after_steps(spec, step)
+    ready = answers.loaded if has_quorum(answers, facts) else {}
+    times = {node: one.step_time for node, one in ready.items() if node in facts.config.nodes}
+    times[me] = own_time
+    signatures = {node: one.rounding_signature for node, one in ready.items()}
+    if answers.own.loaded is not None:
+        signatures[me] = answers.own.loaded.rounding_signature
+    final, chosen = hand_over.planned_job(spec, facts.view, facts.config, times, signatures, me)
+    names = {member.node: member.name for member in (*facts.members, facts.me)}
+    return JobPlan(spec, final, chosen, own_time, analysis.notes, names)
+
+
+def has_quorum(answers: Answers, facts: Facts) -> bool:
+    """Return whether the origin and the ready members are enough to start the job."""
+    if facts.config is None:
+        return False
+    config = config_for_job(facts.config, answers.excluded)
+    ready = {facts.me.node, *answers.loaded}
+    return config.is_quorum(member for member in config.ids if member.node in ready)
+
+
+def forecast_job(answers: Answers, call: ScriptCalled, facts: Facts) -> JobForecast | None:
+    """Return the forecast for a start at the script's current step; None without a timing."""
+    if (best := answers.best()) is None or (script := best[0].spec.script) is None:
+        return None
+    step = min(max(call.steps_done, script.first_step), script.steps - 1)
+    if (plan := plan_job(answers, step, call.step_us, facts)) is None:
+        return None
+    is_fixed = plan.offered.mode.choice is None
+    step_us = (plan.chosen.default_ns if is_fixed else plan.chosen.mode.progress_ns) // 1_000
+    alone_us = plan.own_time.solo_us or plan.own_time.step_us
+    if call.takes_turns:
+        step_us += hand_over.kept_steps_us(script, step, alone_us, call.device_bytes)
+    return JobForecast(plan, step_us, alone_us, _loading_loss_us(answers, call, alone_us, facts))
+
+
+def may_gain(answers: Answers, call: ScriptCalled, facts: Facts) -> bool:
+    """Return whether members as fast as the script would be worth the loading of its worker."""
+    if facts.view is None or not call.step_us:
+        return False
+    links_us = [
+        hand_over.transfer_us(facts.view, facts.me.node, (node,), call.state_bytes)
+        for node in answers.stages
+        if node in facts.view.members
+    ]
+    return hand_over.is_worth_loading(
+        call.step_us,
+        hand_over.equal_members_us(call.step_us, links_us),
+        call.steps_left,
+        hand_over.transfer_us(facts.view, facts.me.node, answers.stages, call.state_bytes),
+        call.state_bytes,
+        _loading_loss_us(answers, call, call.step_us, facts),
+    )
+
+
+def _loading_loss_us(answers: Answers, call: ScriptCalled, alone_us: int, facts: Facts) -> int:
+    times = [one.step_time for one in answers.loaded.values()]
+    loss_us = hand_over.loading_loss_us(times, alone_us, has_spare_core=facts.has_spare_core)
+    if call.takes_turns:
+        loss_us += hand_over.loading_turn_us(times, call.device_bytes)
+    return loss_us
+
+
+def _own_time(answers: Answers, alone_us: int) -> StepTime | None:
+    """Return the origin's timing, which is scaled to the script's steps if they are measured."""
+    own = None if answers.own.loaded is None else answers.own.loaded.step_time
+    if not alone_us:
+        return own
+    if own is not None and own.step_us:
+        return hand_over.scaled_time(own, alone_us)
+    # The member with the closest speed probably has the most similar device.
+    timed = (one.step_time for one in answers.loaded.values() if one.step_time.step_us)
+    closest = min(timed, key=lambda one: abs(one.step_us - alone_us), default=StepTime(alone_us))
+    return hand_over.scaled_time(closest, alone_us)

@@ -1,0 +1,85 @@
+"""The stages in which a worker loads a pending job, on the origin and on the other members.
+
+::
+
+    absent --> setting up --> waiting --> probing --> opening --> ready
+                               |   ^
+                               v   |         Each request can also end in "refused".
+                             admitting
+
+A worker waits for the script's reference, and then for findings or for its turn as the analyst. It
+uses the second wait for its admission, which is otherwise a part of the probe.
+"""
+
+from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.pending import effects as fx
+from greedw_p2p.pending import events as ev
+from greedw_p2p.wire.pending_messages import PENDING_NOTES_MAX, Analysis, LoadedJob, WorkerStage
+
+
+class PendingWorker:
+    """Gives a worker one request at a time, and keeps the results."""
+
+    def __init__(self) -> None:
+        self.stage = WorkerStage.ABSENT
+        self.refusal = ""
+        self.analysis: Analysis | None = None
+        self.loaded: LoadedJob | None = None
+        self._assignment: fx.Assignment | None = None
+        self._shared: Analysis | None = None
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether the worker has findings from which no job may start."""
+        return self.analysis is not None and self.analysis.findings.is_partial
+
+    def record(self, event: ev.WorkerEvent) -> None:
+        """Record the result of the current request."""
+        match event:
+            case ev.ProgramLoaded():
+                self.stage = WorkerStage.WAITING
+            case ev.Probed(analysis):
+                self.analysis = _with_notes_of(analysis, self._shared)
+            case ev.Opened(loaded):
+                self.stage = WorkerStage.READY
+                self.loaded = loaded
+            case ev.WorkerRefused(reason):
+                self.stage = WorkerStage.REFUSED
+                self.refusal = reason[:TEXT_CHARS_MAX] or "its worker has failed"
+
+    def advance(
+        self, assignment: fx.Assignment, shared: Analysis | None, *, is_analyst: bool
+    ) -> list[fx.Effect]:
+        """Return the worker's next request, if one is due."""
+        if self.stage is WorkerStage.ABSENT:
+            return self._load(assignment, WorkerStage.SETTING_UP)
+        if self.stage is WorkerStage.PROBING and self.analysis is not None:
+            self.stage = WorkerStage.OPENING
+            return [fx.OpenJob()]
+        if self.stage is not WorkerStage.WAITING or assignment.offer.is_observing:
+            return []
+        if shared is not None or is_analyst:
+            self.stage = WorkerStage.PROBING
+            self._shared = shared
+            return [fx.Probe(assignment, None if shared is None else shared.findings)]
+        if self._assignment is not None and self._assignment.offer.is_observing:
+            return self._load(assignment, WorkerStage.ADMITTING)
+        return []
+
+    def _load(self, assignment: fx.Assignment, stage: WorkerStage) -> list[fx.Effect]:
+        self.stage = stage
+        self._assignment = assignment
+        return [fx.LoadProgram(assignment)]
+
+
+def _with_notes_of(own: Analysis, shared: Analysis | None) -> Analysis:
+    """Add the analyst's notes, which an adopting worker lacks, and apply a message's limits."""
+    if shared is None or shared.findings.platform != own.findings.platform:
+        shared = own
+    return Analysis(
+        own.findings, _bounded(shared.notes + own.notes), _bounded(shared.warnings + own.warnings)
+    )
+
+
+def _bounded(texts: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(text[:TEXT_CHARS_MAX] for text in texts))[:PENDING_NOTES_MAX]
