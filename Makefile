@@ -71,6 +71,7 @@ simulation: mutants
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile gpus
 	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile exclusions
 	$(PYTHON) -m greedw_cli simulate --seeds 0:10000 --profile ranks
+	$(PYTHON) -m greedw_cli simulate --seeds 0:3000 --profile pending
 
 mutants:
 	$(PYTHON) -m greedw_cli simulate --mutants

@@ -40,6 +40,7 @@ TESTS_OF = {
         "testing": ["links node reduction simulation cli/experiments"],
         "explain": ["explain", COMMANDS],
         "ranks": [RANKS, "simulation"],
+        "pending": [SCRIPTS, "simulation"],
         "data jobs kernels models optim": [JOBS],
         "analysis loading program_errors.py programs pytorch": [PROGRAMS, SCRIPTS],
         "adapters notebook_cells.py": [SCRIPTS],

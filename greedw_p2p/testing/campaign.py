@@ -6,13 +6,18 @@ from dataclasses import dataclass, field
 from greedw_p2p.testing import ranks
 from greedw_p2p.testing.faults import KINDS
 from greedw_p2p.testing.mutants import mutant_named
+from greedw_p2p.testing.mutants.mutant import SEEDS_BUDGET, Mutant
+from greedw_p2p.testing.pending import run as pending
 from greedw_p2p.testing.profiles import STEADY, profile_named, profile_of
 from greedw_p2p.testing.run_plan import RunPlan, plan_seed
-from greedw_p2p.testing.runner import MutantResult, RunOutcome, find_mutant, run
+from greedw_p2p.testing.runner import MutantResult, RunOutcome, run
 from greedw_p2p.testing.steady.conditions import draw_conditions
 from greedw_p2p.testing.steady.run import SteadyRun
 
 SHRINK_TRIES = 60
+
+PROTOCOL_PROFILES = {ranks.PROFILE: ranks.run_ranks, pending.PROFILE: pending.run_pending}
+"""The profiles that simulate one protocol without Paxos. Their faults cannot be selected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +96,8 @@ class CampaignTotals:
 
 def run_seed(campaign: CampaignSpec, seed: int) -> RunOutcome:
     """Run one seed."""
-    if campaign.profile == ranks.PROFILE:
-        return ranks.run_ranks(seed, campaign.nodes)
+    if campaign.profile in PROTOCOL_PROFILES:
+        return PROTOCOL_PROFILES[campaign.profile](seed, campaign.nodes)
     if campaign.profile == STEADY.name:
         return SteadyRun(draw_conditions(seed, campaign.nodes)).go()
     return run(campaign.run_plan(seed))
@@ -100,10 +105,13 @@ def run_seed(campaign: CampaignSpec, seed: int) -> RunOutcome:
 
 def explain_failure(campaign: CampaignSpec, outcome: RunOutcome, *, minimize: bool) -> Failure:
     """Return a failed run's report, with a minimal set of faults if ``minimize`` is set."""
-    if campaign.profile == ranks.PROFILE:  # its faults are not planned, so none can be removed
-        replay = f"greedw simulate --profile ranks --seeds {outcome.seed}:{outcome.seed + 1}"
+    if campaign.profile in PROTOCOL_PROFILES:
+        seeds = f"{outcome.seed}:{outcome.seed + 1}"
+        replay = f"greedw simulate --profile {outcome.profile} --seeds {seeds}"
         replay += f" --nodes {campaign.nodes}" if campaign.nodes else ""
-        return Failure(outcome.seed, ranks.PROFILE, outcome.stalled, outcome.fault, replay, "", ())
+        return Failure(
+            outcome.seed, outcome.profile, outcome.stalled, outcome.fault, replay, "", ()
+        )
     plan = campaign.run_plan(outcome.seed)
     shrunk = ""
     if minimize and plan.profile is not STEADY:  # it plans no faults
@@ -129,6 +137,20 @@ def shrink_plan(plan: RunPlan, *, stalled: bool) -> RunPlan:
 
     numbers = tuple(range(len(plan.faults)))
     return plan.only(frozenset(shrink(numbers, fails, tries=SHRINK_TRIES)))
+
+
+def find_mutant(mutant: Mutant, *, first: int = 0, budget: int = SEEDS_BUDGET) -> MutantResult:
+    """Run seeds from ``first`` with a mutant until a run fails or the budget is used up."""
+    runs: list[RunOutcome] = []
+    with mutant.apply():
+        for seed in range(first, first + budget):
+            profile = mutant.profiles[seed % len(mutant.profiles)]
+            outcome = run_seed(CampaignSpec(seed, seed + 1, profile), seed)
+            runs.append(outcome)
+            if outcome.fault:
+                fault = outcome.fault.splitlines()[0]
+                return MutantResult(mutant.name, len(runs), fault, tuple(runs))
+    return MutantResult(mutant.name, None, "", tuple(runs))
 
 
 def find_named_mutant(name: str) -> MutantResult:

@@ -16,12 +16,10 @@ from greedw_p2p.config import secondary_name
 from greedw_p2p.ids import MemberId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.testing.cluster import SimCluster
-from greedw_p2p.testing.faults import KINDS, FaultInjector, PlannedFault
+from greedw_p2p.testing.faults import FaultInjector, PlannedFault
 from greedw_p2p.testing.memoization import memoized_plans
-from greedw_p2p.testing.mutants.mutant import SEEDS_BUDGET, Mutant
 from greedw_p2p.testing.oracle import ViolationError
-from greedw_p2p.testing.profiles import profile_named
-from greedw_p2p.testing.run_plan import RunPlan, plan_seed
+from greedw_p2p.testing.run_plan import RunPlan
 from greedw_p2p.testing.scenarios import ChainedFaultHooks, FaultScenario, ScenarioInjector
 from greedw_p2p.testing.targeted_faults import TargetedFault, TargetedFaultInjector
 from greedw_p2p.testing.tie_breaker_requests import TieBreakerRequests
@@ -318,21 +316,6 @@ class MutantResult:
     seeds: int | None
     fault: str
     runs: tuple[RunOutcome, ...]
-
-
-def find_mutant(mutant: Mutant, *, first: int = 0, budget: int = SEEDS_BUDGET) -> MutantResult:
-    """Run seeds from ``first`` with a mutant until a run fails or the budget is used up."""
-    kinds, runs = frozenset(KINDS), list[RunOutcome]()
-    with mutant.apply():
-        for seed in range(first, first + budget):
-            profile = profile_named(mutant.profiles[seed % len(mutant.profiles)])
-            assert profile is not None, f"{mutant.name} names an unknown profile"
-            outcome = run(plan_seed(seed, profile, nodes=None, kinds=kinds))
-            runs.append(outcome)
-            if outcome.fault:
-                fault = outcome.fault.splitlines()[0]
-                return MutantResult(mutant.name, len(runs), fault, tuple(runs))
-    return MutantResult(mutant.name, None, "", tuple(runs))
 
 
 STALL_US_MAX: Final = 6_000_000

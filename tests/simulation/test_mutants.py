@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from greedw_p2p.testing.campaign import find_mutant
 from greedw_p2p.testing.mutants import MUTANTS, mutant_named
 from greedw_p2p.testing.mutants.mutant import SEEDS_BUDGET
-from greedw_p2p.testing.runner import find_mutant
 
 SEEDS = Path(__file__).parent / "mutant_seeds.json"
 NAMES = [mutant.name for mutant in MUTANTS]

@@ -16,6 +16,7 @@ from greedw_daemon.system.cgroup_limits import processors
 from greedw_p2p.errors import Exit
 from greedw_p2p.testing import ranks
 from greedw_p2p.testing.campaign import (
+    PROTOCOL_PROFILES,
     CampaignSpec,
     CampaignTotals,
     Failure,
@@ -25,6 +26,7 @@ from greedw_p2p.testing.campaign import (
 )
 from greedw_p2p.testing.faults import KINDS
 from greedw_p2p.testing.mutants import MUTANTS, mutant_named
+from greedw_p2p.testing.pending import run as pending
 from greedw_p2p.testing.profiles import NAMED_ONLY, PROFILES, profile_named
 from greedw_p2p.testing.runner import MutantResult, RunOutcome
 
@@ -74,7 +76,8 @@ ProfileName = Annotated[
             "available: "
         )
         + "; or ".join(f"{profile.name}: {profile.description}" for profile in NAMED_ONLY)
-        + f"; or {ranks.PROFILE}: the recovery of greedw run --ranks.",
+        + f"; or {ranks.PROFILE}: the recovery of greedw run --ranks"
+        + f"; or {pending.PROFILE}: the hand-over from a script to its job.",
     ),
 ]
 FaultIndexes = Annotated[
@@ -190,7 +193,7 @@ class _Campaign:
         The report comes first because the user may interrupt the minimization.
         """
         should_minimize = len(self._failures) < MINIMIZED_MAX and spec.only is None
-        should_minimize &= spec.profile != ranks.PROFILE
+        should_minimize &= spec.profile not in PROTOCOL_PROFILES
         failure = explain_failure(spec, outcome, minimize=False)
         self._failures.append(failure)
         self._print(_failure_lines(failure), progress)
@@ -316,12 +319,14 @@ def _campaign_spec(
     seeds: str, nodes: int | None, faults: str | None, profile: str | None, only: str | None
 ) -> CampaignSpec:
     first, stop = _seed_range(seeds)
-    if profile == ranks.PROFILE:
+    if profile in PROTOCOL_PROFILES:
         if faults is not None or only is not None:
-            raise typer.BadParameter("ranks takes no --faults or --only", param_hint="--profile")
+            raise typer.BadParameter(
+                f"{profile} takes no --faults or --only", param_hint="--profile"
+            )
     elif profile is not None and profile_named(profile) is None:
         names = ", ".join(
-            (_PROFILE_NAMES, *(profile.name for profile in NAMED_ONLY), ranks.PROFILE)
+            (_PROFILE_NAMES, *(profile.name for profile in NAMED_ONLY), *PROTOCOL_PROFILES)
         )
         raise typer.BadParameter(f"{profile!r} is not one of {names}", param_hint="--profile")
     return CampaignSpec(

@@ -10,6 +10,7 @@ from greedw_p2p.testing.mutants.durability import DURABILITY
 from greedw_p2p.testing.mutants.executor import EXECUTOR
 from greedw_p2p.testing.mutants.job_queue import JOB_QUEUE
 from greedw_p2p.testing.mutants.mutant import Mutant as Mutant
+from greedw_p2p.testing.mutants.pending import PENDING
 from greedw_p2p.testing.mutants.programs import PROGRAMS
 from greedw_p2p.testing.mutants.proposers import PROPOSERS
 from greedw_p2p.testing.mutants.recovery import RECOVERY
@@ -28,9 +29,10 @@ MUTANTS: tuple[Mutant, ...] = (
     *RECOVERY,
     *DURABILITY,
     *JOB_QUEUE,
+    *PENDING,
 )
 """All mutants: acceptors, proposers, rounds, work stealing, the executor, states, programs,
-recovery, durability and the job queue."""
+recovery, durability, the job queue and pending jobs."""
 
 
 def mutant_named(name: str) -> Mutant | None:

@@ -6,7 +6,7 @@ import msgspec
 
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_p2p.ids import Counter, JobIdField
-from greedw_p2p.pending.events import SavedState as SavedState  # noqa: PLC0414
+from greedw_p2p.pending.events import SavedState as SavedState
 
 
 class PendingUpdate(msgspec.Struct, frozen=True):

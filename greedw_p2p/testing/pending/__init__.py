@@ -1,0 +1,1 @@
+"""Simulates pending jobs: real ``PendingNode`` machines with a modeled script, workers and log."""

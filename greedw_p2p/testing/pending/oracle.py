@@ -1,0 +1,54 @@
+"""The safety checks of pending jobs. They use only the effects and the script's resume points."""
+
+from collections import Counter
+
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.pending import effects as fx
+from greedw_p2p.pending.facts import Place
+
+
+class PendingViolationError(Exception):
+    """An invariant of pending jobs does not hold."""
+
+
+def require(condition: object, violation: str) -> None:
+    """Raise PendingViolationError unless a condition holds."""
+    if not condition:
+        raise PendingViolationError(violation)
+
+
+class PendingOracle:
+    """Checks each analysis and each start."""
+
+    def __init__(self, *, has_faults: bool) -> None:
+        self.resume_points: dict[JobId, set[int]] = {}
+        """The steps after which the script could follow each job that it has not withdrawn."""
+
+        self._has_faults = has_faults
+        self._analyses = Counter[JobId]()
+
+    def on_probe(self, job: JobId, probe: fx.Probe, node: NodeId) -> None:
+        """Check a request for an admission and an analysis."""
+        require(not probe.assignment.offer.is_observing, "a worker is admitted without a reference")
+        if probe.findings is not None:
+            require(not probe.findings.is_partial, "partial findings are shared")
+        elif not self._has_faults:
+            self._analyses[job] += 1
+            require(self._analyses[job] == 1, "a job is analyzed twice without a fault")
+            require(node != probe.assignment.origin, "the origin analyzes although a member can")
+
+    def on_submission(self, spec: JobSpec, known: Place, refusers: set[NodeId]) -> None:
+        """Check a start against the submitter's knowledge of the log and of refusals."""
+        require(not known.is_in_log, "a job is started a second time")
+        findings = None if spec.program is None else spec.program.findings
+        require(findings and not findings.is_partial, "a job starts from partial findings")
+        require(refusers <= set(spec.excluded_nodes), "a job includes a member that has refused it")
+
+    def on_start(self, spec: JobSpec) -> None:
+        """Check a job that enters the log."""
+        points = self.resume_points.get(spec.id)
+        require(
+            points is None or spec.first_round in points,
+            f"a job starts after step {spec.first_round}, whose resume point the script lacks",
+        )
