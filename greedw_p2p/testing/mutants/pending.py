@@ -22,8 +22,8 @@ from greedw_p2p.wire.pending_messages import Analysis
 
 _FOREVER_US: Final = 2**60
 _original_advance: Final = PendingWorker.advance
-_original_next_phase: Final = MemberJob._next_phase
-_original_start: Final = Origin._start
+_original_next_phase: Final = MemberJob._next_phase  # noqa: SLF001
+_original_start: Final = Origin._start  # noqa: SLF001
 
 
 def _returning(value: object) -> Callable[..., object]:

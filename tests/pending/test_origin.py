@@ -1,0 +1,156 @@
+"""The decisions of a pending job's origin, for given answers and times."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from greedw_p2p.ids import NO_CONTENT
+from greedw_p2p.log.history import RunState
+from greedw_p2p.pending import effects as fx
+from greedw_p2p.pending import events as ev
+from greedw_p2p.pending import origin
+from greedw_p2p.pending.facts import Facts, Place
+from greedw_p2p.pending.node import PendingNode
+from greedw_p2p.plan.mode_records import StepTime
+from greedw_p2p.testing.pending.world import SECOND_US, World, findings_of, spec_of
+from greedw_p2p.wire.pending_messages import (
+    Analysis,
+    JobOffer,
+    LoadedJob,
+    PendingJobLoaded,
+    WorkerStage,
+)
+
+OFFER = JobOffer("run", NO_CONTENT, b"")
+ANALYSIS = Analysis(findings_of(is_partial=False))
+SPEC = spec_of("job", ANALYSIS.findings)
+
+
+class Desk:
+    """The script's machine, with the members node1 and node2."""
+
+    def __init__(self, **fields):
+        self.world = World(random.Random(0), 3, has_faults=False)
+        self.members = self.world.config.members
+        self.node = PendingNode()
+        self.seconds = 0
+        self.place = Place.HAS_TURN
+        self.is_resubmitted = False
+        self.effects = []
+        self.script = ev.ScriptCalled("run", offer=OFFER, steps_left=999, step_us=SECOND_US)
+        self.call(**fields)
+
+    def facts(self, *_):
+        cluster = self.members[0], self.members[1:], self.world.config, self.world.view
+        job = self.place, RunState.RUNNING
+        return Facts(self.seconds * SECOND_US, *cluster, *job, is_resubmitted=self.is_resubmitted)
+
+    def post(self, event):
+        self.effects += (effect for _, effect in self.node.handle("job", event, self.facts))
+
+    def call(self, seconds=0, **fields):
+        self.seconds = seconds or self.seconds
+        self.script = replace(self.script, **fields)
+        self.post(self.script)
+        return self.node.origin("job").status
+
+    def answer(self, number, stage, **fields):
+        self.post(ev.Received(self.members[number].id, PendingJobLoaded("job", stage, **fields)))
+
+    def answer_ready(self, number):
+        loaded = LoadedJob(SPEC, StepTime(2 * SECOND_US, 200))
+        self.answer(number, WorkerStage.READY, analysis=ANALYSIS, loaded=loaded)
+
+    def load_here(self):
+        self.call(wants_worker=True)
+        for event in (ev.ProgramLoaded(), ev.Probed(ANALYSIS), ev.Opened(LoadedJob(SPEC))):
+            self.post(event)
+
+    def last(self, kind):
+        return next((one for one in reversed(self.effects) if isinstance(one, kind)), None)
+
+
+def test_first_member_with_a_set_up_analyzes_once_the_reference_exists():
+    desk = Desk(offer=replace(OFFER, is_observing=True))
+    desk.answer(2, WorkerStage.WAITING)
+    desk.call(1)
+    desk.answer(1, WorkerStage.WAITING)
+    assert desk.last(fx.Send).message.analyst is None
+    desk.call(offer=OFFER)
+    assert desk.last(fx.Send).message.analyst == desk.members[2].node
+    desk.answer(2, WorkerStage.OPENING, analysis=ANALYSIS)
+    assert desk.last(fx.Send).message.analysis == ANALYSIS
+
+
+def test_worker_on_a_shared_gpu_starts_only_when_the_findings_exist():
+    desk = Desk(wants_worker=True, takes_turns=True)
+    desk.answer(1, WorkerStage.PROBING)
+    assert desk.last(fx.LoadProgram) is None
+    desk.answer(1, WorkerStage.OPENING, analysis=ANALYSIS)
+    assert desk.last(fx.LoadProgram) is not None
+
+
+def test_job_starts_without_a_refusing_member_and_with_a_scaled_timing():
+    desk = Desk()
+    desk.answer(1, WorkerStage.REFUSED, refusal="its loss differs")
+    desk.answer_ready(2)
+    desk.load_here()
+    status = desk.call()
+    assert status.warnings == ("node1 is left out: its loss differs",)
+    assert status.forecast.alone_us == SECOND_US
+    assert not status.awaits_members
+    assert not desk.last(fx.Probe).assignment.is_timed
+    desk.post(ev.HandOverRequested(ev.SavedState(7, b"")))
+    start = desk.last(fx.StartJob)
+    assert start.spec.excluded_nodes == (desk.members[1].node,)
+    assert start.script_time == StepTime(SECOND_US, 100, SECOND_US)
+
+
+def test_job_is_refused_when_no_member_remains():
+    desk = Desk()
+    for number in (1, 2):
+        desk.answer(number, WorkerStage.REFUSED, refusal="its loss differs")
+    assert desk.call().refusal == "node1 and node2 cannot run it: its loss differs"
+
+
+def test_early_local_worker_gives_no_forecast_before_a_member_is_timed():
+    desk = Desk()
+    desk.answer(1, WorkerStage.OPENING, analysis=ANALYSIS)
+    desk.load_here()
+    assert desk.call(100).forecast is None
+
+
+@pytest.mark.parametrize("obstacle", [{"step_us": 0}, {"steps_left": 25}, {"state_bytes": 10**10}])
+def test_early_estimate_needs_measured_steps_enough_of_them_and_a_small_gradient(obstacle):
+    assert Desk().call().may_gain
+    assert not Desk(**obstacle).call().may_gain
+
+
+@pytest.mark.parametrize("is_resubmitted", [False, True])
+def test_withdrawn_job_is_stopped_unless_an_ordinary_job_has_its_id(is_resubmitted):
+    desk = Desk()
+    desk.post(ev.Withdrawn())
+    desk.place = Place.ACTIVE
+    desk.is_resubmitted = is_resubmitted
+    assert desk.node.tick(desk.facts) == ([] if is_resubmitted else [("job", fx.StopJob())])
+
+
+@pytest.fixture
+def slow_link(monkeypatch):
+    """Return an origin whose state takes 14 s to send, and whose peer is ready after 40 s."""
+    monkeypatch.setattr(origin, "transfer_us", lambda *_: 14 * SECOND_US)
+    desk = Desk()
+    assert not desk.call(40).wants_state
+    desk.answer_ready(1)
+    return desk
+
+
+def test_state_is_due_only_after_the_script_could_ask_for_a_worker(slow_link):
+    assert not slow_link.call(64).wants_state
+    assert slow_link.call(66).wants_state
+
+
+def test_expected_hand_over_postpones_the_state_for_ten_minutes_at_most(slow_link):
+    assert not slow_link.call(599, wants_worker=True).wants_state
+    assert slow_link.call(601).wants_state
