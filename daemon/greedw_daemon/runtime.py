@@ -31,8 +31,7 @@ from greedw_daemon.history.metrics_log import MetricsLog
 from greedw_daemon.history.totals import RoundTotals
 from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
-from greedw_daemon.jobs.pending.member import PendingMember
-from greedw_daemon.jobs.pending.origin import PendingOrigin
+from greedw_daemon.jobs.pending.driver import PendingJobs
 from greedw_daemon.jobs.pending.services import PendingServices
 from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
@@ -248,7 +247,7 @@ class NodeRuntime:
     def _open_pending_jobs(self) -> None:
         parts = self._jobs, self.submissions, self._history, self.mesh.members, self._send_content
         services = PendingServices(self.member, self._node, self, *parts)
-        self.pending, self._pending_member = PendingOrigin(services), PendingMember(services)
+        self.pending = PendingJobs(services)
 
     def _take_over(self, previous: "NodeRuntime | None") -> None:
         """Continue with the ranks and the credentials of the preceding incarnation."""
@@ -260,7 +259,7 @@ class NodeRuntime:
 
     def _programs_in_use(self) -> list[ContentDigest] | None:
         of_jobs = self.submissions.programs_in_use()
-        pending = self.pending.programs() + self._pending_member.programs()
+        pending = self.pending.programs()
         return None if of_jobs is None else of_jobs + self.ranks.programs() + pending
 
     @property
@@ -306,7 +305,7 @@ class NodeRuntime:
         run_isolated("supervising workers", lambda: self._jobs.tick(elapsed_us))
         run_isolated("running ranks", self.ranks.tick)
         run_isolated("sharing runs", self.runs.tick)
-        run_isolated("announcing pending jobs", self.pending.tick)
+        run_isolated("advancing pending jobs", self.pending.tick)
         run_isolated("reserving disk space", self._reserve_disk_space)
         run_isolated("timing a hold", lambda: self._time_hold(elapsed_us))
         self._ticks += 1
@@ -492,7 +491,6 @@ class NodeRuntime:
         await self._driver.close()
         self._sampler.close()
         await self.pending.close()
-        await self._pending_member.close()
         await self.provisional_results.close()
         await self._jobs.finish_snapshots()
         await self._checkpoint_writer.close()
@@ -693,9 +691,7 @@ class NodeRuntime:
             is_allowed = message.kind != PROGRAM or is_local or self._allows_programs()
             if is_allowed and not self.ranks.has_ranks:
                 self._jobs.on_announcement(message, sender.node)
-        elif isinstance(message, JobPending):
-            self._pending_member.on_message(sender, message)
-        elif isinstance(message, PendingJobLoaded):
+        elif isinstance(message, JobPending | PendingJobLoaded):
             self.pending.on_message(sender, message)
         elif isinstance(message, SoloLosses):
             self._record_losses(message)

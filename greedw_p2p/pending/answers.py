@@ -44,7 +44,8 @@ class Answers:
                 self._refusals[node] = report.refusal
             elif member in facts.peers:
                 self._add(member, report)
-        self.excluded = tuple(sorted({*without, *self._refusals}))
+        self.refusers = tuple(sorted(self._refusals))
+        self.excluded = without + self.refusers
 
     def _add(self, member: Member, report: PendingJobLoaded | None) -> None:
         self.stages[member.node] = WorkerStage.ABSENT if report is None else report.stage

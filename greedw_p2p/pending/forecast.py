@@ -2,8 +2,6 @@
 
 from dataclasses import dataclass
 
-from msgspec.structs import replace
-
 from greedw_p2p.config import config_for_job
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeId
@@ -46,9 +44,7 @@ def plan_job(answers: Answers, step: int | None, alone_us: int, facts: Facts) ->
     me = facts.me.node
     if me not in facts.config.nodes:
         return None
-    spec = replace(loaded.spec, excluded_nodes=answers.excluded)
-    if step is not None:
-        spec = hand_over.after_steps(spec, step)
+    spec = loaded.spec if step is None else hand_over.after_steps(loaded.spec, step)
     ready = answers.loaded if has_quorum(answers, facts) else {}
     times = {node: one.step_time for node, one in ready.items() if node in facts.config.nodes}
     times[me] = own_time

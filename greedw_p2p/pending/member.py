@@ -19,8 +19,6 @@ Rules:
 from enum import Enum, auto
 from typing import Final
 
-from msgspec.structs import replace
-
 from greedw_p2p.ids import MemberId
 from greedw_p2p.log.hand_over import after_steps, planned_job
 from greedw_p2p.log.history import RunState
@@ -192,19 +190,20 @@ class MemberJob:
         if self.phase is not MemberPhase.ORPHANED or self._fetching or not self._may_start():
             return []
         me = facts.me.node
-        excluded = self._message.excluded
+        if (loaded := self._worker.loaded) is None:
+            return []
+        excluded = loaded.spec.excluded_nodes + self._message.refusers
         connected = {me, *(peer.node for peer in facts.peers)}.difference(excluded)
         nodes = [member.node for member in facts.members if member.node in connected]
-        loaded = self._worker.loaded
-        if loaded is None or facts.config is None or facts.view is None or me not in nodes:
+        if facts.config is None or facts.view is None or me not in nodes:
             return []
         position = sum(node != self._origin.node for node in nodes[: nodes.index(me)])
         if facts.now_us - self._orphaned_us < TURN_US * position:
             return []
-        spec = replace(loaded.spec, excluded_nodes=excluded)
+        spec = loaded.spec
         if self._state is not None:
             spec = after_steps(spec, self._state.step)
         times = dict.fromkeys(nodes, loaded.step_time)
         spec, _ = planned_job(spec, facts.view, facts.config, times, {}, me)
         self.phase = MemberPhase.STARTING
-        return [fx.StartJob(self.run, spec, self._state)]
+        return [fx.StartJob(self.run, spec, self._state, self._message.refusers)]

@@ -10,7 +10,7 @@ Rules:
 1. The job has a reservation in the queue. Once that is the head, the other members load the job.
 2. This machine loads it only when the script asks, because an estimate promises a gain. The job
    starts with this worker's spec, because only it has the script's own device and packages.
-3. The job excludes the members that refuse it. The hand-over waits only briefly for members that
+3. The job leaves out the members that refuse it. The hand-over waits only briefly for members that
    load slowly, which join the job when they are ready.
 4. If the script dies, a member starts the job from its newest state.
 5. A run that has to wait queues an ordinary job, which needs neither its script nor its machine.
@@ -209,7 +209,9 @@ class Origin:
         self._enter(OriginPhase.STARTING, facts)
         late_nodes = tuple(sorted(member.node for member in answers.loading))
         script_time = self.plan.own_time if step_us else None
-        return [fx.StartJob(self.run, self.plan.final, state, late_nodes, script_time)]
+        return [
+            fx.StartJob(self.run, self.plan.final, state, answers.refusers, late_nodes, script_time)
+        ]
 
     def _end(self, facts: Facts) -> list[fx.Effect]:
         self._enter(OriginPhase.ENDED, facts)
@@ -259,7 +261,7 @@ class Origin:
             self._publication.state,
             has_died=self.phase is OriginPhase.ORPHANED and self._publication.storing is None,
             oldest_step=self._publication.oldest_step,
-            excluded=answers.excluded[:MEMBERS_MAX],
+            refusers=answers.refusers[:MEMBERS_MAX],
             analyst=self._choice.analyst,
             analysis=self._choice.analysis,
         )

@@ -78,7 +78,7 @@ class JobPending(Record, frozen=True):
         offer: None withdraws the job.
         state: the state that members fetch, and start the job from if the script ``has_died``.
         oldest_step: members must discard the states before this step.
-        excluded: the nodes that the user has excluded, or that have refused the job.
+        refusers: the nodes that have refused the job.
         analyst: the node that is to analyze the job. The others wait for ``analysis``.
     """
 
@@ -87,7 +87,7 @@ class JobPending(Record, frozen=True):
     state: ScriptState | None = None
     has_died: bool = False
     oldest_step: Counter = 0
-    excluded: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    refusers: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     analyst: NodeIdField | None = None
     analysis: Analysis | None = None
 

@@ -31,7 +31,7 @@ class Desk:
     """The script's machine, with the members node1 and node2."""
 
     def __init__(self, **fields):
-        self.world = World(random.Random(0), 3, has_faults=False)
+        self.world = World(random.Random(0), 3, has_faults=False)  # noqa: S311
         self.members = self.world.config.members
         self.node = PendingNode()
         self.seconds = 0
@@ -103,7 +103,7 @@ def test_job_starts_without_a_refusing_member_and_with_a_scaled_timing():
     assert not desk.last(fx.Probe).assignment.is_timed
     desk.post(ev.HandOverRequested(ev.SavedState(7, b"")))
     start = desk.last(fx.StartJob)
-    assert start.spec.excluded_nodes == (desk.members[1].node,)
+    assert start.refusers == (desk.members[1].node,)
     assert start.script_time == StepTime(SECOND_US, 100, SECOND_US)
 
 

@@ -38,6 +38,7 @@ from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.messages import DeviceLost, KeptStepReached, Preload, SoloJobFinished
 from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
@@ -48,6 +49,7 @@ from greedw_p2p.executor.requests import Request
 from greedw_p2p.ids import NO_STATE, ContentDigest, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo
 from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.log.hand_over import round_time
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, InstallState, LoadJob
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -62,6 +64,7 @@ from greedw_p2p.node.events import (
     WorkerLost,
 )
 from greedw_p2p.node.scheduling.installations import LoadingStep
+from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.reduction.content import block_digest, blocks_of, combine_digests
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, SoloLosses, StealingMessage
@@ -102,6 +105,7 @@ class ActiveJob:
         self.announcement: JobExpected | None = None
         self.environment = JobEnvironment(job, context)
         self.loading = LoadingReporter(job, self.environment, context.post)
+        self._script_time: StepTime | None = None
         self._load_request: LoadJob | None = None
         self._is_loading = False
         self._machine_warning = ""
@@ -182,6 +186,15 @@ class ActiveJob:
             work = self._follow_announcements(holder)
             self._announced_task = self._tasks.start(work, f"load the announced job {self.id}")
 
+    async def load_program(self, main: str, options: ProgramOptions) -> None:
+        """Start the worker, and load a program as for ``LoadProgram``.
+
+        Raises:
+            WorkerError, DataSetError: the worker fails, or the program's packages are missing.
+        """
+        await self._finish_announced()
+        await self._load_program(main, options)
+
     async def probe_data(
         self, kind: str, data_dir: str, use: DataOptions | None = None
     ) -> DataSetInfo:
@@ -229,15 +242,22 @@ class ActiveJob:
         await self._open(spec, self._context.me.node, initialise=False)
         self._commit_state(snapshot)
 
-    async def take_over(self, spec: JobSpec, script_state: Path | None) -> StateDigest:
+    async def take_over(
+        self, spec: JobSpec, script_state: Path | None, script_time: StepTime | None
+    ) -> StateDigest:
         """Give a pending job its final spec, and return the digest of its initial state.
+
+        ``script_time`` is the timing for a worker that has not timed the job.
 
         Raises:
             WorkerError, DataSetError: the script's state cannot be loaded.
         """
         self.is_pending = False
+        self._script_time = script_time
         if spec != self.spec:
             self.dispatch(ev.Loaded(await self._change_mode(spec, script_state)))
+        else:
+            self._complete_timing(spec)
         if not self.state:
             raise WorkerError(f"the worker of job {self.id} has no state to start from")
         return self.state
@@ -596,11 +616,14 @@ class ActiveJob:
 
     async def _load_announced_program(self, message: JobExpected, holder: NodeId) -> None:
         main = await self._context.programs.prepare_announced(message, holder)
+        await self._load_program(main, message.options)
+
+    async def _load_program(self, main: str, options: ProgramOptions | None) -> None:
         await self._provide_packages(Path(main).parent)
         await self._check_early_imports(main)
         worker = await self.start(PROGRAM)
         await self._pass_credentials(worker, PROGRAM, main)
-        await worker.load_program(main, message.options)
+        await worker.load_program(main, options)
         self._has_program = True
 
     async def _finish_announced(self) -> None:
@@ -720,7 +743,13 @@ class ActiveJob:
     def _device_losses(self) -> list[DeviceLost]:
         return self._context.device_losses.get(self.id, [])
 
+    def _complete_timing(self, spec: JobSpec) -> None:
+        memory = self._require_memory()
+        if self._script_time is not None and not memory.step_time.step_us:
+            memory.step_time = round_time(self._script_time, spec)
+
     def _notify_opened(self, spec: JobSpec, worker: Worker) -> None:
+        self._complete_timing(spec)
         memory, self.device = self._require_memory(), worker.device
         self.rounding_signature = worker.rounding_signature
         properties = memory.step_time.step_us, self.rounding_signature

@@ -32,7 +32,7 @@ from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import (
-    UNSUITABLE_DEVICE,
+    Cause,
     DaemonError,
     DataSetError,
     Exit,
@@ -195,13 +195,15 @@ class JobTable:
         if self.pending(job) is not None:
             self.unload(job)
 
-    async def take_over(self, spec: JobSpec, script_state: Path | None) -> StateDigest:
+    async def take_over(
+        self, spec: JobSpec, script_state: Path | None, script_time: StepTime | None
+    ) -> StateDigest:
         """Prepare a pending job for its submission; raises DaemonError, and then discards it."""
         if (active_job := self.pending(spec.id)) is None:
             raise DaemonError(f"the worker of job {spec.id} has ended")
         self._first_seen_us[spec.id] = monotonic_us()  # the script has trained until now
         try:
-            return await active_job.take_over(spec, script_state)
+            return await active_job.take_over(spec, script_state, script_time)
         except BaseException as error:
             await self.discard(spec.id)
             if isinstance(error, DataSetError | WorkerError):
@@ -597,9 +599,14 @@ class JobTable:
             if isinstance(error, DataSetError):
                 explained = active_job.environment.explain(error)
                 message = f"{explained}{self._output_tail(job)}"
-                advice = _SUBMIT_ELSEWHERE if UNSUITABLE_DEVICE in message else ""
+                is_unsuitable = explained.cause is Cause.UNSUITABLE_DEVICE
+                advice = _SUBMIT_ELSEWHERE if is_unsuitable and not active_job.is_pending else ""
                 raise DaemonError(
-                    message, hint=f"{explained.hint}\n{advice}".strip(), exit_code=Exit.INCOMPATIBLE
+                    message,
+                    hint=f"{explained.hint}\n{advice}".strip(),
+                    exit_code=Exit.INCOMPATIBLE,
+                    cause=explained.cause,
+                    subject=explained.subject,
                 ) from error
             if isinstance(error, WorkerError):
                 raise DaemonError(str(error), hint=error.detail) from error
@@ -642,9 +649,8 @@ class JobTable:
         if active_job.lacks_program or needs_packages:
             work = self._recheck(request, needs_packages=needs_packages)
             self._recheck_tasks[active_job.id] = self._tasks.start(work, f"recheck {active_job.id}")
-        self._context.post(
-            JobRefused(active_job.id, refusal)
-        )  # the node unloads the job unless it is running
+        # The node unloads the job unless it is running.
+        self._context.post(JobRefused(active_job.id, refusal, active_job.refusal_diagnosis))
 
     async def _fetch_final_state(self, request: InstallState) -> None:
         """Fetch the final state of a job that has no local worker, and report the outcome."""

@@ -57,6 +57,7 @@ from greedw_p2p.node.effects import Reply, Severity
 from greedw_p2p.node.scheduling.exclusions import exclusion_error
 from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
 from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
+from greedw_p2p.pending.effects import StartJob
 from greedw_p2p.plan.mode_records import ChosenMode
 from greedw_p2p.shipping.launch import is_secret_variable
 from greedw_p2p.wire.messages import ScriptImports
@@ -158,28 +159,18 @@ class JobSubmitter:
             self._history.set_data_description(spec.id, reply.data_description)
         return reply
 
-    async def take_over(
-        self,
-        spec: JobSpec,
-        script_state: Path | None,
-        late_nodes: tuple[NodeId, ...] = (),
-        alone_us: int = 0,
-        unsuitable_nodes: tuple[NodeId, ...] = (),
-    ) -> None:
-        """Start a pending job that this node has loaded; return and raise as ``train`` does.
-
-        ``alone_us`` is the script's measured time per step on this machine, if it is known.
-        """
+    async def take_over(self, start: StartJob, script_state: Path | None) -> None:
+        """Start a pending job that this node has loaded; return and raise as ``train`` does."""
         await self._provisional.wait_for_commit()
-        state = await self._jobs.take_over(spec, script_state)
-        self._results.pin(spec)
+        state = await self._jobs.take_over(start.spec, script_state, start.script_time)
+        self._results.pin(start.spec)
         await self._submit(
-            spec,
+            start.spec,
             state,
             may_queue=True,
-            late_nodes=late_nodes,
-            alone_us=alone_us,
-            unsuitable_nodes=unsuitable_nodes,
+            late_nodes=start.late_nodes,
+            alone_us=0 if start.script_time is None else start.script_time.solo_us,
+            unsuitable_nodes=start.refusers,
         )
 
     async def all_reduce(self, request: AllReduceRequest) -> tuple[JobId, list[str]]:

@@ -62,7 +62,7 @@ def _stays_orphaned(self: MemberJob, facts: Facts) -> MemberPhase:
 def _includes_refusers(
     self: Origin, state: ev.SavedState | None, answers: Answers, facts: Facts
 ) -> list[fx.Effect]:
-    answers.excluded = self.without
+    answers.refusers = ()
     return _original_start(self, state, answers, facts)
 
 

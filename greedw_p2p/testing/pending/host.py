@@ -195,8 +195,8 @@ class PendingHost:
         if isinstance(request, fx.StartJob):
             refusers = {one.node for one in job.refusers if one in self._world.config}
             place = self.places.get(name, Place.WAITING)
-            self._world.oracle.on_submission(request.spec, place, refusers)
-            is_own = isinstance(request.state, ev.SavedState) or self.me.node == self._world.origin
+            self._world.oracle.on_submission(request, place, refusers)
+            is_own = self.me.node == self._world.origin
             require(is_own or request.spec.first_round == job.stored_step, "a state is missing")
         require(worker.request is None, "a worker gets a request before it has finished the last")
         worker.request = request

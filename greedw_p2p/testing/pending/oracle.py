@@ -38,12 +38,12 @@ class PendingOracle:
             require(self._analyses[job] == 1, "a job is analyzed twice without a fault")
             require(node != probe.assignment.origin, "the origin analyzes although a member can")
 
-    def on_submission(self, spec: JobSpec, known: Place, refusers: set[NodeId]) -> None:
+    def on_submission(self, start: fx.StartJob, known: Place, refusers: set[NodeId]) -> None:
         """Check a start against the submitter's knowledge of the log and of refusals."""
         require(not known.is_in_log, "a job is started a second time")
-        findings = None if spec.program is None else spec.program.findings
+        findings = None if start.spec.program is None else start.spec.program.findings
         require(findings and not findings.is_partial, "a job starts from partial findings")
-        require(refusers <= set(spec.excluded_nodes), "a job includes a member that has refused it")
+        require(refusers <= set(start.refusers), "a job includes a member that has refused it")
 
     def on_start(self, spec: JobSpec) -> None:
         """Check a job that enters the log."""

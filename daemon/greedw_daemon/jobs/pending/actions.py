@@ -83,11 +83,7 @@ class JobActions:
         if effect.state is not None:
             name = state_name(self._job, effect.state.step)
             path = services.context.store.path(script_entry(effect.run), name)
-        alone_us = 0
-        if effect.script_time is not None and (active_job := services.jobs.pending(self._job)):
-            active_job.assume_step_time(effect.script_time)
-            alone_us = effect.script_time.solo_us
-        await services.submissions.take_over(effect.spec, path, effect.late_nodes, alone_us)
+        await services.submissions.take_over(effect, path)
 
     def _spawn(self, action: Callable[[], Coroutine[Any, Any, ev.Event]]) -> asyncio.Task[None]:
         async def report() -> None:
