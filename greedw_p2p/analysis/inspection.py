@@ -1,4 +1,4 @@
-"""The analysis of a program on the machine that starts its job."""
+"""The analysis of a program, which one worker makes for its job."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -23,6 +23,7 @@ from greedw_p2p.description.program_settings import (
 )
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.program_errors import LossError, ProgramError, format_names, is_out_of_memory
+from greedw_p2p.programs.admitted_program import AdmittedProgram, lacks_memory
 from greedw_p2p.programs.batches import BatchSlice, SlicingError
 from greedw_p2p.programs.factor_layout import compressed_sizes
 from greedw_p2p.programs.flat_layout import FlatLayout
@@ -55,7 +56,9 @@ def inspect_program(
         ProgramError: the program cannot be trained with these options.
     """
     program, notes = load(path), list[str]()
-    program.verify()
+    is_partial = not options.is_submitter and lacks_memory(program)
+    if not is_partial:
+        program.verify()
     # Only the samples of one batch can interact.
     options = msgspec.structs.replace(options, batch=program.batch_size or options.batch)
     batch = min(options.batch, program.epoch_samples)
@@ -116,6 +119,9 @@ def inspect_program(
             slicing=splitting.slicing,
             compressed_bytes=() if is_numpy else compressed_sizes(layout),
             frozen=backend.frozen if backend.frozen.sketch else None,
+            reference=options.reference,
+            platform=program.platform if isinstance(program, AdmittedProgram) else 0,
+            is_partial=is_partial,
         )
     findings = program.complete_findings(findings)
     if splitting.has_batch_norm and findings.script is None and not obstacle:

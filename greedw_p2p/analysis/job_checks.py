@@ -7,12 +7,14 @@ from functools import partial
 from greedw_p2p.analysis import fingerprint
 from greedw_p2p.description.program_settings import (
     DIGEST_LAYOUT,
+    ProgramFindings,
     ProgramSettings,
 )
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.job import DataSetInfo
+from greedw_p2p.program_errors import AdmissionError
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_backend import FROZEN_TOLERANCE, ModelBackend
 from greedw_p2p.programs.program import Program
@@ -39,6 +41,17 @@ def sample_readers(program: Program) -> Iterator[tuple[fingerprint.ReadSamples, 
         yield partial(program.samples, data, seed=0, epoch=0, split=split), len(data)
 
 
+def check_findings(expected: ProgramFindings, own: ProgramFindings) -> None:
+    """Raise AdmissionError if the job's way of splitting batches is wrong on this platform."""
+    if own.is_partial:  # such an analysis has not looked for labels, and may reject valid slices
+        return
+    if own.loss is not expected.loss or (expected.is_splittable and not own.is_splittable):
+        raise AdmissionError(
+            "the loss of a batch depends differently on its parts on this machine",
+            hint="install the same package versions on all machines, and use the same dtypes",
+        )
+
+
 def check_model(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
     """Check that a program's model matches the job's.
 
@@ -49,7 +62,7 @@ def check_model(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
     arrays, _, frozen = DIGEST_LAYOUT.unpack(local_info.digest)
     expected_arrays, _, expected_frozen = DIGEST_LAYOUT.unpack(spec.data_digest)
     if (arrays, local_info.payload_bytes) != (expected_arrays, spec.payload_bytes):
-        raise DataSetError(
+        raise _error_type(spec)(
             f"model() in {program.name} has different arrays on this machine than on the one that "
             "started the job",
             hint="install the same versions of the packages that it uses",
@@ -60,7 +73,7 @@ def check_model(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
     if findings is not None and backend.frozen.is_cast_of(findings.frozen):
         return
     if not program.ignores_checks:
-        raise DataSetError(
+        raise _error_type(spec)(
             f"the frozen parameters of {program.name} on this machine differ from those on the "
             "one that started the job",
             hint="load them, and constant buffers, from the same file or revision on every machine",
@@ -84,7 +97,7 @@ def check_data(
         (spec.samples, spec.held_out),
     )
     if local_sizes != job_sizes:
-        raise DataSetError(
+        raise _error_type(spec)(
             f"data() in {program.name} has {local_sizes[0]:,} training and {local_sizes[1]:,} "
             "held-out samples "
             f"on this machine, but {job_sizes[0]:,} and {job_sizes[1]:,} on the one that started "
@@ -98,7 +111,7 @@ def check_data(
         pairs = zip((findings.train, findings.held_out), sample_readers(program), strict=True)
         difference = max(fingerprint.difference(expected, *reader) for expected, reader in pairs)
     if difference > fingerprint.DECODING_TOLERANCE:
-        raise DataSetError(
+        raise _error_type(spec)(
             f"data() in {program.name} has different samples, or a different order, on this "
             "machine than on the one that started the job",
             hint=(
@@ -111,3 +124,8 @@ def check_data(
             "has slightly different samples in data() than the job started with: their floats "
             f"differ by {100 * difference:.2g} %, as with another decoder or a few changed samples"
         )
+
+
+def _error_type(spec: JobSpec) -> type[DataSetError]:
+    """A script's job continues without a differing member, because the script is the reference."""
+    return DataSetError if spec.script is None else AdmissionError

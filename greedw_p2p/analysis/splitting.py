@@ -7,7 +7,8 @@ makes the batch unsplittable. So does a write to the model's state that is not t
 halves' writes. A script's mean over labels passes as a mean over samples once it is weighted
 (``label_means.py``).
 
-Groups start small and double up to the batch size, as time and memory allow.
+Groups start small and double up to the batch size, as time and memory allow. A script is known to
+compute whole batches, so its second group is one, unless that fails or needs too much memory.
 """
 
 import math
@@ -121,7 +122,12 @@ def analyze_splitting(
     # Perturbed parameters may be outside the domain of a root or a logarithm.
     for is_initial in (False, True):
         for group in _compare_groups(
-            observe, samples, largest, measure_headroom, is_initial=is_initial
+            observe,
+            samples,
+            largest,
+            measure_headroom,
+            is_initial=is_initial,
+            jumps=bool(program.batch_size),
         ):
             if slicing is not None and min(map(max, group.deviation.values())) > 1:
                 raise SlicingError("the slices of a batch do not give its loss")
@@ -226,12 +232,15 @@ def _compare_groups(
     measure_headroom: MeasureHeadroom,
     *,
     is_initial: bool,
+    jumps: bool,
 ) -> Iterator[_GroupComparison]:
     groups: list[_GroupComparison] = []
     size, start, started = min(_FIRST_GROUP_SIZE, largest), 0, time.perf_counter()
+    began = started
     for group_number in range(_GROUPS_MAX):
         size -= size % 2
-        is_late = time.perf_counter() - started > _BUDGET_S
+        previous, began = began, time.perf_counter()
+        is_late = began + (began - previous) * jumps - started > _BUDGET_S
         is_covered = start >= min(_SAMPLES_TARGET, 2 * samples) and size >= largest - 1
         is_enough = len(groups) >= _GROUPS_MIN or group_number >= 2 * _GROUPS_MIN
         if not size or (is_enough and (is_late or is_covered)):
@@ -252,7 +261,11 @@ def _compare_groups(
         headroom = measure_headroom(compare)
         yield from groups[known:]
         start += size
-        size = min(2 * size, largest) if headroom >= _HEADROOM_MIN else size
+        if jumps and groups and len(groups) == known:  # the device may be smaller than the script's
+            size = largest = max(size // 4, len(groups[-1].positions))
+        elif headroom >= _HEADROOM_MIN:
+            growth = 2 * headroom / _HEADROOM_MIN if jumps else 2
+            size = int(min(growth * size, largest))
 
 
 def _compare_group(observe: Observe, positions: range, call: LossCall) -> _GroupComparison | None:

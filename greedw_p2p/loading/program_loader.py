@@ -4,12 +4,14 @@ import gc
 import os
 from collections.abc import Generator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from greedw_p2p.analysis.inspection import find_working_recipe, inspect_program
-from greedw_p2p.analysis.job_checks import check_data, check_model, program_info
+from greedw_p2p.analysis.job_checks import check_data, check_findings, check_model, program_info
 from greedw_p2p.description.program_settings import (
+    ProgramFindings,
     ProgramOptions,
     ProgramSettings,
 )
@@ -21,6 +23,7 @@ from greedw_p2p.program_errors import (
     explain_device_assertion,
     format_names,
 )
+from greedw_p2p.programs.admitted_program import AdmittedProgram
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.model_recipe import ModelRecipe, dry_run_samples
@@ -43,6 +46,9 @@ class ProgramLoader:
         self._is_inspected = False
         """Whether the job's fingerprints come from the program in ``_built``."""
 
+        self._own_findings: ProgramFindings | None = None
+        """The analysis for this worker's platform, once it has made or adopted one."""
+
     def load(self, path: str) -> Program:
         """Import a program and read its data, or run a script up to its first step."""
         if self._built and self._recipe and self._recipe.path == path:
@@ -54,7 +60,15 @@ class ProgramLoader:
         """Build the model that a job will probably have, while another machine inspects it."""
         with explain_device_assertion():
             self._reset()
-            find_working_recipe(self.load(path), path, options, self.build)
+            program = self.load(path)
+            if isinstance(program, AdmittedProgram):
+                if program.awaits_reference and not options.reference:
+                    return
+                program.admit(options.reference, self.host)
+                # An analysis lets the framework take a step, which needs the untouched model.
+                if not (options.is_submitter and program.resembles_submitter):
+                    return
+            find_working_recipe(program, path, options, self.build)
 
     def inspect(self, path: str, options: ProgramOptions | None) -> DataSetInfo:
         """Analyze a program for a new job. Without options, only build its model, as 0.2.0 did."""
@@ -62,10 +76,48 @@ class ProgramLoader:
             self._reset()
             if options is None:
                 info = program_info(*self.build(ModelRecipe(path, is_from_0_2=True)))
+            elif (adopted := self._adopt(path, options)) is not None:
+                return adopted
             else:
                 info = inspect_program(path, options, self.load, self.build)
+        self._own_findings = info.findings
         self._is_inspected = True
         return info
+
+    def _adopt(self, path: str, options: ProgramOptions) -> DataSetInfo | None:
+        """Admit a script's worker, and return another worker's analysis if that holds here."""
+        program, findings = self.load(path), options.analysis
+        if not isinstance(program, AdmittedProgram):
+            return None
+        program.admit(options.reference, self.host)
+        if findings is None or findings.is_partial or findings.platform != program.platform:
+            return None
+        recipe = ModelRecipe(path, options.seed, options.precision, findings.first_batch_size)
+        self._own_findings = findings
+        return replace(program_info(*self.build(recipe)), findings=findings)
+
+    def _admit(self, spec: JobSpec, findings: ProgramFindings) -> None:
+        """Admit a script's worker, and analyze the script if the job has another platform."""
+        program = self.load(spec.data_dir)
+        if not isinstance(program, AdmittedProgram):
+            return
+        program.admit(findings.reference, self.host)
+        if findings.platform not in {0, program.platform}:
+            if self._own_findings is None:
+                recipe = ModelRecipe.from_spec(spec)
+                options = ProgramOptions(
+                    recipe.seed,
+                    spec.batch,
+                    precision=recipe.precision,
+                    steps=spec.steps,
+                    is_submitter=False,
+                )
+                info = inspect_program(spec.data_dir, options, self.load, self.build)
+                self._own_findings = info.findings
+                self._reset()
+            check_findings(findings, self._own_findings or findings)
+        for warning in () if self._is_inspected else program.warnings:
+            self.host.warn(f"has failed a check: {warning}")
 
     def open(self, spec: JobSpec) -> tuple[Program, ModelBackend]:
         """Return a job's program, and its model in the initial state.
@@ -73,14 +125,16 @@ class ProgramLoader:
         Raises:
             DataSetError: the data or the model differs from that of the submitting machine.
         """
+        findings = (spec.program or ProgramSettings()).findings
         with explain_device_assertion():
             self._reset()
+            if findings is not None and findings.script is not None:
+                self._admit(spec, findings)
             program, backend = self.build(ModelRecipe.from_spec(spec))
             if spec.script is not None:
                 program.first_step = spec.script.first_step
             check_data(spec, program, self.host.warn, reads_samples=not self._is_inspected)
             check_model(spec, program, backend)
-        findings = (spec.program or ProgramSettings()).findings
         backend.set_loss_kind(backend.declared_kind if findings is None else findings.loss)
         if not spec.metric_names:
             program.metrics = None

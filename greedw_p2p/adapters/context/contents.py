@@ -19,6 +19,7 @@ import numpy as np
 import xxhash
 
 from greedw_p2p.programs.type_guards import attributes_of
+from greedw_p2p.pytorch.summaries import checksum
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 MISSING: Final = ...
@@ -184,8 +185,7 @@ def _tensor_digest(tensor: Tensor) -> int:
     if not is_plain or values.is_meta or values.is_quantized or values.is_nested:
         return version_of(tensor)
     if not values.is_cpu:  # a copy to the host would take much longer
-        halves = (values.reshape(-1)[start::2].sum(dtype=torch.float32) for start in (0, 1))
-        values = torch.stack(list(halves)).cpu()
+        return checksum(values)
     flat = values.resolve_conj().resolve_neg().reshape(-1).contiguous()
     if not flat.numel() or flat.stride() != (1,):
         flat = flat.clone(memory_format=torch.contiguous_format)

@@ -88,13 +88,18 @@ class ReadNames:
         return any(one in self.attributes or (is_callable and one in self.methods) for one in names)
 
     @contextmanager
-    def tracing(self) -> Generator[None]:
-        """Add the script's functions that this thread calls, also from within a library."""
+    def tracing(self, *, stops_at_compiler: bool = False) -> Generator[None]:
+        """Add the script's functions that this thread calls, also from within a library.
+
+        ``torch.compile`` would run many times slower, and would try to compile the profiler.
+        """
         called: dict[CodeType, Any] = {}
 
         def record(frame: FrameType, event: str, _argument: object) -> None:
             if event == "call":
-                called[frame.f_code] = frame.f_globals.get("__name__")
+                module = called[frame.f_code] = frame.f_globals.get("__name__")
+                if stops_at_compiler and module == "torch._dynamo.eval_frame":
+                    sys.setprofile(profiler)
 
         profiler = sys.getprofile()
         if profiler is None or callable(profiler):  # cProfile's object could not be set again

@@ -15,8 +15,9 @@ from typing import Any, Final
 from greedw_p2p.adapters.context.contents import MISSING, SCALARS, is_a
 from greedw_p2p.adapters.guards.write_checks import carried_variable
 from greedw_p2p.adapters.inputs.input_records import InputChange, Path
+from greedw_p2p.adapters.inputs.input_search import OBJECTS_MAX
 from greedw_p2p.adapters.inputs.placeholders import Place
-from greedw_p2p.adapters.inputs.step_inputs import OBJECTS_MAX, StepInputs
+from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.step_writes import current_of
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
 from greedw_p2p.adapters.recipes.recipe import (
@@ -149,7 +150,7 @@ class InputGuard:
     def __init__(self, recipe: Recipe, step: int, ignored: set[Path]) -> None:
         """Record the inputs. The paths of those that a step writes are added to ``ignored``."""
         self._recipe, self._ignored = recipe, ignored
-        self.inputs: Final = StepInputs(recipe.roots, recipe.writes.names)
+        self.inputs: Final = recipe.step_inputs()
         self.inputs.omit(_followed_tensors(recipe))
         self._probe: Final = StepProbe(recipe, step)
         # What reading and computing change themselves, such as a cache, changes on members too.
@@ -283,7 +284,7 @@ class OwnStepWatch:
         """Return whether the script has changed its training since the previous call."""
         recipe, has_changed = self._recipe, False
         if self._guards is None:
-            inputs = StepInputs(recipe.roots, recipe.writes.names)
+            inputs = recipe.step_inputs()
             inputs.omit((*recipe.optimized, *_followed_tensors(recipe)))
             self._guards = ScheduleGuard(recipe), inputs
         schedule, inputs = self._guards

@@ -22,9 +22,10 @@ from greedw_p2p.adapters.inputs.input_records import (
     name_of,
     resolve,
 )
+from greedw_p2p.adapters.inputs.input_search import STEP_METHODS
 from greedw_p2p.adapters.inputs.placeholders import Place, hidden
-from greedw_p2p.adapters.inputs.step_writes import STEP_METHODS, current_of
-from greedw_p2p.adapters.recipes.recipe import NORMALIZATION_BUFFERS, Recipe
+from greedw_p2p.adapters.inputs.step_writes import NORMALIZATION_BUFFERS, current_of
+from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.model.replicated_slots import is_normalization

@@ -3,17 +3,19 @@
 Lazy modules create their parameters in that call, bitsandbytes moves its scales, and other layers
 take statistics from the batch. Such changes cannot always be undone, and may depend on the samples.
 Each process therefore begins with the training's first batch, as ``python`` does, and keeps the
-changes that a second call does not repeat. The batch must then give the same loss again.
+changes that a second call does not repeat. The batch must then give the same loss again. In a
+script that begins with its own steps, the first call is the real one (``first_step_record.py``).
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import Any
 
 from greedw_p2p.adapters.context.noise import is_repeated
 from greedw_p2p.adapters.inputs.input_records import assign
-from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor, step_names
+from greedw_p2p.adapters.inputs.input_search import InputSearch
+from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor
 from greedw_p2p.pytorch.devices import Device
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
@@ -22,7 +24,7 @@ from greedw_p2p.pytorch.tensors import Tensor, torch
 class FirstCallSetting:
     """The objects of a step, and two seeded calls of its loss, which may have side effects."""
 
-    roots: Mapping[str, object]
+    search: InputSearch
     optimized: Sequence[Tensor]
     device: Device
     first_batch: Callable[[], float]
@@ -45,34 +47,17 @@ class FirstCall:
         """Make the call, and undo what each step changes."""
         self.is_done = True
         self.has_lazy_parameters = any(map(torch.nn.parameter.is_lazy, setting.optimized))
-        names = step_names()
         with setting.preserving():
-            first = ObservedCall(setting.roots, names, setting.optimized)
+            first = ObservedCall(setting.search, setting.optimized)
             with first.observing():
                 loss, draws = setting.first_batch(), torch.get_rng_state()
-            if not (first.variables or first.tensors):
-                return
-            variables = [(one.input.value, one.key, one.value()) for one in first.variables]
-            tensors = [(one.value, one.value.detach().cpu().clone()) for one in first.in_place]
-            second = ObservedCall(setting.roots, names, setting.optimized)
-            with second.observing(), suppress(Exception):  # later checks report the error
-                setting.other_samples()
-            second.undo()
-            first.undo()
-        repeated: set[Any] = {(id(one.input.value), one.key) for one in second.variables}
-        repeated |= {(id(one.holder), one.path[-1]) for one in second.tensors}
-        repeated |= {id(one.value) for one in second.in_place}
-        variables = [one for one in variables if (id(one[0]), one[1]) not in repeated]
-        tensors = [one for one in tensors if id(one[0]) not in repeated]
-        for variable in variables:
-            assign(*variable)
-        for tensor, values in tensors:
-            restore_tensor(tensor, values)
-        if not (first.variables or tensors):
+            kept = _Initialization(first, setting)
+        kept.apply()
+        if not (first.variables or kept.tensors):
             return
 
         def repeat() -> float:
-            call = ObservedCall(setting.roots, names, setting.optimized)
+            call = ObservedCall(setting.search, setting.optimized)
             try:
                 with setting.preserving(), call.observing():
                     return setting.first_batch()
@@ -82,11 +67,54 @@ class FirstCall:
         is_same = is_repeated(setting.device, repeat, loss)
         # An initialization that draws random numbers gives the later layers other ones.
         has_drawn = self.has_lazy_parameters or not torch.equal(draws, torch.get_rng_state())
-        if is_same or (variables and has_drawn):
-            kept = {(id(holder), key) for holder, key, _ in variables}
-            self.has_written_statistics = any(
-                tensor.is_floating_point() for tensor, _ in tensors
-            ) or any((id(one.holder), one.path[-1]) in kept for one in first.tensors)
+        if is_same or (kept.variables and has_drawn):
+            self.has_written_statistics = kept.has_statistics
         else:
             first.undo()
             self.is_repeatable = is_repeated(setting.device, repeat, loss)
+
+    def complete(self, first: ObservedCall, setting: FirstCallSetting) -> None:
+        """Undo what each step changes, in the state after the script's own first call."""
+        with setting.preserving():
+            kept = _Initialization(first, setting)
+        first.undo()
+        kept.apply()
+        self.has_written_statistics = kept.has_statistics
+
+
+class _Initialization:
+    """The writes of a first call that a second call does not repeat."""
+
+    def __init__(self, first: ObservedCall, setting: FirstCallSetting) -> None:
+        """Make the second call if the first has written anything, and undo both."""
+        self._first = first
+        variables = [(one, one.value()) for one in first.variables]
+        tensors = [(one, one.value.detach().cpu().clone()) for one in first.in_place]
+        repeated: set[Any] = set()
+        if first.variables or first.tensors:
+            second = ObservedCall(setting.search, setting.optimized)
+            with second.observing(), suppress(Exception):  # later checks report the error
+                setting.other_samples()
+            second.undo()
+            first.undo()
+            repeated |= {one.identity for one in second.variables}
+            repeated |= {(id(one.holder), one.path[-1]) for one in second.tensors}
+            repeated |= {id(one.value) for one in second.in_place}
+        self.variables = [(one, value) for one, value in variables if one.identity not in repeated]
+        self.tensors = [(one, values) for one, values in tensors if id(one.value) not in repeated]
+
+    @property
+    def has_statistics(self) -> bool:
+        """Whether a tensor has got values of the batch. A cast to another dtype does not count."""
+        kept, backups = {one.identity for one, _ in self.variables}, self._first.backups
+        return any(
+            values.is_floating_point() and backups.get(one, values).dtype == values.dtype
+            for one, values in self.tensors
+        ) or any((id(one.holder), one.path[-1]) in kept for one in self._first.tensors)
+
+    def apply(self) -> None:
+        """Make these writes again."""
+        for change, value in self.variables:
+            assign(change.input.value, change.key, value)
+        for found, values in self.tensors:
+            restore_tensor(found.value, values)

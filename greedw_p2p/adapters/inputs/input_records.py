@@ -3,8 +3,8 @@
 import sys
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
-from operator import is_
+from dataclasses import dataclass, fields
+from operator import attrgetter, is_
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.context.contents import (
@@ -79,6 +79,16 @@ class Input:
     digest: int = 0
     version: int = 0
 
+    def duplicate(self) -> "Input":
+        """Return a copy with its own recorded values."""
+        return Input(*_fields_of(self))
+
+    def record_as(self, earlier: "Input") -> None:
+        """Take the content that another record of the same data has as the expected one."""
+        self.content = earlier.content
+        self.digest = earlier.digest
+        self.version = earlier.version
+
     def record(self) -> None:
         """Take the current content of data as the expected one."""
         value = self.value
@@ -119,6 +129,9 @@ class Input:
         return is_a(value, ARRAYS) and value.nbytes > _SMALL_BYTES_MAX
 
 
+_fields_of: Final = attrgetter(*(one.name for one in fields(Input)))
+
+
 class InputChange(NamedTuple):
     """A changed attribute ``key`` of an input, or its changed content if ``key`` is ``MISSING``."""
 
@@ -132,6 +145,11 @@ class InputChange(NamedTuple):
     def path(self) -> Path:
         """The path of the changed value."""
         return self.input.path if self.key is MISSING else (*self.input.path, self.key)
+
+    @property
+    def identity(self) -> tuple[int, object]:
+        """A key for the changed place that does not depend on the path to it."""
+        return id(self.input.value), self.key
 
     def places(self) -> list[Place]:
         """Return the places of the values that differ from the recorded ones."""

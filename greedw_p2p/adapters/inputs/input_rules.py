@@ -1,4 +1,4 @@
-"""Classifies the objects that the search of a step's inputs finds (``step_inputs.py``)."""
+"""Classifies the objects that the search of a step's inputs finds (``input_search.py``)."""
 
 import sys
 from argparse import Namespace

@@ -12,9 +12,9 @@ from typing import Final
 import numpy as np
 
 from greedw_p2p.adapters.context.contents import MISSING, is_a, parts_of, version_of
-from greedw_p2p.adapters.context.own_code import ReadNames
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign
 from greedw_p2p.adapters.inputs.input_rules import is_own_input
+from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
@@ -27,8 +27,7 @@ class OwnVariables:
 
     def __init__(
         self,
-        roots: Mapping[str, object],
-        names: ReadNames,
+        search: InputSearch,
         state: Sequence[Tensor],
         controls: Mapping[str, object],
     ) -> None:
@@ -36,7 +35,7 @@ class OwnVariables:
 
         Of the ``controls``, which belong to a framework, only their own attributes are compared.
         """
-        inputs = self._inputs = StepInputs(roots, names, with_data=False)
+        inputs = self._inputs = StepInputs(search, with_data=False)
         inputs.omit(state)
         own = list(filter(is_own_input, inputs.inputs))
         self._versions: Final = {one: 0 for one in own if is_a(one.value, torch.Tensor)}
@@ -59,7 +58,7 @@ class OwnVariables:
 
     def ignore(self, changes: Iterable[InputChange]) -> None:
         """Stop reporting the writes to some variables."""
-        self._ignored.update(map(_identity, changes))
+        self._ignored.update(change.identity for change in changes)
 
     @contextmanager
     def watching(self, writes: list[InputChange], *, undoes: bool = True) -> Generator[None]:
@@ -71,13 +70,9 @@ class OwnVariables:
             yield
         finally:
             for change in self._inputs.changes(is_thorough=False):
-                if _identity(change) not in self._ignored:
+                if change.identity not in self._ignored:
                     writes.append(change)
                     if undoes:
                         assign(change.input.value, change.key, change.old_value())
             written = (one for one, old in self._versions.items() if version_of(one.value) != old)
             writes += (InputChange(one, MISSING, one.is_direct) for one in written)
-
-
-def _identity(change: InputChange) -> tuple[int, object]:
-    return id(change.input.value), change.key

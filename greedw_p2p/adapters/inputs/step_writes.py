@@ -9,20 +9,27 @@ from typing import Any, Final
 from greedw_p2p.adapters.context.contents import (
     CONTAINERS,
     MISSING,
+    digest_of,
     is_a,
     memory_of,
     parts_of,
     set_part,
     version_of,
 )
-from greedw_p2p.adapters.context.own_code import ReadNames
-from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign, name_of
+from greedw_p2p.adapters.inputs.input_records import (
+    DATA_ROOT,
+    MODEL_ROOT,
+    Input,
+    InputChange,
+    assign,
+    name_of,
+)
+from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
-from greedw_p2p.pytorch.summaries import checksum
 from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, torch
 
-STEP_METHODS: Final = ("training_step", "compute_loss")
+NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
 _TENSOR_TABLES: Final = ("_buffers", "_parameters")
 _BACKUP_ELEMENTS_MIN: Final = 2**24
 """The smallest tensors are backed up, up to this total or twice the trained parameters."""
@@ -31,12 +38,11 @@ _BACKUP_ELEMENTS_MIN: Final = 2**24
 class ObservedCall:
     """What one call has written. The optimizer's trained parameters are not observed."""
 
-    def __init__(
-        self, roots: Mapping[str, object], names: ReadNames, optimized: Sequence[Tensor]
-    ) -> None:
+    def __init__(self, search: InputSearch, optimized: Sequence[Tensor]) -> None:
         """Record the values before the call."""
         trained = [one for one in optimized if one.requires_grad]
-        self._names, self._inputs = names, StepInputs(roots, names, with_data=False)
+        self._names: Final = search.names
+        self._inputs: Final = StepInputs(search, with_data=False, with_samples=False)
         self._inputs.omit(trained)
         found = [one for one in self._inputs.inputs if is_dense(one.value)]
         owned = {memory_of(one.value) for one in found if one.path[-2] in _TENSOR_TABLES}
@@ -46,11 +52,12 @@ class ObservedCall:
         ]
         found.sort(key=lambda one: one.value.numel())
         elements = sum(one.numel() for one in trained if not torch.nn.parameter.is_lazy(one))
-        room, self._backups = max(_BACKUP_ELEMENTS_MIN, 2 * elements), dict[Input, Any]()
+        room = max(_BACKUP_ELEMENTS_MIN, 2 * elements)
+        self.backups: Final = dict[Input, Any]()
         for one in found:
             if (room := room - one.value.numel()) >= 0:
-                self._backups[one] = one.value.detach().to("cpu", copy=True)
-        self._checksums: Final = {one: checksum(one.value) for one in self._backups}
+                self.backups[one] = one.value.detach().to("cpu", copy=True)
+        self._digests: Final = {one: digest_of(one.value) for one in self.backups}
         self._stamps: Final = {one: _stamp(one.value) for one in found}
         self.in_place: list[Input] = []
         self.tensors: list[Input] = []
@@ -60,7 +67,7 @@ class ObservedCall:
 
     @contextmanager
     def observing(self) -> Generator[None]:
-        """Return the context of the call."""
+        """Return the context for a call that greedw makes."""
         aliases: list[tuple[int, Tensor | None]] = []
 
         def watch(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
@@ -83,17 +90,26 @@ class ObservedCall:
                 warnings.filterwarnings("ignore", ".* when there are global hooks on modules")
                 yield
         finally:
-            aliased = {key for key, alias in aliases if alias is None or version_of(alias)}
-            self.in_place = [
-                one
-                for one, stamp in self._stamps.items()
-                if id(one.value) in aliased
-                or _stamp(one.value) != stamp
-                or (one in self._checksums and checksum(one.value) != self._checksums[one])
-            ]
-            self.tensors = [i for i in self._stamps if i in self.in_place or _is_replaced(i)]
-            self.variables = self._inputs.changed_parts()
-            self._add_replacements()
+            self._compare({key for key, alias in aliases if alias is None or version_of(alias)})
+
+    @contextmanager
+    def observing_passively(self) -> Generator[None]:
+        """Return the context for a call of the script itself, which must run as under python."""
+        with self._names.tracing(stops_at_compiler=True):
+            yield
+        self._compare(set())
+
+    def _compare(self, aliased: set[int]) -> None:
+        self.in_place = [
+            one
+            for one, stamp in self._stamps.items()
+            if id(one.value) in aliased
+            or _stamp(one.value) != stamp
+            or (one in self._digests and digest_of(one.value) != self._digests[one])
+        ]
+        self.tensors = [i for i in self._stamps if i in self.in_place or _is_replaced(i)]
+        self.variables = self._inputs.changed_parts()
+        self._add_replacements()
 
     def _add_replacements(self) -> None:
         """Count a tensor's replacement as a change of its variable, also if both are equal."""
@@ -109,31 +125,24 @@ class ObservedCall:
         """Restore the values from before the call."""
         for change in self.variables:
             assign(change.input.value, change.key, change.old_value())
-        for one in self._backups.keys() & self.in_place:
-            restore_tensor(one.value, self._backups[one])
+        for one in self.backups.keys() & self.in_place:
+            restore_tensor(one.value, self.backups[one])
 
     def _note_call(self, module: Module, _arguments: object) -> None:
         if module.__class__.__module__.startswith("torch.nn."):
             self._names.layers.update(map(id, (module, module._parameters, module._buffers)))  # noqa: SLF001
 
 
-def step_names() -> ReadNames:
-    """Return the names that a step is known to read before it has been observed."""
-    names = ReadNames()
-    names.methods.update(STEP_METHODS)
-    return names
-
-
 class StepWrites:
     """The result of one observed step, whose writes have been undone."""
 
     def __init__(
-        self, roots: Mapping[str, object], optimized: Sequence[Tensor], step: Callable[[], float]
+        self, search: InputSearch, optimized: Sequence[Tensor], step: Callable[[], float]
     ) -> None:
         """Call ``step``, which computes a loss."""
-        self.names: Final = step_names()
+        self.names: Final = search.names
         while True:  # the step may call into further modules
-            call = ObservedCall(roots, self.names, optimized)
+            call = ObservedCall(search, optimized)
             searched = len(self.names.globals)
             try:
                 with call.observing():
@@ -142,8 +151,8 @@ class StepWrites:
                 call.undo()
             if searched == len(self.names.globals):
                 break
-        self.tensors: Final = call.tensors
-        replaced = {(id(one.holder), one.path[-1]) for one in self.tensors}
+        self.tensors: Final = _with_shortest_paths(search, call)
+        replaced = {(id(one.holder), one.path[-1]) for one in call.tensors}
         replaced |= {(holder, MISSING) for holder, _ in replaced}
         self.variables: Final = call.variables
         self.unreplicated: Final = [
@@ -180,6 +189,19 @@ class StepWrites:
         module = torch.nn.Module()
         vars(module)["_buffers"] = _ForeignBuffers(outside)
         return module
+
+
+def _with_shortest_paths(search: InputSearch, call: ObservedCall) -> list[Input]:
+    """Return the written tensors, with paths that do not depend on the process's earlier calls.
+
+    These paths name the tensors in a job's state, on all machines and in all releases.
+    """
+    if all(i.path[0] == MODEL_ROOT and i.path[-1] in NORMALIZATION_BUFFERS for i in call.tensors):
+        return call.tensors
+    roots = {name: root for name, root in search.roots().items() if name != DATA_ROOT}
+    shortest = {id(one.value): one for one in InputSearch(roots.copy, search.names).inputs()}
+    pairs = ((one, shortest.get(id(one.value), one)) for one in call.tensors)
+    return [new if old in call.in_place or new.holder is old.holder else old for old, new in pairs]
 
 
 class _ForeignBuffers(MutableMapping[str, Tensor]):

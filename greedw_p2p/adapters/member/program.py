@@ -21,6 +21,13 @@ from greedw_p2p.adapters.context.failed_checks import overridable
 from greedw_p2p.adapters.context.script_device import naming_unsuitable_device
 from greedw_p2p.adapters.guards.first_step import check_first_step
 from greedw_p2p.adapters.guards.outcome_check import is_checked
+from greedw_p2p.adapters.member.admission import (
+    Admission,
+    admit,
+    fits_whole_batches,
+    platform_of,
+    resembles_script,
+)
 from greedw_p2p.adapters.member.member_guard import MemberGuard
 from greedw_p2p.adapters.member.script_thread import ScriptThread
 from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
@@ -55,9 +62,11 @@ from greedw_p2p.description.program_settings import (
 )
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.program_errors import ProgramError, format_names
+from greedw_p2p.programs.admitted_program import AdmittedProgram
 from greedw_p2p.programs.batches import BatchSlice, SlicingError, WeightedBatches, rows_of
+from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.observations import Inspection
-from greedw_p2p.programs.program import AccumulatedBatch, Batch, Functions, Program, SampleOrders
+from greedw_p2p.programs.program import AccumulatedBatch, Batch, Functions, SampleOrders
 from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.model import label_means
 from greedw_p2p.pytorch.model.adapter_training import adapter_obstacle
@@ -71,7 +80,7 @@ _CHECKED_EPOCHS: Final = 3
 """Epochs after the first whose batch sizes are checked before the job starts."""
 
 
-class ScriptProgram(Program):
+class ScriptProgram(AdmittedProgram):
     """The program whose functions come from a script's recipe."""
 
     creates_models = may_skip_steps = False
@@ -95,7 +104,6 @@ class ScriptProgram(Program):
 
         with self.wrap_errors("the set-up"):
             recipe = self._recipe = self._thread.start()
-            recipe.average_rules[:] = self._recipe_summary.average_rules
             if launch.start_file:
                 load_start(recipe, self._start_file)
             else:
@@ -111,19 +119,19 @@ class ScriptProgram(Program):
         self.initial_loss_scale = recipe.loss_scale.initial
         if not (recipe.is_movable and recipe.device.type == "cpu"):
             self.own_device = recipe.device
+        self.platform = platform_of(recipe, self.directory)
+        self._admission: Admission | None = None
         self._is_verified = self._is_step = False
         self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
         self._is_dry_run = True
         """Whether the model is being examined, which needs a loss even for a skipped batch."""
 
-        names = self._recipe_summary.value_names
-        self._layout = RowLayout(names, settings.accumulate) if names else None
+        self._layout: RowLayout | None = None
         self._part, self._is_summed = range(0), False
         self._parts: dict[int, PartValues] = {}
         """The values of the newest call of the loss on each part, by its first position."""
 
         self._clipping: _Clipping | None = None
-        self._first_outcome: CheckedOutcome | None = None
         self._outcome: CheckedOutcome | None = None
 
         return Functions(
@@ -198,13 +206,11 @@ class ScriptProgram(Program):
         return OUTCOME in summary.value_names and is_checked(settings, step)
 
     def add_outcome(self, step: int) -> None:
-        """Add the outcome of the current state to the values. The set-up's is computed once."""
-        if step != self._recipe_summary.settings.first_step:
+        """Add the outcome of the current state to the values."""
+        if step or self._admission is None:
             self._outcome = compute_outcome(self._recipe, step)
-            return
-        self._outcome = self._first_outcome = self._first_outcome or compute_outcome(
-            self._recipe, step
-        )
+        else:
+            self._outcome = self._admission.outcome
 
     def loss_values(self) -> bytes:
         """Return the values of the calls of the loss since ``begin_values``."""
@@ -218,15 +224,41 @@ class ScriptProgram(Program):
         norm = None if self._clipping is None else self._clipping.norm
         return b"" if norm is None else RowLayout.encode_norm(norm)
 
+    @property
+    def awaits_reference(self) -> bool:
+        """Whether ``admit`` needs a reference, because the files have preceded the first step."""
+        return not self._recipe_summary.is_examined
+
+    @property
+    def resembles_submitter(self) -> bool:
+        """Whether this worker will probably adopt the analysis of the script's machine."""
+        return resembles_script(self._recipe, self._recipe_summary, self.directory)
+
+    def admit(self, reference: bytes, host: ProgramHost) -> None:
+        """Compare this process with the script's, before it loads a state; raises ProgramError."""
+        if self._admission is not None:
+            return
+        if self.awaits_reference:
+            self._recipe_summary = self._recipe_summary.with_reference(reference)
+        summary = self._recipe_summary
+        self._recipe.average_rules[:] = summary.average_rules
+        if summary.value_names:
+            self._layout = RowLayout(summary.value_names, summary.settings.accumulate)
+        with self.wrap_errors("the first step"):
+            self._admission = admit(self._recipe, summary, host, self.warnings.append)
+
+    def fits_whole_batches(self) -> bool:
+        """Return whether this machine has the memory for ``verify``."""
+        assert self._admission is not None, "the admission precedes the analysis"
+        with self.wrap_errors("the first step"):
+            return fits_whole_batches(self._recipe, self._recipe_summary, self._admission)
+
     def verify(self) -> None:
-        """Compare this process with the user's, and the recipe's gradient with the framework's."""
+        """Compare the recipe's gradient with the framework's, and find obstacles to splitting."""
         if self._is_verified:
             return
         with self.wrap_errors("the first step"):
-            self._recipe_summary.check_samples(self._recipe)
             warn = self.warnings.append if self.ignores_checks else None
-            with overridable(warn):
-                self._recipe_summary.check_values(self._recipe)
             settings = self._recipe_summary.settings
             self._recipe.orders.of(
                 min((settings.steps - 1) // settings.steps_per_epoch, _CHECKED_EPOCHS)
@@ -265,7 +297,7 @@ class ScriptProgram(Program):
         )
         # The inspection sees the optimizer only as ``_optimizer`` wraps it.
         recipe = self._recipe
-        unknown = recipe.local_sgd_obstacle()
+        unknown = "" if findings.is_partial else recipe.local_sgd_obstacle()
         obstacle = adapter_obstacle(recipe.module, recipe.trained, recipe.optimizer) or unknown
         return msgspec.structs.replace(
             findings,

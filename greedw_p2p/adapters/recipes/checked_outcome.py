@@ -29,9 +29,7 @@ class CheckedOutcome(NamedTuple):
     tolerance: float
 
 
-def compute_outcome(
-    recipe: Recipe, step: int, *, rerounds: bool = False, with_norm: bool = True
-) -> CheckedOutcome:
+def compute_outcome(recipe: Recipe, step: int, *, rerounds: bool = False) -> CheckedOutcome:
     """Compute the checked samples without dropout. ``rerounds`` changes their rounding errors."""
     draws = FixedDraws(recipe.module, DrawRecording(), None, rerounds=rerounds)
     loss = norm = math.nan
@@ -45,26 +43,23 @@ def compute_outcome(
     ):
         value: Any = recipe.small_loss(min(step, recipe.settings.steps - 1), is_mean=True)
         loss = float(value.detach())
-        if with_norm:
-            norm = recipe.gradient_norm(value)
+        norm = recipe.gradient_norm(value)
     tolerance = _CPU_TOLERANCE if recipe.device.type == "cpu" else _GPU_TOLERANCE
     return CheckedOutcome(loss, norm, _HALF_TOLERANCE if draws.has_half_precision else tolerance)
 
 
-def has_first_outcome(recipe: Recipe, expected: CheckedOutcome) -> bool:
-    """Return whether the outcome of step 0 is finite, and the expected one within rounding."""
-    with_norm = math.isfinite(expected.norm)
-    own = compute_outcome(recipe, 0, with_norm=with_norm)
+def first_outcome_difference(recipe: Recipe, own: CheckedOutcome, expected: CheckedOutcome) -> str:
+    """Describe how a recipe's outcome of step 0 differs beyond rounding, or else return ""."""
     tolerance = max(own.tolerance, expected.tolerance)
-    # A backward pass may overflow in float16, or lack memory on one machine.
-    factors = (1, NORM_FACTOR) if math.isfinite(own.norm) else (1,)
-    excesses = [
-        abs(own[field] - expected[field]) - factor * tolerance * abs(expected[field])
-        for field, factor in enumerate(factors)
-    ]
-    if all(excess <= 0 for excess in excesses):
-        return True
-    rerounded = compute_outcome(recipe, 0, rerounds=True, with_norm=with_norm)
-    noises = (abs(rerounded[field] - own[field]) for field in range(len(factors)))
-    pairs = zip(excesses, noises, strict=True)
-    return all(excess <= NOISE_FACTOR * noise < math.inf for excess, noise in pairs)
+    rerounded = None
+    for field, (name, factor) in enumerate((("loss", 1), ("gradient norm", NORM_FACTOR))):
+        found, wanted = own[field], expected[field]
+        # A backward pass may overflow in float16, or lack memory on one machine.
+        if field and not math.isfinite(found + wanted):
+            continue
+        if (excess := abs(found - wanted) - factor * tolerance * abs(wanted)) <= 0:
+            continue
+        rerounded = rerounded or compute_outcome(recipe, 0, rerounds=True)
+        if not excess <= NOISE_FACTOR * abs(rerounded[field] - found) < math.inf:
+            return f"the {name} of the same samples is {found:.5g} instead of {wanted:.5g}"
+    return ""

@@ -8,7 +8,7 @@ from functools import cached_property, partial
 from itertools import starmap
 from typing import Any, Final, NamedTuple, cast
 
-from greedw_p2p.adapters.context.contents import is_a, version_of
+from greedw_p2p.adapters.context.contents import digest_of, is_a, version_of
 from greedw_p2p.adapters.context.debugging import without_breakpoints
 from greedw_p2p.adapters.context.own_code import is_own_module, module_of
 from greedw_p2p.adapters.context.side_effects import preserved, saved_generators, seeded
@@ -19,9 +19,15 @@ from greedw_p2p.adapters.inputs.input_records import (
     MODEL_ROOT,
     OPTIMIZER_ROOT,
 )
+from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.own_variables import OwnVariables
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
-from greedw_p2p.adapters.inputs.step_writes import StepWrites, is_dense
+from greedw_p2p.adapters.inputs.step_writes import (
+    NORMALIZATION_BUFFERS,
+    ObservedCall,
+    StepWrites,
+    is_dense,
+)
 from greedw_p2p.adapters.inputs.tensor_undo import undoing_tensor_writes
 from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.loaders.reading import Loader, collate_of, dataset_of
@@ -53,8 +59,6 @@ _TRIED_BATCHES_MAX: Final = 64
 
 _READING_TOLERANCE: Final = 1e-5
 _PLATEAU_SCHEDULERS: Final = frozenset({"ReduceLROnPlateau", "GreedyLR"})
-
-NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
 
 
 class BatchPosition(NamedTuple):
@@ -135,11 +139,23 @@ class Recipe:
     controls: Mapping[str, object] = field(default_factory=dict[str, object])
     """The framework's objects through which a step can stop the training, by their names."""
 
+    discover: Callable[[], None] = lambda: None
+    """Lets the adapter find out how the framework scales the loss, and what a step logs."""
+
     first_call: FirstCall = field(default_factory=FirstCall)
+    _searches: list[InputSearch] = field(default_factory=list[InputSearch])
+    """The one search, which all copies of a recipe share."""
 
     def __post_init__(self) -> None:
         include_in_seeding(self.device)
         claim_device(self.device)
+        if not self._searches:
+            self._searches.append(InputSearch(lambda: self.roots))
+
+    @property
+    def search(self) -> InputSearch:
+        """The search of the objects that a step can reach."""
+        return self._searches[0]
 
     @property
     def device(self) -> Device:
@@ -156,18 +172,26 @@ class Recipe:
 
     def initialize(self) -> None:
         """Let the model initialize itself, unless it has. This precedes all other calls."""
-        if self.first_call.is_done:
-            return
-        setting = FirstCallSetting(
-            self._written_roots,
+        if not self.first_call.is_done:
+            setting = self._first_call_setting()
+            with self._seeded():
+                self.first_call.run(setting)
+
+    def initialize_after(self, first: ObservedCall) -> None:
+        """Reach the result of ``initialize`` from the state after the script's own first call."""
+        if first.variables or first.tensors:
+            with self._seeded():
+                self.first_call.complete(first, self._first_call_setting())
+
+    def _first_call_setting(self) -> FirstCallSetting:
+        return FirstCallSetting(
+            self.search,
             self.optimized,
             self.device,
             partial(self._first_batch_loss, saved_generators()),
             partial(self.small_loss, 0),
             partial(preserved, self.model, self.owners),
         )
-        with self._seeded():
-            self.first_call.run(setting)
 
     def _first_batch_loss(self, restore_generators: Callable[[], None]) -> float:
         """Return the loss of the training's first batch, with the script's own random numbers."""
@@ -188,13 +212,13 @@ class Recipe:
         """What a step writes, and the names that its own code reads."""
         self.initialize()
         with self._seeded(), preserved(self.model, self.owners):
-            return StepWrites(self._written_roots, self.optimized, self._observed_step)
+            return StepWrites(self.search, self.optimized, self._observed_step)
 
     def own_variables(self) -> OwnVariables:
         """Return a watch on the variables that the observed step has not written."""
         state = [*self.optimized, *(tensor for _, tensor in self.state_tensors())]
         groups = {f"parameter group {n}": g for n, g in enumerate(self.optimizer.param_groups, 1)}
-        return OwnVariables(self.roots, self.writes.names, state, {**self.controls, **groups})
+        return OwnVariables(self.search, state, {**self.controls, **groups})
 
     @cached_property
     def _undone_variables(self) -> OwnVariables:
@@ -202,9 +226,10 @@ class Recipe:
         variables.ignore(self.writes.variables)
         return variables
 
-    @property
-    def _written_roots(self) -> dict[str, object]:
-        return {name: root for name, root in self.roots.items() if name != DATA_ROOT}
+    def step_inputs(self, *, with_data: bool = True) -> StepInputs:
+        """Record the inputs of a step."""
+        _ = self.writes  # the observed step shows the code that reads them
+        return StepInputs(self.search, with_data=with_data)
 
     def _observed_step(self) -> float:
         self.orders.begin_copy()  # a sampler may read the script's variables too
@@ -257,7 +282,7 @@ class Recipe:
         """Return the number, the average and the model of those that a step does not use."""
         if not (found := list(averages_of(self.optimized))):
             return []
-        inputs = StepInputs(self.roots, self.writes.names, with_data=False).inputs
+        inputs = self.step_inputs(with_data=False).inputs
         used = {id(one.value) for one in inputs if one.is_direct}
         return [one for one in found if id(one[1]) not in used]
 
@@ -454,6 +479,10 @@ class Recipe:
         Random samples cannot be compared, because the two methods may draw in different orders.
         """
         if not getattr(self.dataset, "__getitems__", None):
+            return
+        with self.dry_run():
+            batches = [next(self.dry_run_batches(batched=one))[0] for one in (False, True)]
+        if len({digest_of([*flatten_arguments(batch)]) for batch in batches}) == 1:
             return
         single = self.first_probe.loss
         differs = abs(self.probe(batched=True) - single) > _READING_TOLERANCE * abs(single)

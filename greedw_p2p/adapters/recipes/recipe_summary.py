@@ -12,29 +12,28 @@ import msgspec
 
 from greedw_p2p.adapters.context.failed_checks import CheckError, overridable
 from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation
-from greedw_p2p.adapters.context.noise import is_repeated
+from greedw_p2p.adapters.context.noise import is_repeated, is_same_loss
 from greedw_p2p.adapters.context.side_effects import seeded
 from greedw_p2p.adapters.recipes.checked_outcome import (
     CheckedOutcome,
     compute_outcome,
-    has_first_outcome,
+    first_outcome_difference,
 )
 from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe
-from greedw_p2p.adapters.recipes.step_probe import probe_step
 from greedw_p2p.adapters.recipes.step_values import OUTCOME
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.analysis import fingerprint
 from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings, WeightSummary
-from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.program_errors import AdmissionError, ProgramError, is_out_of_memory
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 from greedw_p2p.pytorch.devices import describe_device
 from greedw_p2p.pytorch.summaries import summarize
-from greedw_p2p.record import Record
+from greedw_p2p.record import Record, pack, unpack
 
 _HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
 _WEIGHTS_TOLERANCE: Final = 1e-3
-_NORM_TOLERANCE: Final = 0.05
 _LOSS_TOLERANCE: Final = 3e-3
 """Relative difference of a loss in bfloat16 between processes with unequal numbers of threads."""
 
@@ -44,14 +43,26 @@ _DIFFERENCE_HINT: Final = (
 )
 
 
+class StepReference(Record, frozen=True):
+    """The fields of a ``RecipeSummary`` that need passes. They follow a pending job's files."""
+
+    names: int
+    weights: float
+    loss: float
+    value_names: tuple[str, ...]
+    average_rules: tuple[AverageRule, ...]
+    parameters: WeightSummary | None
+    outcome: CheckedOutcome | None
+
+
 class RecipeSummary(Record, frozen=True):
     """A summary of the recipe in the user's process.
 
     ``names`` is a checksum of the trained parameters' names and shapes, and ``weights`` a scalar
     projection of all parameters. ``loss`` is the result of ``Recipe.probe``, and ``seed`` the
-    script's PyTorch seed. ``gradient`` is that of ``probe_step``, if the script has taken steps
-    whose hooks a member has not run. With ``ignores_checks``, a CheckError is only a warning.
-    ``outcome`` replaces the loss and the gradient on another ``device`` or with other dtypes.
+    script's PyTorch seed. ``outcome`` can also be compared on another ``device`` or with other
+    dtypes. With ``ignores_checks``, a CheckError is only a warning. ``gradient`` is unused, and
+    keeps its place in stored records.
     """
 
     settings: ScriptSettings
@@ -70,49 +81,76 @@ class RecipeSummary(Record, frozen=True):
     parameters: WeightSummary | None = None
     device: str = ""
     outcome: CheckedOutcome | None = None
+    is_examined: bool = True
+    """Whether it has the fields of ``StepReference``."""
 
     @classmethod
     def of(cls, recipe: Recipe, *, ignores_checks: bool = False) -> Self:
-        """Summarize a recipe before its first step.
+        """Summarize and examine a recipe at its first step; raises ProgramError."""
+        return cls.unexamined(recipe, ignores_checks=ignores_checks).examined(recipe)
 
-        Raises:
-            ProgramError: the loss of a batch is not repeatable.
-        """
-        data, loss = recipe.dataset, recipe.first_probe.loss
-        with overridable(print_warning if ignores_checks else None):
-            if not _is_repeatable(recipe):
-                raise CheckError(
-                    "the loss of the same samples differs from one call to the next, with equal "
-                    "seeds",
-                    hint="keep the loss's state in buffers of the model, take all samples from the "
-                    "data set and not from an iterator, and draw random numbers from random, numpy "
-                    "or torch",
-                )
+    @classmethod
+    def unexamined(cls, recipe: Recipe, *, ignores_checks: bool = False) -> Self:
+        """Summarize a recipe without calling its loss."""
+        samples = len(recipe.dataset)
         with seeded(0), recipe.generators.restoring():
-            data_fingerprint = fingerprint.fingerprint_of(partial(_read, recipe, []), len(data))
-        parameters = summarize(recipe.module.parameters())
+            data = fingerprint.fingerprint_of(partial(_read, recipe, []), samples)
         return cls(
             recipe.settings,
             type(recipe.optimizer).__name__,
             hyperparameters_of(recipe.optimizer),
+            names=0,
+            weights=math.nan,
+            loss=math.nan,
+            samples=samples,
+            data=data,
+            seed=recipe.orders.seed,
+            ignores_checks=ignores_checks,
+            device=describe_device(recipe.device),
+            is_examined=False,
+        )
+
+    def examined(self, recipe: Recipe) -> Self:
+        """Return the summary with the results of passes at the recipe's first step.
+
+        Raises:
+            ProgramError: the loss of a batch is not repeatable.
+        """
+        loss = recipe.first_probe.loss
+        with overridable(print_warning if self.ignores_checks else None):
+            if not _is_repeatable(recipe):
+                raise _repetition_error()
+        parameters = summarize(recipe.module.parameters())
+        reference = StepReference(
             _names_checksum(recipe),
             parameters.projection,
             loss,
-            len(data),
-            data_fingerprint,
-            recipe.orders.seed,
-            (*recipe.values.names, *(() if ignores_checks else (OUTCOME,))),
+            (*recipe.values.names, *(() if self.ignores_checks else (OUTCOME,))),
             tuple(recipe.average_rules),
-            probe_step(recipe, 0).gradient if recipe.settings.first_step else math.nan,
-            ignores_checks,
             parameters,
-            describe_device(recipe.device),
-            compute_outcome(recipe, 0, with_norm=bool(recipe.settings.first_step)),
+            compute_outcome(recipe, 0),
         )
+        return self._with(reference)
+
+    def reference(self) -> bytes:
+        """Return the encoded ``StepReference`` of an examined summary."""
+        fields = (getattr(self, name) for name in StepReference.__struct_fields__)
+        return zlib.compress(pack(StepReference(*fields)))
+
+    def with_reference(self, encoded: bytes) -> Self:
+        """Return the summary with the result of ``reference``; raises ProgramError."""
+        try:
+            return self._with(unpack(zlib.decompress(encoded), StepReference))
+        except (zlib.error, MalformedMessageError) as error:
+            raise ProgramError(f"the script's reference values cannot be read: {error}") from error
+
+    def _with(self, reference: StepReference) -> Self:
+        return msgspec.structs.replace(self, is_examined=True, **msgspec.structs.asdict(reference))
 
     def check_structure(self, recipe: Recipe) -> None:
         """Raise ProgramError if a recipe describes another training run."""
         own, expected = recipe.settings, self.settings
+        names = _names_checksum(recipe) if self.is_examined else self.names
         for subject, found, submitted in (
             ("number of samples", len(recipe.dataset), self.samples),
             ("number of batches per epoch", own.batches, expected.batches),
@@ -120,7 +158,7 @@ class RecipeSummary(Record, frozen=True):
             ("number of steps", own.steps, expected.steps),
             ("gradient clipping", own.clip_norm, expected.clip_norm),
             ("optimizer", type(recipe.optimizer).__name__, self.optimizer),
-            ("checksum of the trained parameters' names", _names_checksum(recipe), self.names),
+            ("checksum of the trained parameters' names", names, self.names),
         ):
             if found != submitted:
                 raise _difference_error(f"its {subject} is {found} instead of {submitted}")
@@ -139,43 +177,64 @@ class RecipeSummary(Record, frozen=True):
         if difference > fingerprint.DECODING_TOLERANCE:
             raise errors[0] if errors else _difference_error("its samples differ")
 
-    def check_values(self, recipe: Recipe) -> None:
-        """Raise CheckError if a recipe has other initial weights, losses or gradients."""
+    def check_values(self, recipe: Recipe, outcome: CheckedOutcome) -> None:
+        """Raise CheckError if a recipe has other initial weights, losses or gradients.
+
+        ``outcome`` is the recipe's own.
+        """
+        if not recipe.first_call.is_repeatable:
+            raise _repetition_error()
         own = summarize(recipe.module.parameters())
         is_cast = own.is_cast_of(self.parameters)
         if not (is_cast or math.isclose(own.projection, self.weights, abs_tol=_WEIGHTS_TOLERANCE)):
-            raise _difference_error("its initial weights differ", CheckError)
-        is_unlike = is_cast or describe_device(recipe.device) != self.device
-        if is_unlike and self.outcome is not None and has_first_outcome(recipe, self.outcome):
+            raise _difference_error("its initial weights differ", _ValueDifferenceError)
+        if self.outcome is None:  # earlier releases have seeded their probes in other ways
             return
-        if not is_repeated(recipe.device, recipe.probe, self.loss, _LOSS_TOLERANCE):
-            text = f"the loss of a batch is {recipe.probe():.5g} instead of {self.loss:.5g}"
-            raise _difference_error(text, CheckError)
+        has_outcome = math.isfinite(self.outcome.loss)
+        is_alike = not is_cast and describe_device(recipe.device) == self.device
+        try:
+            if is_alike or not has_outcome:
+                self._check_batch(recipe)
+        except RuntimeError as error:  # the worker then computes smaller micro-batches
+            if not (has_outcome and is_out_of_memory(error)):
+                raise
+        if has_outcome and (text := first_outcome_difference(recipe, outcome, self.outcome)):
+            raise _difference_error(text, _ValueDifferenceError)
 
-        def norm() -> float:
-            return self.gradient if math.isnan(own := probe_step(recipe, 0).gradient) else own
-
+    def _check_batch(self, recipe: Recipe) -> None:
+        """Compare the loss of a whole batch, which also shows the rates of dropout."""
+        loss = recipe.first_probe.loss
         if not (
-            math.isnan(self.gradient)
-            or is_repeated(recipe.device, norm, self.gradient, _NORM_TOLERANCE)
+            is_same_loss(loss, self.loss, _LOSS_TOLERANCE)
+            or is_repeated(recipe.device, recipe.probe, self.loss, _LOSS_TOLERANCE)
         ):
-            text = f"a gradient has the norm {norm():.4g}, not {self.gradient:.4g}"
-            raise _difference_error(text, CheckError)
+            text = f"the loss of a batch is {loss:.5g} instead of {self.loss:.5g}"
+            raise _difference_error(text, _ValueDifferenceError)
+
+
+class _ValueDifferenceError(AdmissionError, CheckError):
+    """A worker's numbers differ from the script's."""
 
 
 def _is_repeatable(recipe: Recipe) -> bool:
-    """Return whether the losses that the first checks have seen are still the same."""
+    """Return whether the loss that an earlier check has seen is still the same."""
 
     def small_loss() -> float:
         with recipe.dry_run():
             return float(recipe.small_loss(0, is_mean=True).detach())
 
-    # A script that resumes may load its weights after the first checks.
-    has_same_weights = not recipe.settings.first_step
-    return (
-        recipe.first_call.is_repeatable
-        and (not has_same_weights or is_repeated(recipe.device, small_loss, recipe.writes.loss))
-        and is_repeated(recipe.device, recipe.probe, recipe.first_probe.loss)
+    if not recipe.first_call.is_repeatable:
+        return False
+    if recipe.settings.first_step:  # the script may have loaded its weights after the first checks
+        return is_repeated(recipe.device, recipe.probe, recipe.first_probe.loss)
+    return is_repeated(recipe.device, small_loss, recipe.writes.loss)
+
+
+def _repetition_error() -> CheckError:
+    return CheckError(
+        "the loss of the same samples differs from one call to the next, with equal seeds",
+        hint="keep the loss's state in buffers of the model, take all samples from the data set "
+        "and not from an iterator, and draw random numbers from random, numpy or torch",
     )
 
 
@@ -279,7 +338,7 @@ def _names_checksum(recipe: Recipe) -> int:
     return zlib.crc32(repr([(n, tuple(p.shape)) for n, p in named if id(p) in trained]).encode())
 
 
-def _difference_error(difference: str, kind: type[ProgramError] = ProgramError) -> ProgramError:
+def _difference_error(difference: str, kind: type[ProgramError] = AdmissionError) -> ProgramError:
     return kind(
         f"the script does not repeat the training that was submitted: {difference}",
         hint=_DIFFERENCE_HINT,

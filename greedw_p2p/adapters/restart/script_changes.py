@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.context.contents import ARRAYS, CONTAINERS, SCALARS, is_a
 from greedw_p2p.adapters.inputs.input_records import DATA_ROOT, Path, assign, resolve
-from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.program_errors import ProgramError
 
@@ -25,7 +24,7 @@ class ScriptChanges:
 
     def __init__(self, recipe: Recipe) -> None:
         self._recipe: Final = recipe
-        self._inputs: Final = StepInputs(recipe.roots, recipe.writes.names)
+        self._inputs: Final = recipe.step_inputs()
         self.ignored: Final = set[Path]()
         """The paths of the inputs that a step changes itself."""
 

@@ -81,7 +81,7 @@ def detect_writes(
     call: LossRunner,
     samples: int,
 ) -> DetectedWrites:
-    """Call the loss two to four times and classify the tensors that it writes.
+    """Call the loss up to four times and classify the tensors that it writes.
 
     Args:
         program: the program.
@@ -101,6 +101,11 @@ def detect_writes(
     after_first_call = {
         s: s.current.detach().clone() for s in dense if s in first_call.touched | changed | new
     }
+    is_unchanged = values[0].keys() == values[1].keys() and all(
+        one is values[1][name] for name, one in values[0].items()
+    )
+    if is_unchanged and not (after_first_call or program.creates_models):
+        return DetectedWrites(slots)  # a script's own checks have already repeated its loss
     second_call, first_loss = _trace_call(dense, call), first_call.loss
     values.append(_program_values(program, model))
 

@@ -87,8 +87,6 @@ class Trainer:
             self.state.capture()
         self.optimizer.reset()
         self.is_intact = True
-        if self._recording is not None:  # here, the first outcome delays no timed step
-            self._add_outcome(self._recording, self._recording.first_step)
 
     def _add_outcome(self, program: RecordingProgram, step: int) -> None:
         if self.is_agreed and program.checks_outcome(step):

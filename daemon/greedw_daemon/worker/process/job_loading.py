@@ -119,6 +119,7 @@ class JobLoader:
         self._early_imports: EarlyImports | None = None
         self._load_error: DataSetError | None = None
         self._is_isolated = False
+        self._is_timed = True
         self._keepalive_ns = 0
         self._labels = ""
         self._costs: dict[tuple[object, ...], Calibration] = {}
@@ -170,6 +171,8 @@ class JobLoader:
         if self._load_error is not None:
             raise self._load_error
         options = request.options if isinstance(request.options, ProgramOptions) else None
+        # The script's steps show nothing of the modes that --fastest compares.
+        self._is_timed = options is None or options.is_timed or "fastest" in options.option_names
         with self._timing_load():
             self._load(request.data_dir)
         with self._timing_checks():
@@ -313,6 +316,8 @@ class JobLoader:
     ) -> Calibration:
         """Time a job. A program is not timed again for a compression, which its rounds measure."""
         initialize_for_timing(replica, spec)
+        if not self._is_timed:
+            return Calibration()
         is_program = spec.kind == kinds.PROGRAM
         key = is_program or spec.mode.reduction, spec.mode.local, spec.mode.micro_batch_size
         if key not in self._costs:

@@ -67,7 +67,8 @@ def check_micro_batch(
     if spec.has_flexible_micro_batch:
         step_samples = spec.batch
         host.micro_batch_max = dry_run_samples
-        bytes_used_by(dry_run_samples)  # warm-up, to exclude one-time allocations from later calls
+        if spec.script is None:  # a script's admission has made the one-time allocations
+            bytes_used_by(dry_run_samples)
         budget_bytes = max(free() - footprint_bytes(spec), free() // 2) // _ACTIVATION_MARGIN
         _raise_size_limit(host, bytes_used_by, step_samples, budget_bytes)
         return

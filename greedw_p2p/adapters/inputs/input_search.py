@@ -1,0 +1,328 @@
+"""Everything that a training step can read from the script's objects.
+
+A search from the model, the data set and the loss records each object, container and array. A
+*direct* input is one whose name the step's own code reads, or a data set's array or long list. The
+other inputs are mostly those of libraries, such as a dropout rate. Any change of an input counts as
+a change of the training, except that of a framework's counter (``framework_counters.py``).
+
+The search also finds the script's *unnamed* variables: the attributes of its own objects that the
+step's code does not name, such as a list of validation losses, and everything inside them. They are
+inputs only if the step turns out to use them (``step_guards.py``).
+
+A model has tens of thousands of objects, so a process searches them once. After that, it visits an
+object again only if its parts have changed, or if the step has turned out to read one of them.
+"""
+
+import inspect
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from operator import is_
+from types import CellType, FunctionType, ModuleType
+from typing import Any, Final
+
+from greedw_p2p.adapters.context.contents import (
+    ARRAYS,
+    CONTAINERS,
+    MISSING,
+    SCALARS,
+    is_a,
+    parts_of,
+)
+from greedw_p2p.adapters.context.own_code import ReadNames, is_own_module
+from greedw_p2p.adapters.inputs.framework_counters import counters_of
+from greedw_p2p.adapters.inputs.input_records import (
+    DATA_ROOT,
+    OPTIMIZER_ROOT,
+    Input,
+)
+from greedw_p2p.adapters.inputs.input_rules import (
+    MODULE_TABLES,
+    NAMED_ONLY,
+    class_of,
+    is_compared,
+    is_component,
+    is_long,
+    is_part,
+    is_samples,
+    is_searched,
+    library_classes,
+    unnamed_place,
+)
+from greedw_p2p.pytorch.tensors import torch
+
+_UNNAMED_DEPTH_MAX: Final = 3
+_TABLES: Final[Any] = (dict, OrderedDict, set)
+
+
+OBJECTS_MAX: Final = 200_000
+
+
+_OPTIMIZER_STATE: Final = frozenset(
+    {"_opt_called", "_step_count", "defaults", "param_groups", "state", "step"}
+)
+"""The attributes of the script's own optimizer that a job replicates, or that schedulers set."""
+
+
+_LOGGED_VALUES: Final = frozenset({"callback_metrics", "logged_metrics", "progress_bar_metrics"})
+
+
+_CLOCKS: Final = frozenset({"global_step", "epoch"})
+"""The attributes of a ``TrainerState`` that members set themselves."""
+
+
+STEP_METHODS: Final = ("training_step", "compute_loss")
+
+
+@dataclass(slots=True, eq=False)
+class _Node:
+    """An input with the way in which the search has reached it."""
+
+    input: Input
+    parent: "_Node | None" = None
+    depth: int = 0
+    """The depth of an unnamed variable below a module or a data set."""
+
+    is_sample: bool = False
+    """Whether only the data set reaches it."""
+
+
+class InputSearch:
+    """The inputs that can be reached from some roots, and from the globals that a step reads."""
+
+    def __init__(
+        self, roots: Callable[[], Mapping[str, object]], names: ReadNames | None = None
+    ) -> None:
+        """Each function of the script that the search finds adds to ``names``."""
+        self.roots: Final = roots
+        self.names: Final = names or ReadNames()
+        self.names.methods.update(STEP_METHODS)
+        self.is_complete = True
+        """False if the search has ended after ``OBJECTS_MAX`` objects."""
+
+        self.recorded_data: Mapping[int, Input] = {}
+        """Records of data, by its id, that ``StepInputs`` uses instead of hashing it again."""
+
+        self._nodes: dict[int, _Node] = {}
+        self._pending: Final = deque[_Node]()
+        self._applied: set[tuple[str, object]] = set()
+        """The names that the nodes reflect, each with its kind."""
+
+    def inputs(self, *, with_samples: bool = True) -> list[Input]:
+        """Return the inputs with their current parts. Callers must not change them."""
+        roots = self.roots()
+        self._follow_changes(roots)
+        while True:
+            functions = len(self.names.functions)
+            self._add_roots(roots)
+            self._apply_new_names()
+            self._visit_pending(roots.get(OPTIMIZER_ROOT))
+            if functions == len(self.names.functions):
+                break
+        found = (one.input for one in self._nodes.values() if with_samples or not one.is_sample)
+        return [one for one in found if one.parts is not None or is_compared(one)]
+
+    def direct_keys(self, found: Input, parts: Mapping[Any, Any]) -> set[Any]:
+        """Return the keys of the parts that the step's own code reads."""
+        value, names = found.value, self.names
+        if is_a(value, ModuleType):
+            return set(found.keys or ())
+        if id(value) in names.layers:  # two samples may not show the effect of class weights
+            return {key for key in parts if not key.startswith("_") and key != "training"}
+        if not found.is_used:
+            return set()
+        named = {key for key, part in parts.items() if names.reads(key, part)}
+        if is_a(value, dict):
+            named |= names.constants & parts.keys()
+        if found.path[-1] in MODULE_TABLES:
+            return named
+        if is_a(value, (*CONTAINERS, CellType, FunctionType)) or "__self__" in parts:
+            # Without a constant key in the code, any item may be read.
+            is_whole = not named or not is_a(value, dict)
+            return (set(parts) if is_whole else named) if found.is_direct else set()
+        if found.path[0] == DATA_ROOT:
+            named |= {key for key, part in parts.items() if is_samples(part)}
+        return named
+
+    def _add_roots(self, roots: Mapping[str, object]) -> None:
+        nodes = [
+            _Node(Input((name,), root, is_direct=True), is_sample=name == DATA_ROOT)
+            for name, root in roots.items()
+        ]
+        nodes += (
+            _Node(Input((name,), sys.modules.get(name), is_direct=False))
+            for name in sorted(self.names.globals)
+        )
+        self._pending.extendleft(reversed(nodes))
+
+    def _follow_changes(self, roots: Mapping[str, object]) -> None:
+        """Forget the objects that have left their places, and queue the new ones."""
+        changed: dict[_Node, Mapping[Any, Any]] = {}
+        removed: set[_Node] = set()
+        for node in self._nodes.values():  # a parent precedes its children
+            found, key = node.input, node.input.path[-1]
+            if node.parent is None:
+                has_left = roots.get(key, found.value) is not found.value
+            elif node.parent in changed and found.holder is not None:
+                has_left = changed[node.parent].get(key, MISSING) is not found.value
+            else:
+                has_left = node.parent in removed
+            if has_left:
+                removed.add(node)
+            elif found.parts is None:
+                if not _is_data(found):
+                    removed.add(node)
+            elif not has_same_parts(found.value, found.parts):
+                if is_long(found):
+                    removed.add(node)
+                else:
+                    changed[node] = parts_of(found.value)
+        gone = {id(node.input.value) for node in removed}
+        for key in gone:
+            del self._nodes[key]
+        for node in self._nodes.values():  # another object may still refer to a removed one
+            parts = node.input.parts
+            if node in changed or (parts and not gone.isdisjoint(map(id, parts.values()))):
+                self._expand(node)
+
+    def _apply_new_names(self) -> None:
+        """Queue the parts that the step's code has turned out to read."""
+        names = self.names
+        if _LOGGED_VALUES & names.attributes:  # these are properties of Lightning's trainer
+            names.attributes.add("_logger_connector")
+        kinds: dict[str, set[Any]] = {
+            " attributes": names.attributes,
+            " methods": names.methods,
+            " constants": names.constants,
+            " layers": names.layers,
+            **names.globals,
+        }
+        current = {(kind, name) for kind, some in kinds.items() for name in some}
+        new = {name for _, name in current - self._applied}
+        self._applied = current
+        keys = {f"{start}{n}" for n in new if isinstance(n, str) for start in ("", "_", "__")}
+        for key, node in self._nodes.items() if new else ():
+            found = node.input
+            if found.keys is not None or (
+                found.parts and (key in new or not keys.isdisjoint(found.parts))
+            ):
+                self._expand(node)
+
+    def _visit_pending(self, optimizer: object) -> None:
+        while self._pending and len(self._nodes) < OBJECTS_MAX:
+            self._visit(self._pending.popleft(), optimizer)
+        self.is_complete &= not self._pending
+        self._pending.clear()
+
+    def _visit(self, node: _Node, optimizer: object) -> None:
+        found = node.input
+        earlier = self._nodes.get(id(found.value))
+        # Most objects of a model are the empty tables of its modules' hooks.
+        if earlier is None and _is_empty_table(found):
+            found.parts = {}
+            self._nodes[id(found.value)] = node
+            return
+        if not is_searched(found, optimizer):
+            return
+        if earlier is None:
+            self._nodes[id(found.value)] = node
+        elif not _merge(earlier, node):
+            return
+        node = earlier or node
+        if not _is_data(node.input):
+            self._expand(node)
+
+    def _expand(self, node: _Node) -> None:
+        """Record an object's parts, and queue those that are searched."""
+        found = node.input
+        parts = found.parts = parts_of(found.value)
+        found.keys = self._compared_keys(found, parts)
+        direct, counters = self.direct_keys(found, parts), counters_of(class_of(found.value))
+        for key, part in parts.items():
+            is_direct = key in direct
+            if is_a(part, SCALARS) or not (found.keys is None or key in found.keys):
+                continue
+            if not is_direct and class_of(part) in _TABLES and not part and self._has(part, node):
+                continue
+            unnamed = None if is_direct else unnamed_place(found, key)
+            is_central = unnamed is None or key in MODULE_TABLES or is_component(part)
+            is_near = is_central or node.depth < _UNNAMED_DEPTH_MAX
+            if is_direct or (key not in counters and is_near):
+                is_used = is_direct or (found.is_used and is_part(found, key))
+                child = Input((*found.path, key), part, is_direct, found.value, is_used, unnamed)
+                depth = 0 if is_central else node.depth + 1
+                self._pending.append(_Node(child, node, depth, node.is_sample))
+        self._pending.extend(_Node(one, node, 0, node.is_sample) for one in self._code_of(found))
+
+    def _has(self, table: object, owner: _Node) -> bool:
+        """Return whether a further visit of an empty table could not change its node."""
+        known = self._nodes.get(id(table))
+        return (
+            known is not None and known.input.unnamed is None and known.is_sample <= owner.is_sample
+        )
+
+    def _compared_keys(self, found: Input, parts: Mapping[Any, Any]) -> frozenset[Any] | None:
+        value, names = found.value, self.names
+        if is_a(value, torch.optim.Optimizer):
+            keys = {*parts, *names.attributes} - _OPTIMIZER_STATE
+            return frozenset(key for key in keys if not key.endswith("_hooks"))
+        is_of_framework = bool(NAMED_ONLY & library_classes(class_of(value)))
+        if not (is_of_framework or is_a(value, ModuleType | type)):
+            return None
+        named = {key for key, part in parts.items() if names.reads(key, part)}
+        if is_a(value, ModuleType):
+            read = names.globals.get(value.__name__, set())
+            return frozenset(read | (named if found.is_direct else set()))
+        return frozenset(named - _CLOCKS if is_of_framework else named)
+
+    def _code_of(self, found: Input) -> Iterator[Input]:
+        """Add a function's names, or yield the script's classes that define an object's methods."""
+        value = found.value
+        if is_a(value, FunctionType):
+            if is_own_module(module := value.__globals__.get("__name__")):
+                self.names.add(value.__code__, module)
+        elif is_a(value, property | staticmethod | classmethod):
+            function = getattr(value, "fget", None) or getattr(value, "__func__", None)
+            yield Input((*found.path, "__func__"), function, found.is_direct)
+        else:
+            kind: type = value if is_a(value, type) else class_of(value)
+            if found.path == (OPTIMIZER_ROOT,):  # no code of the loss names its step
+                yield Input((*found.path, "step"), inspect.unwrap(value.__class__.step), True)  # noqa: FBT003
+            for index, base in enumerate(kind.__mro__):
+                if is_own_module(base.__module__):
+                    yield Input((*found.path, ("__mro__", index)), base, True)  # noqa: FBT003
+
+
+def has_same_parts(value: Any, before: Mapping[Any, Any]) -> bool:  # noqa: ANN401
+    """Return whether an object still has the identical parts."""
+    if not before and class_of(value) in _TABLES:
+        return not value
+    now = parts_of(value)
+    return now.keys() == before.keys() and all(map(is_, now.values(), before.values()))
+
+
+def _merge(earlier: _Node, later: _Node) -> bool:
+    """Add another way to an object, and return whether that makes the object more relevant."""
+    has_left_samples = earlier.is_sample and not later.is_sample
+    earlier.is_sample &= later.is_sample
+    if _relevance(earlier.input) >= _relevance(later.input):
+        return has_left_samples
+    earlier.input.is_direct |= later.input.is_direct
+    earlier.input.is_used |= later.input.is_used
+    earlier.input.unnamed = later.input.unnamed
+    earlier.depth = later.depth
+    return True
+
+
+def _is_data(found: Input) -> bool:
+    return is_a(found.value, ARRAYS) or is_long(found)
+
+
+def _is_empty_table(found: Input) -> bool:
+    is_table = class_of(found.value) in _TABLES
+    return is_table and not found.value and is_a(found.holder, torch.nn.Module)
+
+
+def _relevance(found: Input) -> tuple[bool, bool, bool]:
+    return found.is_direct, found.unnamed is None, found.is_used

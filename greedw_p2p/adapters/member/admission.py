@@ -1,0 +1,89 @@
+"""Compares a worker with its script, before the worker's gradients count.
+
+Every worker is *admitted*, however and whenever it loads: its samples, weights, loss and gradient
+must be the script's. The *analysis* of the first gradient and of split batches takes many more
+passes. Its findings hold for all workers of one *platform*, so only one of them makes it.
+"""
+
+import sys
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from greedw_p2p.adapters.context.failed_checks import overridable
+from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
+from greedw_p2p.program_errors import is_out_of_memory
+from greedw_p2p.programs.host import ProgramHost
+from greedw_p2p.pytorch.devices import describe_device, wait_for_failed_backward
+from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.shipping.packages import read_package_list, version_mismatches
+
+_FRAMEWORKS: Final = ("torch", "transformers", "accelerate", "lightning", "pytorch_lightning")
+"""Their releases decide how a step is computed, also if the script does not import them itself."""
+
+_OUTCOME_SAMPLES: Final = 2
+
+
+class Admission(NamedTuple):
+    """A worker's first outcome, and the ratio of the host's free memory to that of its pass."""
+
+    outcome: CheckedOutcome
+    headroom: float
+
+
+def admit(
+    recipe: Recipe, summary: RecipeSummary, host: ProgramHost, warn: Callable[[str], None]
+) -> Admission:
+    """Raise AdmissionError unless a recipe in its initial state is the script's."""
+    summary.check_structure(recipe)
+    summary.check_samples(recipe)
+    outcomes: list[CheckedOutcome] = []
+    headroom = host.measure_headroom(lambda: outcomes.append(compute_outcome(recipe, 0)))
+    with overridable(warn if summary.ignores_checks else None):
+        summary.check_values(recipe, outcomes[0])
+    return Admission(outcomes[0], headroom)
+
+
+def platform_of(recipe: Recipe, directory: Path) -> int:
+    """Return a checksum of the device type, the dtypes and the package versions."""
+    dtypes = [str(one.dtype) for one in recipe.model.parameters()]
+    releases = [str(getattr(sys.modules.get(name), "__version__", "")) for name in _FRAMEWORKS]
+    parts = recipe.device.type, recipe.settings.precision, dtypes, releases, _mismatches(directory)
+    return zlib.crc32(repr(parts).encode()) + 1
+
+
+def resembles_script(recipe: Recipe, summary: RecipeSummary, directory: Path) -> bool:
+    """Return whether a worker has the script's device model and package versions."""
+    return describe_device(recipe.device) == summary.device and not _mismatches(directory)
+
+
+def fits_whole_batches(recipe: Recipe, summary: RecipeSummary, admission: Admission) -> bool:
+    """Return whether the framework's own step fits into this machine's memory.
+
+    That step cannot be tried, because its exception would end the suspended script. The kernel
+    kills a process that exhausts the host's memory, so that need is extrapolated.
+    """
+    if recipe.device.type == "cpu":
+        return _OUTCOME_SAMPLES * admission.headroom >= recipe.orders.batch_size
+    if describe_device(recipe.device) == summary.device:
+        return True
+    try:
+        with recipe.dry_run():
+            gradients = list(map(torch.empty_like, recipe.trained))  # ``gradient_norm`` keeps none
+            loss = recipe.substitute_loss()
+            recipe.gradient_norm(loss[0] if isinstance(loss, tuple) else loss)
+            del gradients
+    except RuntimeError as error:
+        if not is_out_of_memory(error):
+            raise
+        wait_for_failed_backward(recipe.device)
+        return False
+    return True
+
+
+def _mismatches(directory: Path) -> list[tuple[str, str]]:
+    found = version_mismatches(read_package_list(directory).imported)
+    return [(package.module, version) for package, version in found]
