@@ -146,8 +146,8 @@ def inspect_program(
             " or torch, or keep your generator in the data set"
         )
     description = tuple(f"note: {note}" for note in notes)
-    description += tuple(f"warning: {warning}" for warning in program.warnings)
-    return replace(program_info(program, backend), findings=findings, description=description)
+    info, warnings = program_info(program, backend), tuple(program.warnings)
+    return replace(info, findings=findings, description=description, warnings=warnings)
 
 
 def find_working_recipe(

@@ -76,10 +76,9 @@ class ProgramLoader:
             self._reset()
             if options is None:
                 info = program_info(*self.build(ModelRecipe(path, is_from_0_2=True)))
-            elif (adopted := self._adopt(path, options)) is not None:
-                return adopted
             else:
-                info = inspect_program(path, options, self.load, self.build)
+                adopted = self._adopt(path, options)
+                info = adopted or inspect_program(path, options, self.load, self.build)
         self._own_findings = info.findings
         self._is_inspected = True
         return info
@@ -93,8 +92,8 @@ class ProgramLoader:
         if findings is None or findings.is_partial or findings.platform != program.platform:
             return None
         recipe = ModelRecipe(path, options.seed, options.precision, findings.first_batch_size)
-        self._own_findings = findings
-        return replace(program_info(*self.build(recipe)), findings=findings)
+        info = program_info(*self.build(recipe))
+        return replace(info, findings=findings, warnings=tuple(program.warnings))
 
     def _admit(self, spec: JobSpec, findings: ProgramFindings) -> None:
         """Admit a script's worker, and analyze the script if the job has another platform."""

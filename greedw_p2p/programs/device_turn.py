@@ -39,6 +39,9 @@ _FREE_FRACTION_MIN: Final = 0.05
 _PEAK_GROWTH: Final = 1.15
 """The room that a budget must leave for longer batches and for fragmentation."""
 
+_CONTEXT_BYTES: Final = 2**30
+"""The memory that a process may keep between its turns. Small GPUs have smaller contexts."""
+
 
 class DeviceMemory(NamedTuple):
     """The memory that a process's allocator reserves now and at most, and that of its device."""
@@ -47,6 +50,14 @@ class DeviceMemory(NamedTuple):
     peak_bytes: int
     free_bytes: int
     total_bytes: int
+    needed_bytes: int = 0
+    """The peak without the allocator's cache."""
+
+    @property
+    def has_room_for_context(self) -> bool:
+        """Whether the process's steps still fit beside the driver's context of a worker."""
+        context_bytes = min(_CONTEXT_BYTES, self.total_bytes // 8)
+        return self.own_bytes + self.free_bytes - self.needed_bytes >= context_bytes
 
     @property
     def spare_bytes(self) -> int:
@@ -94,6 +105,15 @@ class DeviceTurn:
     def is_shared(self) -> bool:
         """Whether another process may have the turn together with this one."""
         return self._budget_bytes > 0 and os.getpid() == self._process
+
+    @property
+    def is_claimed(self) -> bool:
+        """Whether this process takes turns on a device."""
+        return self._contents is not None
+
+    def memory(self) -> DeviceMemory | None:
+        """Measure the device's memory; None if it has no statistics."""
+        return self._measure()
 
     def open(self, state_dir: Path, on_wait: Callable[[float], None]) -> None:
         """Share devices with the other processes of a machine's state directory.

@@ -9,16 +9,21 @@ because no version counter shows a write through ``data``.
 """
 
 import gc
+import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.programs.device_turn import DEVICE_TURN, DeviceMemory
+from greedw_p2p.program_errors import is_out_of_memory
+from greedw_p2p.programs.device_turn import DEVICE_TURN, POLL_S, DeviceMemory
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.programs.weight_file import WEIGHT_FILE, StoredPiece
 from greedw_p2p.pytorch.devices import Device
 from greedw_p2p.pytorch.tensor_watch import unwatch, watch
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 from greedw_p2p.snapshot import PIECE_BYTES, no_progress
+
+_EXIT_WAIT_S: Final = 5.0
+"""An ending process loses its turn before the driver has freed its memory."""
 
 
 def claim_device(device: Device) -> None:
@@ -34,17 +39,21 @@ class _MemoryMeter:
     """Keeps its own peak, because a script may reset that of PyTorch."""
 
     def __init__(self, device: Device) -> None:
-        self._device, self._peak_bytes = device, 0
+        self._device = device
+        self._peak_bytes = self._needed_bytes = 0
 
     def measure(self) -> DeviceMemory | None:
         module = torch.get_device_module(self._device)
         try:
             self._peak_bytes = max(self._peak_bytes, module.max_memory_reserved(self._device))
+            self._needed_bytes = max(self._needed_bytes, module.max_memory_allocated(self._device))
             own_bytes = module.memory_reserved(self._device)
             free_bytes, total_bytes = module.mem_get_info(self._device)
         except (AttributeError, RuntimeError):  # not every device or allocator has statistics
             return None
-        return DeviceMemory(own_bytes, self._peak_bytes, free_bytes, total_bytes)
+        return DeviceMemory(
+            own_bytes, self._peak_bytes, free_bytes, total_bytes, self._needed_bytes
+        )
 
 
 class _Offloaded(NamedTuple):
@@ -97,7 +106,7 @@ class OffloadedTensors:
         with torch._C.DisableTorchFunction():  # noqa: SLF001
             key = self._key_of(used)
             storage, nbytes, content, tensors = self._offloaded[key]
-            storage.resize_(nbytes)
+            _allocate(storage, nbytes, on_progress)
             if isinstance(content, list):
                 _load(self._bytes_of(storage), content, on_progress)
             else:
@@ -147,6 +156,20 @@ class OffloadedTensors:
 
     def _bytes_of(self, storage: object) -> Tensor:
         return torch.empty(0, dtype=torch.uint8, device=self._device).set_(storage)
+
+
+def _allocate(storage: Any, nbytes: int, on_progress: Callable[[], None]) -> None:  # noqa: ANN401
+    deadline_s = time.monotonic() + _EXIT_WAIT_S
+    while True:
+        try:
+            storage.resize_(nbytes)
+        except RuntimeError as error:
+            if not is_out_of_memory(error) or time.monotonic() > deadline_s:
+                raise
+        else:
+            return
+        on_progress()
+        time.sleep(POLL_S)
 
 
 def _store(

@@ -26,21 +26,20 @@ import torch
 
 from greedw_p2p.adapters import running
 from greedw_p2p.adapters.guards.outcome_check import is_checked
-from greedw_p2p.adapters.guards.write_checks import check_step_writes
+from greedw_p2p.adapters.member.admission import admit
 from greedw_p2p.adapters.member.member_guard import MemberGuard
 from greedw_p2p.adapters.recipes.checked_outcome import compute_outcome
 from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipes.recipe import named_tensors, step_schedulers
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS
 from greedw_p2p.adapters.recipes.weight_averages import AverageUpdates
-from greedw_p2p.adapters.restart.script_changes import ScriptChanges
 from greedw_p2p.adapters.restart.start_state import load_optimizer_state, load_tensors
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.user_process import job_follower, own_loop
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.host import ProgramHost
 
 COMPOSED = Path(__file__).with_name("samples") / "composed.py"
 
@@ -147,10 +146,17 @@ class ForkedPendingJob:
     """A fork from the time of the offer, which is ready after some of the script's own steps."""
 
     failure, has_started, is_loading_here, wants_state = "", False, False, False
+    pays_to_wait, child, steps = False, None, 0
 
-    def __init__(self, run, recipe, changes):
-        self.run, self.recipe, self.changes = run, recipe, changes
-        self.steps = 0
+    def __init__(self, run, recipe):
+        self.run, self.recipe = run, recipe
+
+    def wait_for_turn(self):
+        return True
+
+    def load(self, recipe, summary, changes):
+        self.recipe, self.summary, self.changes = recipe, summary, changes
+        self.settings, self.steps = recipe.settings, 0
         source, self.sink = os.pipe()
         self.child, self.result = start_fork(partial(self.wait_and_train, source))
         os.close(source)
@@ -160,7 +166,12 @@ class ForkedPendingJob:
 
     def wait_and_train(self, source):
         os.close(self.sink)
-        step, path = json.loads(os.read(source, 4096))
+        step, path, reference = json.loads(os.read(source, 4096))
+        if not self.summary.is_examined:  # the script has rewound its first step for this
+            summary = self.summary.with_reference(bytes.fromhex(reference))
+            self.recipe.discover()
+            self.recipe.average_rules[:] = summary.average_rules
+            admit(self.recipe, summary, ProgramHost(), print)
         load_tensors(self.recipe, path)
         load_optimizer_state(self.recipe, path)
         return train(replace(self.recipe, settings=self.settings_at(step)))
@@ -169,15 +180,12 @@ class ForkedPendingJob:
     def is_ready(self):
         return self.steps >= self.run.own_steps
 
-    def waiting_at_start(self):
-        return contextlib.nullcontext()
-
     def note_progress(self, steps_done, _step_s):
         self.steps = steps_done - self.recipe.settings.first_step
 
     def hand_over(self, step, path):
-        self.run.pending = None
-        os.write(self.sink, json.dumps([step, path]).encode())
+        self.child = None
+        os.write(self.sink, json.dumps([step, path, self.summary.reference().hex()]).encode())
         self.run.jobs.append(ForkedJob(self.settings_at(step), self.result()))
         return self.run.jobs[-1]
 
@@ -204,36 +212,45 @@ class ForkedRun:
     With ``own_steps``, each job is pending during that many of the script's steps.
     """
 
-    needs_own_states, trained_before = False, ()
+    needs_own_states, trained_before, allows_jobs, ignores_checks = False, (), True, False
+    starting_job = contextlib.nullcontext
 
     def __init__(self, own_steps=0):
-        self.jobs, self.own_steps, self.pending = [], own_steps, None
+        self.jobs, self.own_steps = [], own_steps
         self.prefers_own_steps = bool(own_steps)
         self.directory = tempfile.TemporaryDirectory()
 
     def begin(self, recipe):
-        changes = ScriptChanges(recipe)
-        check_step_writes(recipe)
-        recipe.average_rules[:] = recipe.expected_average_rules()
-        job = (self.offer if self.own_steps else self.submit)(recipe, b"")
-        training = RemoteTraining(recipe, self, changes)
-        (training.begin_alone if self.own_steps else training.follow)(job)
+        training = RemoteTraining(recipe, self)
+        training.start()
         return training
 
-    def submit(self, recipe, _changes):
-        RecipeSummary.of(recipe)
+    def submit(self, recipe, _summary, _changes):
         self.jobs.append(ForkedJob(recipe.settings, in_fork(partial(train, recipe))))
         return self.jobs[-1]
 
-    def offer(self, recipe, changes):
-        RecipeSummary.of(recipe)
-        self.pending = ForkedPendingJob(self, recipe, changes)
-        return self.pending
+    def reserve(self, recipe):
+        return ForkedPendingJob(self, recipe)
 
-    def withdraw(self):
-        pending, self.pending = self.pending, None
-        os.kill(pending.child, signal.SIGKILL)
-        os.waitpid(pending.child, 0)
+    def offer(self, pending, recipe, summary, changes, *, waits=False):
+        assert not waits
+        pending.load(recipe, summary, changes)
+
+    def postpone(self, pending, recipe, summary):
+        pass
+
+    def complete_offer(self, pending, summary):
+        pending.summary = summary
+        return True
+
+    def hand_over(self, pending, step, path):
+        return pending.hand_over(step, path)
+
+    def withdraw(self, pending):
+        if pending.child is not None:
+            os.kill(pending.child, signal.SIGKILL)
+            os.waitpid(pending.child, 0)
+        pending.child = None
 
     def own_time_s(self):
         return time.monotonic()
@@ -250,7 +267,7 @@ class ForkedRun:
     def own_restart_path(self, _step):
         return tempfile.mkdtemp(dir=self.directory.name) + "/restart"
 
-    def record_own_state(self, step, path, *, is_published):
+    def record_own_state(self, step, path, pending, *, is_published):
         pass
 
     def start_seconds(self):
@@ -263,8 +280,7 @@ class ForkedRun:
         pass
 
     def end_job(self, _own_steps, _total):
-        if self.pending is not None:
-            self.withdraw()
+        pass
 
     def leaving_job(self, _step):
         return contextlib.nullcontext()

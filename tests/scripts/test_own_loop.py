@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.runs.directory import WAITING_VARIABLE, RunDirectory
+from greedw_daemon.runs.directory import RunDirectory
 from tests.scripts.compositions import seeds
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S, Reference
 from tests.shell.conftest import closing
@@ -116,8 +116,7 @@ class Home:
 
 
 @pytest.fixture
-def home(_fork, fork_scripts, project, tmp_path, monkeypatch, greedw, start_greedw):
-    monkeypatch.delenv(WAITING_VARIABLE)
+def home(_fork, fork_scripts, project, tmp_path, greedw, start_greedw):
     (gates := tmp_path / "gates").mkdir()
     cluster = LocalCluster(["second", "third", "desk"], popen=ForkedPopen, environment=ENVIRONMENT)
     with closing(cluster):
@@ -267,9 +266,8 @@ def test_queued_job_outlasts_its_script_which_then_takes_its_steps_back(home):
 
 
 def test_job_takes_over_after_an_upgrade_while_it_was_pending(
-    fork_scripts, project, prepare, tmp_path, monkeypatch, greedw, start_greedw
+    fork_scripts, project, prepare, tmp_path, greedw, start_greedw
 ):
-    monkeypatch.delenv(WAITING_VARIABLE)
     installed, gates = tmp_path / "installed", tmp_path / "gates"
     gates.mkdir()
     for package in PACKAGES:

@@ -45,9 +45,6 @@ PREEMPTED_EXIT: Final = 128 + signal.SIGTERM
 CHECKPOINT_PREFIX: Final = "greedw-step-"
 """Start of the names of the checkpoints that greedw writes to a run's shared directory."""
 
-WAITING_VARIABLE: Final = "GREEDW_TEST_SCRIPTS_WAIT"
-"""If it is set, a script waits for its jobs. Test scripts would end before any member is ready."""
-
 _NEUTRAL_OPTIONS: Final = frozenset({"fastest", "without"})
 """The options that leave it to greedw where a step is computed."""
 
@@ -148,7 +145,7 @@ class RunRecord(Record, frozen=True):
     def prefers_own_steps(self) -> bool:
         """Whether the script computes its own steps unless a job is faster."""
         given = {name for name, value in self.job_options.items() if value}
-        return given <= _NEUTRAL_OPTIONS and not (self.shared or os.environ.get(WAITING_VARIABLE))
+        return given <= _NEUTRAL_OPTIONS and not self.shared
 
     def needs_early_worker(self, processors: int) -> bool:
         """Return whether this machine's worker imports its libraries during the script's set-up.

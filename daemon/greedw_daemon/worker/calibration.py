@@ -234,7 +234,11 @@ def calibrate_job(
     rounds = spec.rounds - spec.first_round
     times_solo = replica.accumulates and spec.mode.local is None and rounds >= APPLY_PASSES
     measure = program_cost if spec.kind == PROGRAM and not times_solo else fit_cost
-    cost = measure(time_of, samples, spec.unit_samples) if spec.mode.local is None else JobCost()
+    cost = JobCost()
+    if times_solo and spec.script is not None:
+        cost = _cost_before_solo(time_of, samples, spec.unit_samples, _affordable_step_ns(rounds))
+    elif spec.mode.local is None:
+        cost = measure(time_of, samples, spec.unit_samples)
     if (local := spec.mode.local) is not None and local.splits_batches:
         whole_ns_max = _affordable_step_ns(rounds * local.round_steps if lacks_step else 0)
         step = program_cost(time_of, spec.batch, spec.part_samples, whole_ns_max)
@@ -253,6 +257,19 @@ def calibrate_job(
     apply_ns = measure_apply_ns(lambda: timed(apply), min(APPLY_PASSES, spec.rounds))
     compression_ns = _time_compression(replica, spec, timed)
     return Calibration(cost.sample_ns, cost.fixed_ns, apply_ns, compression_ns=compression_ns)
+
+
+def _cost_before_solo(
+    time_of: Callable[[int], int], samples: int, micro_batch_size: int, whole_ns_max: int
+) -> JobCost:
+    """Return ``fit_cost``, or an upper bound if one slow pass shows that a step is timed whole."""
+    if not (sizes := _timed_sizes(samples, micro_batch_size)):
+        return JobCost()
+    first = {sizes[0]: time_of(sizes[0])}
+    bound = JobCost(first[sizes[0]] / sizes[0])
+    if BUDGET_NS < bound.duration_ns(samples) <= whole_ns_max:
+        return bound
+    return fit_cost(lambda count: first.pop(count, 0) or time_of(count), samples, micro_batch_size)
 
 
 def _affordable_step_ns(steps: int) -> int:
@@ -317,6 +334,7 @@ def _time_solo(
     solo_ns = _min_time(train_ns, WHOLE_STEP_PASSES, BUDGET_NS)
     if (
         len(are_usable) == 1
+        and spec.script is None  # its admission has computed a whole batch
         and spec.rounds >= REPEATED_STEP_ROUNDS_MIN
         and 3 * solo_ns <= SOLO_STEP_NS_MAX
     ):
@@ -356,12 +374,7 @@ def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int 
         samples: maximum number of samples. If it is too small, the cost is unknown.
         micro_batch_size: micro-batch size. Shares are multiples of it, and so are the timed sizes.
     """
-    largest = min(samples, SAMPLES_MAX)
-    # Skip size 1: a matrix-vector product may take a different code path than a batch.
-    candidate_sizes = {
-        largest // divisor // micro_batch_size * micro_batch_size for divisor in (8, 4, 2, 1)
-    }
-    sizes = sorted(size for size in candidate_sizes if size > 1)
+    sizes = _timed_sizes(samples, micro_batch_size)
     if len(sizes) < 2:
         return JobCost()
     passes = _timed_passes(time_of, sizes)
@@ -375,6 +388,15 @@ def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int 
     total_units = sum(fixed_units + size for size, _ in minima)
     sample_ns = sum(elapsed for _, elapsed in minima) / total_units
     return JobCost(sample_ns, fixed_units * sample_ns)
+
+
+def _timed_sizes(samples: int, micro_batch_size: int) -> list[int]:
+    largest = min(samples, SAMPLES_MAX)
+    # Skip size 1: a matrix-vector product may take a different code path than a batch.
+    candidate_sizes = {
+        largest // divisor // micro_batch_size * micro_batch_size for divisor in (8, 4, 2, 1)
+    }
+    return sorted(size for size in candidate_sizes if size > 1)
 
 
 def program_cost(

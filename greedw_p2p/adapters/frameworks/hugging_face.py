@@ -176,13 +176,11 @@ class _TrainerAdapter:
         if not self._has_begun:
             self._has_begun = True
             model.train()
-            with self._session.checking(), without_breakpoints():
-                self._measure_scaling(self._recipe, inputs)
-                if not self._session.is_member:
-                    self._values.discover(self._recipe, inputs)
             if self.remote_training is None:
                 self._follow(self._recipe)
             else:
+                with self._session.checking(), without_breakpoints():
+                    self._discover()
                 self.remote_training.accept_set_up()
         if self.remote_training is None:
             self._session.record_batch(inputs)
@@ -202,7 +200,9 @@ class _TrainerAdapter:
         own_step = partial(self._own_step, model, inputs, num_items_in_batch)
         if loss is None:
             self._values.note_own_step()
-            return own_step() + self._restarts.pop_unlogged_loss()
+            with remote_training.computing():
+                own_loss = own_step()
+            return own_loss + self._restarts.pop_unlogged_loss()
         self._values.replay(remote_training.values())
         remote_training.skip_backward(own_step)
         if self._batches_done == batches:  # no hook runs before the trainer clips
@@ -236,6 +236,7 @@ class _TrainerAdapter:
             script_schedulers=[trainer.lr_scheduler],
             loss_scale=LossScale(self._stored_scaler.scale),
             clips_model_only=True,
+            discover=self._discover,
             has_read_step=lambda: self._has_read_step,
             find_obstacle=lambda: (
                 "each data set has its own loss"
@@ -332,7 +333,14 @@ class _TrainerAdapter:
     def _batch_factor(self, batches: int) -> float:
         return 1 / batches if self._divides_by_batches else 1.0
 
-    def _measure_scaling(self, recipe: Recipe, batch: Batch) -> None:
+    def _discover(self) -> None:
+        if self._recipe is None or not self._has_begun:  # a restart begins before its first batch
+            return
+        self._measure_scaling(self._recipe)
+        if not self._session.is_member:
+            self._values.discover(self._recipe)
+
+    def _measure_scaling(self, recipe: Recipe) -> None:
         """Find out whether the loss is divided by a step's tokens or by its number of batches.
 
         Both depend on the model, on the subclass and on the release. Two samples usually show them,
@@ -348,7 +356,9 @@ class _TrainerAdapter:
                 if self._measure_on(recipe.collate(samples)):
                     return
         with recipe.dry_run():
-            self._measure_on(batch)
+            recipe.seed(0)
+            numbers = recipe.orders.at(0, range(recipe.orders.batch_size))
+            self._measure_on(recipe.collate([recipe.dataset[number] for number in numbers]))
 
     def _measure_on(self, batch: Batch) -> bool:
         """Set the scaling from one batch, and return whether the result is unambiguous."""
@@ -359,9 +369,11 @@ class _TrainerAdapter:
             with seeded(0), preserved(self._trainer.model, [self._trainer]), torch.no_grad():
                 return float(self._captured_loss(batch, scaled, batches))
 
-        plain, accumulate = loss(1, 1), self._trainer.args.gradient_accumulation_steps
-        by_items = by_batches = plain
+        accumulate = self._trainer.args.gradient_accumulation_steps
         self._divides_by_items = self._divides_by_batches = False
+        if items is None and accumulate == 1:
+            return True
+        plain = by_items = by_batches = loss(1, 1)
         if items is not None:
             by_items = loss(2, 1)
             self._divides_by_items = not math.isclose(by_items, plain, rel_tol=0.05)

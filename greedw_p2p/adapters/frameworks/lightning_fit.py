@@ -36,7 +36,6 @@ from greedw_p2p.adapters.recipes.recipe import (
     class_names,
     repeatable_schedulers,
 )
-from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
 from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.adapters.values.none_returns import may_return_none
@@ -204,6 +203,7 @@ class _FitAdapter:
             values=self._values,
             loss_scale=LossScale(self._scaler and self._scaler.state_dict().get("scale")),
             repeats_lists=True,
+            discover=self._discover,
             script_schedulers=[config.scheduler for config in trainer.lr_scheduler_configs],
             find_obstacle=self._find_obstacle,
             has_read_step=lambda: self._has_read_step,
@@ -261,10 +261,15 @@ class _FitAdapter:
     def _on_batch_start(self, _trainer: object, _module: object, batch: Batch, index: int) -> None:
         self._batch_stamp = _stamp_of(batch)
         is_first = not index % self._trainer.accumulate_grad_batches
-        if is_first and self._scaler is not None and self.remote_training is not None:
-            self.remote_training.begin_step()  # Lightning reads the scaler before training_step
-            is_following = self.remote_training.is_following
+        if is_first and self._scaler is not None and not self._session.is_member:
+            # Lightning reads the scaler before training_step, in which a job may take over.
+            is_following = self.remote_training is not None and self.remote_training.is_following
             self._trainer.precision_plugin.scaler = None if is_following else self._scaler
+
+    def _discover(self) -> None:
+        # A restart begins before its first batch.
+        if self._recipe is not None and self._has_begun and not self._session.is_member:
+            self._values.discover(self._recipe)
 
     def _on_batch_end(self, *_: object) -> None:
         if self.remote_training is not None:
@@ -293,14 +298,11 @@ class _FitAdapter:
                     "on_train_batch_start changes the batch, which the members do not repeat",
                     hint="move that code to on_after_batch_transfer or training_step",
                 )
-            if not self._session.is_member:
-                with self._session.checking():
-                    self._values.discover(self._recipe, batch)
             if self.remote_training is None:
                 self._follow(self._recipe)
-                if self.remote_training is not None and not self.remote_training.is_following:
-                    calibrate_loss_scale(self._recipe, self.remote_training.step)  # for one step
             else:
+                with self._session.checking():
+                    self._discover()
                 self.remote_training.accept_set_up()
         if self.remote_training is None:
             self._session.record_batch(batch)
@@ -321,7 +323,11 @@ class _FitAdapter:
         ):
             remote_training.diverge("changed the optimizer, the accumulation or the clipping")
         if (total := remote_training.begin_batch(index)) is None:
-            return self._scaled(self._call_own_step(batch, index))
+            with remote_training.computing():
+                output = self._call_own_step(batch, index)
+            return self._scaled(output)
+        if self._scaler is not None and trainer.precision_plugin.scaler is self._scaler:
+            trainer.precision_plugin.scaler = torch.amp.GradScaler(enabled=False)
         if remote_training.is_skipped:
             return None
 
@@ -344,7 +350,9 @@ class _FitAdapter:
 
     def _scaled(self, output: object) -> object:
         """Scale a step's loss while the script's own scaler is disabled."""
-        is_disabled = self._scaler is not None and self._trainer.precision_plugin.scaler is None
+        is_disabled = (
+            self._scaler is not None and self._trainer.precision_plugin.scaler is not self._scaler
+        )
         if is_disabled and output is not None and self._recipe is not None:
             self._recipe.scaled(loss_in(output))
         return output

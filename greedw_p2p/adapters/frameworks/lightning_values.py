@@ -145,13 +145,12 @@ class LightningValues(StepValues):
 
     # -- before the submission --------------------------------------------------------------------
 
-    def discover(self, recipe: Recipe, batch: Batch) -> None:
+    def discover(self, recipe: Recipe) -> None:
         """Find the places where ``training_step`` records values, and how each can return.
 
         Raises:
             ProgramError: the script reads a value that cannot return.
         """
-        del batch
         self._accumulate, self._is_discovering = recipe.settings.accumulate, True
         try:
             with called_functions() as called:

@@ -4,6 +4,7 @@ import dis
 import inspect
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from types import FrameType
 from typing import Any, Final
 
@@ -88,6 +89,11 @@ def step_losses(
         restore_modes()
         return _checked(loss_function(model, batch))
 
+    def initialize() -> None:
+        with torch.random.fork_rng(devices=[]):
+            _draw_loader_seed()
+            recipe.initialize()
+
     recipe = Recipe(
         model,
         loader,
@@ -100,6 +106,7 @@ def step_losses(
         {"the loss function": loss_function},
         lambda batch, _: to_device(batch, next(model.parameters()).device),
         is_movable=True,
+        discover=initialize,
     )
     optimizer.zero_grad()
     if session is None or role is TrainingRole.OWN:
@@ -107,9 +114,6 @@ def step_losses(
         return _steps(recipe)
     if (restart := session.restart_checkpoint) is not None and restart.has(_OPTIMIZER):
         restore_optimizer_settings(recipe, restart.read(_OPTIMIZER))
-    with session.checking(), torch.random.fork_rng(devices=[]):
-        _draw_loader_seed()
-        recipe.initialize()
     session.watch_optimizer(optimizer)
     remote_training = session.follow(recipe)
     if remote_training is None:  # the member suspends this step, so no more of the script runs
@@ -129,6 +133,7 @@ def _steps(
     """Take the steps. Those that the job does not compute are computed here."""
     settings, order = recipe.settings, list[list[int]]()
     batches = StepBatches(recipe, lambda _: order)
+    computing = nullcontext if remote_training is None else remote_training.computing
     for epoch in range(settings.first_step // settings.steps_per_epoch):
         recipe.orders.draw_original(epoch)  # a sampler may have a state
     for step in range(settings.first_step, settings.steps):
@@ -142,7 +147,7 @@ def _steps(
         if is_new_epoch:
             order = recipe.orders.draw_original(epoch)
         if loss is None:
-            loss = compute_gradient(recipe, step, batches.of(step))
+            loss = compute_gradient(recipe, step, batches.of(step), computing=computing)
         elif is_new_epoch:
             _draw_loader_seed()
         recipe.optimizer.step()

@@ -84,9 +84,8 @@ class TrainerValues(StepValues):
                 return (field[:, first:] != ignored).sum()
         return None
 
-    def discover(self, recipe: Recipe, batch: Batch) -> None:
+    def discover(self, recipe: Recipe) -> None:
         """Find out what a step records, before the job is submitted."""
-        del batch
         self.names, model = names_of(()), self._trainer.model
         if self._store_name is None:
             return

@@ -58,8 +58,15 @@ class ScheduleGuard:
         self._optimized: Final = list(map(id, recipe.optimized))
         self._hooks: Final = gradient_hooks(recipe.optimized)
         self._others = self._other_settings()
+        self._has_skipped = False
 
-    def check(self, *, ignores_numbers: bool = False) -> str:
+    def end_own_step(self, steps_done: int, *, is_skipped: bool = False) -> None:
+        """Note the end of a step. After a skipped one, a framework may not step its schedulers."""
+        self._has_skipped |= is_skipped
+        self.accept_other_settings()
+        self.advance(steps_done)
+
+    def check(self) -> str:
         """Check the settings for the current step."""
         with torch._C.DisableTorchFunction():  # noqa: SLF001 - the parameters may be watched
             is_refrozen = any(parameter.requires_grad != flag for parameter, flag in self.trainable)
@@ -67,7 +74,7 @@ class ScheduleGuard:
             return "frozen or unfrozen a parameter"
         if list(map(id, self._recipe.optimized)) != self._optimized:
             return "changed the optimizer's parameters"
-        if not (ignores_numbers or self.is_planned(self._recipe.optimizer.param_groups)):
+        if not (self._has_skipped or self.is_planned(self._recipe.optimizer.param_groups)):
             return "set the learning rate or another optimizer setting"
         if self._other_settings() != self._others:
             return "added, removed or changed an optimizer setting"
@@ -156,6 +163,7 @@ class InputGuard:
         # What reading and computing change themselves, such as a cache, changes on members too.
         for change in (*self._probe.calibrate(self.inputs), *recipe.writes.variables):
             ignored.add(change.path)
+        self.has_repeated_loss: Final = self._probe.has_repeated_loss
         self._environment: Final = dict(os.environ)
         self._carried: Final = carried_variable(recipe)
         self._unused: Final[dict[object, tuple[Place, str]]] = {}
@@ -208,8 +216,17 @@ class InputGuard:
         self._next_thorough_s = started_s + _THOROUGH_INTERVAL_FACTOR * elapsed_s
         return changes
 
-    def check(self, changes: Sequence[InputChange], *, probes: bool = False) -> str:
-        """Judge some changes, and accept those that members do not need. This needs the weights."""
+    def check_samples(self) -> str:
+        """Compare some samples with those that the members have, at any weights."""
+        return "" if self._probe.has_first_samples() else "changed the samples"
+
+    def check(
+        self, changes: Sequence[InputChange], *, probes: bool = False, own_step: int | None = None
+    ) -> str:
+        """Judge some changes, and accept those that members do not need. This needs the weights.
+
+        After an ``own_step`` of the script, the weights are new, so the probe is recorded.
+        """
         if direct := [change for change in changes if change.is_direct]:
             return _changed(change.name for change in direct)
         if not (changes or probes):
@@ -223,7 +240,11 @@ class InputGuard:
                 remaining.update(change.path for change in self.inputs.changes(is_thorough=False))
                 remaining.update(one.path for one in changes if one.input.parts is None)
 
-        probe = self._probe.compute(observe, [place for place, _ in unused.values()])
+        hides = [place for place, _ in unused.values()]
+        if own_step is None:
+            probe = self._probe.compute(observe, hides)
+        else:
+            probe = self._probe.record(own_step, observe, hides)
         if probe.used:
             keys = {place.key for place in probe.used if isinstance(place.key, str)}
             self._recipe.writes.names.attributes.update(keys)  # they are direct from now on
@@ -299,5 +320,4 @@ class OwnStepWatch:
     def end_step(self, steps_done: int) -> None:
         """Note the end of an optimizer step."""
         if self._guards is not None:
-            self._guards[0].accept_other_settings()
-            self._guards[0].advance(steps_done)
+            self._guards[0].end_own_step(steps_done)

@@ -40,8 +40,13 @@ class StepInputs:
         self.inputs = [one.duplicate() for one in search.inputs(with_samples=with_samples)]
         self.is_complete: Final = search.is_complete
         self._tables: Final = InputTables()
-        for found in self.data() if with_data else ():
-            if (earlier := search.recorded_data.get(id(found.value))) is None:
+        if with_data:
+            self.record_data(search.recorded_data)
+
+    def record_data(self, known: Mapping[int, Input]) -> None:
+        """Record the data. ``known`` has earlier records that still apply, by the data's id."""
+        for found in self.data():
+            if (earlier := known.get(id(found.value))) is None:
                 found.record()
             else:
                 found.record_as(earlier)

@@ -1,6 +1,7 @@
 """Training steps that a process computes itself, from a recipe."""
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from itertools import chain, islice
 from typing import Any
 
@@ -43,6 +44,7 @@ def compute_gradient(
     batches: Iterable[Batch],
     *,
     observe: Callable[[Batch], None] = lambda _: None,
+    computing: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> float:
     """Accumulate and clip the gradient of a step, and return its loss."""
     settings, total, weight = recipe.settings, 0.0, 0.0
@@ -51,7 +53,8 @@ def compute_gradient(
     for index, loaded in enumerate(batches, first):
         batch = recipe.prepare(loaded, position := BatchPosition(step, index))
         observe(batch)
-        found: Any = recipe.loss(batch, position)
+        with computing():
+            found: Any = recipe.loss(batch, position)
         if found is None:
             continue
         if is_pair(found):  # keep the gradient equal to the weighted mean so far

@@ -110,7 +110,7 @@ class RecipeSummary(Record, frozen=True):
             is_examined=False,
         )
 
-    def examined(self, recipe: Recipe) -> Self:
+    def examined(self, recipe: Recipe, *, has_repeated_loss: bool = False) -> Self:
         """Return the summary with the results of passes at the recipe's first step.
 
         Raises:
@@ -118,7 +118,7 @@ class RecipeSummary(Record, frozen=True):
         """
         loss = recipe.first_probe.loss
         with overridable(print_warning if self.ignores_checks else None):
-            if not _is_repeatable(recipe):
+            if not (has_repeated_loss or _is_repeatable(recipe)):
                 raise _repetition_error()
         parameters = summarize(recipe.module.parameters())
         reference = StepReference(

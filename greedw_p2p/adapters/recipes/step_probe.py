@@ -6,10 +6,17 @@ from contextlib import ExitStack, suppress
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.context.contents import ARRAYS, SCALARS, digest_of, is_a
-from greedw_p2p.adapters.context.noise import NOISE_FACTOR, NOISE_SAMPLES, ROUNDING, spread_of
+from greedw_p2p.adapters.context.noise import (
+    NOISE_FACTOR,
+    NOISE_SAMPLES,
+    ROUNDING,
+    is_same_loss,
+    spread_of,
+)
 from greedw_p2p.adapters.inputs.input_records import InputChange
 from greedw_p2p.adapters.inputs.placeholders import Place, hidden
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
+from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.program_errors import is_out_of_memory
@@ -53,7 +60,7 @@ def probe_step(
         try:
             with hidden(hides, used):
                 samples = _samples_digest(recipe)
-                value = recipe.small_loss(step, is_mean=is_scaled)
+                value = recipe.small_loss(step, is_mean=True)
             loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
             gradient = recipe.gradient_norm(recipe.scaled(value) if is_scaled else value)
         except Exception as raised:  # noqa: BLE001 - the script's code decides what is raised
@@ -77,6 +84,10 @@ class StepProbe:
         self._recipe, self._step = recipe, step
         self._groups = self._settings()
         self.recorded = StepOutcome(math.nan, math.nan, math.nan, math.nan)
+        self.has_repeated_loss = False
+        """Whether the first probe has given the loss of the recipe's observed step."""
+
+        self._first_samples = math.nan
         self._unsteady: set[str] = set()
         self._spreads: Final[dict[str, float]] = dict.fromkeys(_COMPARED, 0.0)
         """The largest relative spread of each field so far. Rare roundings may not recur."""
@@ -87,14 +98,30 @@ class StepProbe:
         self.recorded = probe_step(
             self._recipe, self._step, lambda: changes.extend(inputs.changes())
         )
-        # Such as samples from a generator without a seed.
-        self._unsteady = self._differences(self.compute())
+        self._first_samples = self.recorded.samples
+        writes = self._recipe.writes
+        self.has_repeated_loss = is_same_loss(self.recorded.loss, writes.loss, ROUNDING)
+        is_plain = not (writes.tensors or gradient_hooks(self._recipe.optimized))
+        if not (self.has_repeated_loss and is_plain and self.has_first_samples()):
+            # Such as samples from a generator without a seed.
+            self._unsteady = self._differences(self.compute())
         return changes
 
-    def record(self, step: int) -> None:
+    def has_first_samples(self) -> bool:
+        """Return whether the samples are those of the first probe. This needs no pass."""
+        if "samples" in self._unsteady:
+            return True
+        with self._recipe.dry_run():
+            return _samples_digest(self._recipe) == self._first_samples
+
+    def record(
+        self, step: int, observe: Callable[[], None] = lambda: None, hides: Sequence[Place] = ()
+    ) -> StepOutcome:
         """Record a probe at the current weights."""
-        self._step, self.recorded = step, probe_step(self._recipe, step)
+        self._step = step
         self._groups = self._settings()
+        self.recorded = probe_step(self._recipe, step, observe, hides=hides)
+        return self.recorded
 
     def compute(
         self, observe: Callable[[], None] = lambda: None, hides: Sequence[Place] = ()

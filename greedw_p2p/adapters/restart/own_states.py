@@ -61,7 +61,8 @@ class SavingSchedule:
 
 def expected_bytes(recipe: Recipe) -> int:
     """Return the size of the state. An optimizer that has none yet is assumed to be like Adam."""
-    weights = sum(one.numel() * one.element_size() for one in recipe.trained)
+    sized = (one for one in recipe.trained if not torch.nn.parameter.is_lazy(one))
+    weights = sum(one.numel() * one.element_size() for one in sized)
     moments: Any = flatten_arguments(list(recipe.optimizer.state.values()))
     known = sum(one.numel() * one.element_size() for one in moments if torch.is_tensor(one))
     return int(weights + (known or 2 * weights))

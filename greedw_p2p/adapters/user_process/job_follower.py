@@ -24,6 +24,7 @@ from greedw_p2p.adapters.recipes.weight_averages import load_average, tensors_of
 from greedw_p2p.adapters.restart.start_state import place_moments
 from greedw_p2p.adapters.user_process.kept_states import KeptState
 from greedw_p2p.adapters.user_process.script_job import ScriptJob
+from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_warning
@@ -91,24 +92,23 @@ def lasting_divergence(recipe: Recipe, inputs: InputGuard) -> Divergence | None:
 
 
 class JobFollower:
-    """Follows one job, from the recipe's first step."""
+    """Follows one job. ``begin`` or ``prepare_hand_over`` precedes all other calls."""
+
+    job: ScriptJob
 
     def __init__(
-        self,
-        recipe: Recipe,
-        job: ScriptJob,
-        ignored: set[Path],
-        on_use: Callable[[Divergence], None],
-        taken_over: tuple[int, InputGuard] | None = None,
+        self, recipe: Recipe, settings: ScriptSettings, on_use: Callable[[Divergence], None]
     ) -> None:
-        """``on_use`` is called before an outdated value is used, and must bring it up to date.
+        """``on_use`` is called before an outdated value is used, and must bring it up to date."""
+        self._recipe: Final = recipe
+        self._on_use: Final = on_use
+        self.first_step: Final = max(recipe.settings.first_step, settings.first_step)
+        self.step = self.loaded_step = self._compared_step = self._probed_step = self.first_step
+        self._next_probe_s = 0.0
+        self._checked_step: int | None = None
+        """The step before which the hand-over has made all checks that need the device."""
 
-        ``taken_over`` has the step after which a pending job has started, and that job's guard.
-        """
-        self._recipe, self._job, self._on_use = recipe, job, on_use
-        self.first_step, inputs = taken_over or (recipe.settings.first_step, None)
-        self.step = self.loaded_step = self._compared_step = self.first_step
-        self._probed_step, self._next_probe_s = self.step, 0.0
+        self._outcomes: Final = OutcomeCheck(recipe, settings)
         self.loaded_s = time.monotonic()
         self._outdated: Final = OutdatedState(recipe.optimizer, self._use, self.forget_gradients)
         self._is_locked = False
@@ -127,14 +127,30 @@ class JobFollower:
         self._rollback: _Rollback | None = None
         """The state from which the gradients of the loaded step can be computed."""
 
+    def begin(self, job: ScriptJob, ignored: set[Path]) -> None:
+        """Follow a submitted job. A restarted script first gets the state of its step."""
+        self.job = job
         if self.step != job.settings.first_step:
-            self._load(KeptState(recipe, job, self.step), is_restart=True)
+            self._load(KeptState(self._recipe, job, self.step), is_restart=True)
         DEVICE_TURN.take()
-        self._schedule: Final = ScheduleGuard(recipe)
-        self._inputs: Final = inputs or InputGuard(recipe, self.step, ignored)
-        self._outcomes: Final = OutcomeCheck(recipe, job.settings)
+        self._record(InputGuard(self._recipe, self.step, ignored))
+
+    def prepare_hand_over(self, inputs: InputGuard) -> None:
+        """Continue with the guard of a pending job, which has just checked this step."""
+        self._outcomes.prepare(self.step)
+        self._record(inputs)
+        self._checked_step = self.step
+
+    def _record(self, inputs: InputGuard) -> None:
+        self._inputs = inputs
+        self._schedule = ScheduleGuard(self._recipe)
         self._digests = self._state_digests()
-        self._state = with_aliases(recipe.state_tensors())
+        self._state = with_aliases(self._recipe.state_tensors())
+
+    @property
+    def needs_probe(self) -> bool:
+        """Whether the next check of a first batch computes with this process's weights."""
+        return not self.is_outdated and self.step != self._checked_step
 
     @property
     def is_outdated(self) -> bool:
@@ -165,7 +181,9 @@ class JobFollower:
         if not text and is_kept and (name := self._changed_state()):
             text = f"changed {name}"
         # A probe between the batches of a step would cost a further turn on the device.
-        is_thorough = is_kept and not any(map(is_watched, self._recipe.trained))
+        is_thorough = (
+            is_kept and self.needs_probe and not any(map(is_watched, self._recipe.trained))
+        )
         text = text or self._check_inputs(is_thorough=is_thorough, is_paused=is_paused)
         if not text and is_kept and not is_paused:
             with self._outdated.ignoring_gradients():
@@ -177,7 +195,7 @@ class JobFollower:
         if not self._outcomes.is_pending(self.step):
             return None
         with self._unlocked(), self._outdated.ignoring_gradients():
-            text = self._outcomes.difference(self.step, self._job.values_of(self.step + 1))
+            text = self._outcomes.difference(self.step, self.job.values_of(self.step + 1))
         if text and self._outcomes.verified_step < self.step:
             print_warning(
                 f"the members have computed another training than the script since a step between "
@@ -241,15 +259,17 @@ class JobFollower:
         if text := self._schedule.check():
             return Divergence(text)
         self._schedule.advance(self.step)
-        if not self._job.settings.keeps(self.step):
+        if not self.job.settings.keeps(self.step):
             return None
         self.unlock()
-        state = KeptState(self._recipe, self._job, self.step)
+        state = KeptState(self._recipe, self.job, self.step)
         text = self._check_inputs(is_thorough=True)
         return self._load_kept(state) or (Divergence(text) if text else None)
 
     def defers_update(self, number: int, model: object) -> bool:
         """Record an update of an average, and return whether the members have made it."""
+        if number not in self._averages:  # the step uses it, so it is an input
+            return False
         rule, (average, source) = self._rules.get(number), self._averages[number]
         is_planned = rule is not None and self._recipe.is_average_due(rule, self.step)
         is_planned &= model is source and number not in self._updated
@@ -333,8 +353,8 @@ class JobFollower:
                 return Divergence("used a scheduler that the members cannot repeat", True)  # noqa: FBT003
         # A member's schedulers, unlike the agreed weights, may have advanced into the next round.
         # Skipped rounds leave the weights as they are, so the job may reuse an earlier snapshot.
-        elif not self._job.allows_local_sgd or any(
-            map(self._job.loss_of, range(state.steps_done + 1, self.step + 1))
+        elif not self.job.allows_local_sgd or any(
+            map(self.job.loss_of, range(state.steps_done + 1, self.step + 1))
         ):
             raise CheckpointError(
                 f"the state of step {self.step:,} has {state.steps_done:,} optimizer steps"
@@ -355,7 +375,7 @@ class JobFollower:
         """Load the state of a later step, after the script has left its training."""
         self.unlock()
         with torch.inference_mode(False):  # noqa: FBT003
-            self._load(KeptState(self._recipe, self._job, step))
+            self._load(KeptState(self._recipe, self.job, step))
         self.step = self.loaded_step = step
 
     def _load(

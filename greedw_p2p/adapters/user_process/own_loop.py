@@ -16,24 +16,21 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, NamedTuple
-
-import msgspec
+from typing import Final
 
 from greedw_p2p.adapters.context.debugging import without_breakpoints
-from greedw_p2p.adapters.guards.step_guards import InputGuard, OwnStepWatch
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.recipe_summary import with_kept_steps
+from greedw_p2p.adapters.guards.step_guards import OwnStepWatch
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
 from greedw_p2p.adapters.restart.own_states import SavingSchedule, write_own_state
-from greedw_p2p.adapters.restart.script_changes import ScriptChanges
+from greedw_p2p.adapters.user_process import script_role as roles
 from greedw_p2p.adapters.user_process.job_follower import Divergence
-from greedw_p2p.adapters.user_process.pending_guard import PendingGuard, state_mark
-from greedw_p2p.adapters.user_process.script_job import PendingJob, ScriptJob, ScriptRun
+from greedw_p2p.adapters.user_process.job_starts import JobStarts
+from greedw_p2p.adapters.user_process.pending_guard import HandOverState, state_mark
+from greedw_p2p.adapters.user_process.script_job import PendingJob, ScriptRun
 from greedw_p2p.adapters.user_process.step_timer import StepTimer
 from greedw_p2p.description.program_settings import OWN_STATE
-from greedw_p2p.errors import Exit, GreedwError
+from greedw_p2p.errors import GreedwError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_note, print_warning
 
@@ -52,128 +49,110 @@ _TURN_INTERVAL_S: Final = 30.0
 _REPORT_INTERVAL_S: Final = 0.25
 
 
-class StartedJob(NamedTuple):
-    """A job to follow, with the arguments of ``JobFollower``."""
-
-    recipe: Recipe
-    job: ScriptJob
-    taken_over: tuple[int, InputGuard] | None = None
-
-
-class _SavedState(NamedTuple):
-    step: int
-    path: Path
-    mark: object
-
-
 class OwnLoop:
     """One training call's own steps. ``step`` is always the number of steps taken."""
 
     def __init__(
-        self,
-        recipe: Recipe,
-        run: ScriptRun,
-        changes: ScriptChanges,
-        average_rules: Callable[[], list[AverageRule]],
+        self, starts: JobStarts, run: ScriptRun, average_rules: Callable[[], list[AverageRule]]
     ) -> None:
         """``average_rules`` returns the rules for a further job."""
-        self._recipe, self._run, self._changes = recipe, run, changes
-        self._average_rules, self.orders = average_rules, recipe.orders
-        self._timer = StepTimer(run.own_time_s, run.core_wait_s)
-        self._schedule = SavingSchedule(recipe)
-        self._pending: tuple[PendingJob, PendingGuard] | None = None
-        self._watch: OwnStepWatch | None = None
-        """Set while the script waits for its training to become stable."""
-
-        self._changed_step, self._interval = recipe.settings.first_step, 0
+        settings = starts.recipe.settings
+        self._starts: Final = starts
+        self._run: Final = run
+        self._average_rules: Final = average_rules
+        self._timer: Final = StepTimer(run.own_time_s, run.core_wait_s)
+        self._schedule: Final = SavingSchedule(starts.recipe)
+        self._changed_step = settings.first_step
+        self._interval = settings.steps
         """The step of the script's newest change, and its distance from the one before."""
 
-        self._saved_step, self._kept_period, self._unreported = recipe.settings.first_step, 0, 0
-        self._for_hand_over: _SavedState | None = None
+        self._saved_step = settings.first_step
+        self._kept_period = self._unreported = 0
         self._next_watch_s = self._next_turn_s = self._next_report_s = 0.0
-        self._can_save, self._reported_delay_s = True, 0.0
+        self._reported_delay_s = 0.0
+        self._can_save = True
 
-    @property
-    def may_have_job(self) -> bool:
-        """Whether a job may still take over."""
-        return self._pending is not None or self._watch is not None
-
-    def begin(self, pending: PendingJob) -> StartedJob | None:
-        """Begin with a pending job, and return it if it takes over before the first step."""
-        step = self._recipe.settings.first_step
-        if not self._guard(pending, step):
-            return None
-        with pending.waiting_at_start():
-            return self._hand_over(step, None) if pending.is_ready else None
-
-    def watch(self, step: int) -> None:
-        """Begin without a job, and treat the training as stable."""
-        self._changed_step, self._interval = step, self._recipe.settings.steps
-        if math.isfinite(self._run.start_seconds()):
-            self._watch = OwnStepWatch(self._recipe, self._changes.ignored)
-
-    def begin_step(self, step: int) -> StartedJob | None:
-        """Note the start of a step, and return the job that computes it, if any."""
-        saved, self._for_hand_over = self._for_hand_over, None
-        start = None
-        if self._pending is not None:
-            self._check_pending(self._pending[0], step)
-        elif self._watch is not None:
-            start = self._consider_further_job(self._watch, step)
-        if self._pending is not None and saved is not None and saved.step == step:
-            start = self._hand_over(step, saved)
-        if start is None:
+    def begin_step(self, step: int) -> None:
+        """Note the start of a step, which a job may now take over."""
+        match role := self._starts.role:
+            case roles.Observing(_, first) if first.is_observed:
+                self._starts.examine(role, step)
+                for change in first.divergences:
+                    self.note_change(step, change)
+            case roles.Offered(pending) | roles.HandingOver(pending):
+                self._check_pending(pending, step)
+            case roles.Watching(watch):
+                self._consider_further_job(watch, step)
+            case _:
+                pass
+        self.hand_over_if_ready(step)
+        if isinstance(self._starts.role, roles.Following):
+            self._timer.interrupt()
+        else:
             self._share_device()
             self._timer.begin()
-        return start
+
+    def hand_over_if_ready(self, step: int) -> None:
+        """Start the pending job, if its state has been saved."""
+        if isinstance(role := self._starts.role, roles.HandingOver):
+            self._report_steps()
+            with self._run.excluding_time(), without_breakpoints():
+                if change := self._starts.hand_over(role, step):
+                    self.note_change(step, change)
 
     def end_step(self, step: int, *, is_skipped: bool) -> None:
         """Note the end of a step."""
-        if self._pending is not None:
-            self._pending[1].end_step(step, is_skipped=is_skipped)
-        elif self._watch is not None:
-            self._watch.end_step(step)
-        is_shared = self._pending is not None and self._pending[0].is_loading_here
-        self._timer.end(is_kept=self._recipe.settings.keeps(step), is_shared=is_shared)
+        match self._starts.role:
+            case roles.Observing(_, first):
+                first.schedule.end_own_step(step, is_skipped=is_skipped)
+            case roles.Offered(_, guard) | roles.HandingOver(_, guard):
+                guard.schedule.end_own_step(step, is_skipped=is_skipped)
+            case roles.Watching(watch):
+                watch.end_step(step)
+            case _:
+                pass
+        pending = roles.pending_of(self._starts.role)
+        is_shared = pending is not None and pending.is_loading_here
+        self._timer.end(is_kept=self._starts.recipe.settings.keeps(step), is_shared=is_shared)
         self._unreported += 1
         if time.monotonic() >= self._next_report_s:
             self._next_report_s = time.monotonic() + _REPORT_INTERVAL_S
             step_s = self._report_steps()
-            if self._pending is not None:
-                self._pending[0].note_progress(step, step_s)
+            if pending is not None:
+                pending.note_progress(step, step_s)
 
     def finish(self) -> None:
         """Note the end of the training."""
         self._report_steps()
 
-    def note_change(
-        self, step: int, change: Divergence, *, is_ending: bool = False, has_left_job: bool = False
-    ) -> None:
+    def note_change(self, step: int, change: Divergence, *, is_ending: bool = False) -> None:
         """Withdraw a pending job, and wait for a stable training unless the change is lasting."""
-        is_pending = self._pending is not None
-        self._interval, self._changed_step = step - self._changed_step, step
+        role = self._starts.role
+        if isinstance(role, roles.Observing) and not is_ending:
+            role.first.divergences.append(change)
+            return
+        self._interval = step - self._changed_step
+        self._changed_step = step
         self._timer.interrupt()
         if change.needs_weights:
             self._kept_period = math.gcd(self._kept_period, step)
-        self._withdraw()
-        if change.is_lasting or is_ending or not math.isfinite(self._run.start_seconds()):
-            self._watch = None
-            if is_pending and not is_ending:
-                print_warning(change.describe(step))
-        elif is_pending or has_left_job:
-            self._watch = OwnStepWatch(self._recipe, self._changes.ignored)
+        if not (change.is_lasting or is_ending):
+            self._starts.watch()
+            return
+        self._starts.handle(roles.GaveUp())
+        if roles.pending_of(role) is not None and not is_ending:
+            print_warning(change.describe(step))
 
     # -- states -----------------------------------------------------------------------------------
 
     def is_state_due(self, step: int) -> bool:
         """Return whether ``save`` is to be called after this step."""
-        if not self._can_save or step == self._saved_step:
+        if not self._can_save or self._starts.changes is None or step == self._saved_step:
             return False
-        settings, run = self._recipe.settings, self._run
-        if self._pending is not None and step < settings.steps:
-            pending = self._pending[0]
-            is_wanted = pending.wants_state and self._schedule.allows_publication
-            if pending.is_ready or (is_wanted and run.needs_own_states):
+        settings, run = self._starts.recipe.settings, self._run
+        if isinstance(role := self._starts.role, roles.Offered) and step < settings.steps:
+            is_wanted = role.pending.wants_state and self._schedule.allows_publication
+            if role.pending.is_ready or (is_wanted and run.needs_own_states):
                 return True
         return run.needs_own_states and self._schedule.is_due(is_kept=settings.keeps(step))
 
@@ -181,13 +160,14 @@ class OwnLoop:
         self, step: int, parts: Callable[[], Mapping[str, object]]
     ) -> RestartCheckpoint | None:
         """Write a restart checkpoint with the script's state, and make it the resume point."""
-        started_s, self._saved_step = time.monotonic(), step
+        started_s = time.monotonic()
+        self._saved_step = step
         with self._run.excluding_time(), without_breakpoints():
             try:
                 return self._save(step, parts)
             except GreedwError as error:
-                self._can_save, self._watch = False, None
-                self._withdraw()
+                self._can_save = False
+                self._starts.handle(roles.GaveUp())
                 print_warning(
                     f"the state after step {step:,} cannot be saved, so the script stays on this "
                     f"machine, and a restart repeats the steps since its last saved state: {error}"
@@ -198,102 +178,68 @@ class OwnLoop:
 
     def save_start(self, step: int, parts: Mapping[str, object]) -> RestartCheckpoint | None:
         """Write a restart checkpoint before the first step, whose state the set-up repeats."""
-        if self._pending is None or not self._run.needs_own_states:
+        pending = roles.pending_of(self._starts.role)
+        if pending is None or not self._run.needs_own_states:
             return None
         checkpoint = RestartCheckpoint(Path(self._run.own_restart_path(step)))
         with suppress(OSError, GreedwError):  # a restart then begins as a new run would
             checkpoint.write(parts)
-            self._run.record_own_state(step, str(checkpoint.path), is_published=True)
+            self._run.record_own_state(step, str(checkpoint.path), pending, is_published=True)
             return checkpoint
         return None
 
     def _save(self, step: int, parts: Callable[[], Mapping[str, object]]) -> RestartCheckpoint:
-        recipe, run = self._recipe, self._run
-        if self._pending is not None and (step == recipe.settings.steps or recipe.is_ending()):
-            self._withdraw()
-        if self._pending is not None and (change := self._pending[1].check(step)):
-            self.note_change(step, change)
-        pending = None if self._pending is None else self._pending[0]
+        starts, run = self._starts, self._run
+        assert starts.changes is not None, "a state is due"
+        recipe = starts.recipe
+        if isinstance(role := starts.role, roles.Offered | roles.HandingOver):
+            if step == recipe.settings.steps or recipe.is_ending():
+                starts.handle(roles.GaveUp())
+            elif change := role.guard.check(step):
+                self.note_change(step, change)
+        pending = roles.pending_of(starts.role)
         if pending is None:  # the script may train other parameters by now
-            recipe = replace(recipe, orders=self.orders)
-        changes = self._changes.encode(recipe) if pending is None else pending.changes
+            recipe = replace(recipe, orders=starts.orders)
+        changes = starts.changes.encode(recipe) if pending is None else pending.changes
         is_ready = pending is not None and pending.is_ready
         is_published = pending is not None and pending.wants_state and not is_ready
         path = Path(run.own_restart_path(step))
         checkpoint = write_own_state(recipe, path, parts(), changes, run.trained_before)
-        run.record_own_state(step, str(path), is_published=is_published)
+        run.record_own_state(step, str(path), pending, is_published=is_published)
         if is_published:
             self._schedule.published_s = time.monotonic()
         if is_ready:
-            self._for_hand_over = _SavedState(step, path / OWN_STATE, state_mark(recipe))
+            saved = HandOverState(step, str(path / OWN_STATE), state_mark(recipe))
+            starts.handle(roles.JobReady(saved))
         return checkpoint
 
     # -- jobs -------------------------------------------------------------------------------------
 
-    def _guard(self, pending: PendingJob, step: int) -> bool:
-        """Record the inputs of a new pending job, and return whether a job could use them."""
-        guard = PendingGuard(self._recipe, self._changes.ignored)
-        self._pending, self._watch = (pending, guard), None
-        self._schedule.published_s = -math.inf
-        if obstacle := guard.obstacle():
-            self.note_change(step, obstacle)
-        return obstacle is None
-
-    def _withdraw(self) -> None:
-        if self._pending is not None:
-            self._pending = None
-            self._run.withdraw()
-
     def _check_pending(self, pending: PendingJob, step: int) -> None:
         if failure := pending.failure:
-            self._withdraw()
-            print_warning(f"the script continues on this machine only, because {failure}")
+            self._starts.give_up(failure)
         elif pending.has_started:
             print_note(
                 "the members have lost contact with the script, and have continued from an earlier "
                 "state. Their job is stopped, and the script's own steps count"
             )
-            self._withdraw()
-            self.watch(step)
+            self._changed_step = step
+            self._interval = self._starts.recipe.settings.steps
+            self._starts.watch()
 
-    def _hand_over(self, step: int, saved: _SavedState | None) -> StartedJob | None:
-        assert self._pending is not None, "a job is pending"
-        pending, guard = self._pending
-        with self._run.excluding_time():
-            change = guard.check_optimizer()
-            if saved is not None and saved.mark != state_mark(self._recipe):
-                change = change or Divergence("changed its weights or its optimizer")
-            if change is not None:
-                self.note_change(step, change)
-                return None
-            self._report_steps()
-            try:
-                job = pending.hand_over(saved and saved.step, str(saved.path) if saved else "")
-            except GreedwError as error:
-                is_refused = getattr(error, "exit_code", 0) == Exit.INCOMPATIBLE
-                print_warning(f"the job cannot take over, so the script continues: {error}")
-                self.note_change(step, Divergence("lost its job"), is_ending=is_refused)
-                return None
-        self._pending = None
-        return self._started(StartedJob(self._recipe, job, (step, guard.inputs)))
-
-    def _started(self, start: StartedJob) -> StartedJob:
-        self._recipe, self._watch = start.recipe, None
-        self._timer.interrupt()
-        return start
-
-    def _consider_further_job(self, watch: OwnStepWatch, step: int) -> StartedJob | None:
-        recipe, settings, run = self._recipe, self._recipe.settings, self._run
+    def _consider_further_job(self, watch: OwnStepWatch, step: int) -> None:
+        recipe, run = self._starts.recipe, self._run
         if (started_s := time.monotonic()) < self._next_watch_s:
-            return None
+            return
         with run.excluding_time():
-            has_baseline, has_changed = watch.has_baseline, watch.has_changed()
+            has_baseline = watch.has_baseline
+            has_changed = watch.has_changed()
         if (start_s := run.start_seconds()) and has_baseline:
             self._next_watch_s = started_s + _WATCH_FACTOR * (time.monotonic() - started_s)
         if has_changed:
             self.note_change(step, Divergence("changed its training again"))
-            return None
-        steps = min(max(step - self._changed_step, self._interval), settings.steps - step)
+            return
+        steps = min(max(step - self._changed_step, self._interval), recipe.settings.steps - step)
         step_s = self._timer.step_s if has_baseline else 0.0
         kept_s = self._kept_period * step_s or math.inf
         if (
@@ -301,31 +247,13 @@ class OwnLoop:
             or steps * step_s < _START_FACTOR * start_s
             or sum(one.numel() * 4 for one in recipe.optimized) > _KEPT_BYTES_PER_S * kept_s
         ):
-            return None
-        settings = with_kept_steps(settings, self._kept_period)
-        further = replace(
-            recipe,
-            settings=msgspec.structs.replace(settings, first_step=step),
-            orders=self.orders,
-            average_rules=self._average_rules(),
-        )
-        try:
-            with run.excluding_time():
-                changes = self._changes.encode(further)
-                if not run.prefers_own_steps:
-                    return self._started(StartedJob(further, run.submit(further, changes)))
-                pending, self._recipe = run.offer(further, changes), further
-                self._saved_step = step
-                self._guard(pending, step)
-        except GreedwError as error:
-            print_warning(f"no further job can start, so the script stays on this machine: {error}")
-            self._watch = None
-        return None
+            return
+        self._schedule.published_s = -math.inf
+        self._starts.start_further(step, self._average_rules(), self._kept_period)
 
     def _share_device(self) -> None:
-        """Give a waiting process its turn on the device."""
-        is_own_worker = self._pending is not None and self._pending[0].is_loading_here
-        if (is_own_worker or time.monotonic() >= self._next_turn_s) and DEVICE_TURN.is_wanted():
+        """Give another run's process its turn on the device."""
+        if time.monotonic() >= self._next_turn_s and DEVICE_TURN.is_wanted():
             with self._run.excluding_time(), DEVICE_TURN.released():
                 self._timer.interrupt()
             self._next_turn_s = time.monotonic() + _TURN_INTERVAL_S

@@ -6,11 +6,10 @@ loaded the job. They are compared only when the job could start: a change that i
 that has affected only the script's own steps.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from greedw_p2p.adapters.context.contents import digest_of
 from greedw_p2p.adapters.guards.step_guards import InputGuard, ScheduleGuard
-from greedw_p2p.adapters.inputs.input_records import Path
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import hyperparameters_of
 from greedw_p2p.adapters.recipes.weight_averages import averages_of, tensors_of
@@ -22,39 +21,50 @@ from greedw_p2p.adapters.user_process.job_follower import (
 from greedw_p2p.pytorch.tensors import flatten_arguments
 
 
+class HandOverState(NamedTuple):
+    """The file from which a job is to start, and the ``state_mark`` of its content."""
+
+    step: int
+    path: str
+    mark: object
+
+
 class PendingGuard:
     """The guards of one pending job. Its follower takes over ``inputs``."""
 
-    def __init__(self, recipe: Recipe, ignored: set[Path]) -> None:
-        """Record the inputs at the recipe's first step."""
+    def __init__(self, recipe: Recipe, inputs: InputGuard, schedule: ScheduleGuard) -> None:
+        """Both guards have recorded the recipe's first step."""
         self._recipe: Final = recipe
-        self.inputs: Final = InputGuard(recipe, recipe.settings.first_step, ignored)
-        self._schedule: Final = ScheduleGuard(recipe)
-        self._has_skipped = False
-
-    def end_step(self, steps_done: int, *, is_skipped: bool) -> None:
-        """Note the end of a step. After a skipped one, a framework may not step its schedulers."""
-        self._has_skipped |= is_skipped
-        self._schedule.accept_other_settings()
-        self._schedule.advance(steps_done)
+        self.inputs: Final = inputs
+        self.schedule: Final = schedule
 
     def obstacle(self) -> Divergence | None:
         """Return why no job could compute the script's steps, if that is known."""
         return lasting_divergence(self._recipe, self.inputs)
 
-    def check_optimizer(self) -> Divergence | None:
-        """Compare the trained parameters, their hooks and the optimizer's settings."""
-        if text := self._schedule.check(ignores_numbers=self._has_skipped):
-            return Divergence(text)
-        return CHANGED_HOOKS if self._schedule.has_other_hooks() else None
+    def check(self, steps_done: int, *, is_paused: bool = True) -> Divergence | None:
+        """Compare everything. A script that ``is_paused`` may still restore its training modes.
 
-    def check(self, steps_done: int) -> Divergence | None:
-        """Compare everything between two steps. The script may still restore its training modes."""
-        if divergence := self.obstacle() or self.check_optimizer():
+        Its check takes a pass only if an input has changed.
+        """
+        if divergence := self.obstacle():
             return divergence
-        self.inputs.accept_state(steps_done, ())
-        text = self.inputs.check([one for one in self.inputs.changes() if one.key != "training"])
-        return Divergence(text) if text else self.obstacle()
+        if text := self.schedule.check():
+            return Divergence(text)
+        if self.schedule.has_other_hooks():
+            return CHANGED_HOOKS
+        changes = [
+            one for one in self.inputs.changes() if not (is_paused and one.key == "training")
+        ]
+        text = self.inputs.check(changes, probes=not is_paused, own_step=steps_done)
+        text = text or self.inputs.check_samples()
+        return Divergence(text) if text else None
+
+    def check_hand_over(self, steps_done: int, saved: HandOverState | None) -> Divergence | None:
+        """Compare everything just before the job's first step, also the state that it gets."""
+        if saved is not None and (saved.step, saved.mark) != (steps_done, state_mark(self._recipe)):
+            return Divergence(self.schedule.check() or "changed its weights or its optimizer")
+        return self.check(steps_done, is_paused=False)
 
 
 def state_mark(recipe: Recipe) -> object:

@@ -4,6 +4,7 @@ The script begins with its own steps (``own_loop.py``), unless it has to wait fo
 follows a job, it computes no gradients, and takes each step's loss from the job. Guards check each
 step (``job_follower.py``). If the script diverges, or if this machine is fastest alone, the job is
 stopped, and the script's own code computes the further steps from the exact state.
+``script_role.py`` has these roles and their transitions.
 """
 
 import inspect
@@ -13,6 +14,7 @@ import shutil
 import time
 import traceback
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -21,13 +23,14 @@ from greedw_p2p.adapters.guards.gradient_access import USES_GRADIENTS
 from greedw_p2p.adapters.inputs.own_variables import WRITES_VARIABLE
 from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.weight_averages import INTERCEPTORS, AverageRule
+from greedw_p2p.adapters.recipes.weight_averages import INTERCEPTORS, AverageRule, averages_of
 from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
-from greedw_p2p.adapters.restart.script_changes import ScriptChanges
+from greedw_p2p.adapters.user_process import script_role as roles
 from greedw_p2p.adapters.user_process.job_follower import Divergence, JobFollower
-from greedw_p2p.adapters.user_process.own_loop import OwnLoop, StartedJob
-from greedw_p2p.adapters.user_process.script_job import PendingJob, ScriptJob, ScriptRun
-from greedw_p2p.description.program_settings import ZERO_LOSS, Precision
+from greedw_p2p.adapters.user_process.job_starts import JobStarts
+from greedw_p2p.adapters.user_process.own_loop import OwnLoop
+from greedw_p2p.adapters.user_process.script_job import ScriptJob, ScriptRun
+from greedw_p2p.description.program_settings import ZERO_LOSS
 from greedw_p2p.errors import CheckpointError, GreedwError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_note, print_warning
@@ -55,43 +58,61 @@ this from the last kept one."""
 class RemoteTraining:
     """One training call. Adapters report its epochs and batches, and ask who computes them."""
 
-    def __init__(self, recipe: Recipe, run: ScriptRun, changes: ScriptChanges) -> None:
-        """Start at the recipe's first step. Without a further call, no job takes part."""
-        self._recipe, self._run, self._changes = recipe, run, changes
+    def __init__(self, recipe: Recipe, run: ScriptRun) -> None:
+        """Stand at the recipe's first step, for ``start`` or ``restart``."""
+        self._run: Final = run
         self.step = self._first_step = recipe.settings.first_step
         """The number of optimizer steps that the script has taken."""
 
         self._has_exact_orders: Final = not self.step and not base_of(recipe.loader).num_workers
         self._imposing: Final = recipe.orders
-        self._job: ScriptJob | None = None
-        self._follower: JobFollower | None = None
-        self._own: Final = OwnLoop(recipe, run, changes, self._learned_rules)
+        self._starts: Final = JobStarts(recipe, run, self._diverge)
+        self._own: Final = OwnLoop(self._starts, run, self._learned_rules)
         self._pending: list[Callable[[], object]] = []
         """Functions that compute the gradients of the current step's batches so far."""
 
         self._begun_step = -1
         self._result_step = 0
         self._update_steps: Final[dict[int, list[int]]] = {}
-        self._is_catching_up = self._is_finished = self._has_followed = False
+        self._hooks: Final = ExitStack()
         self.is_skipped = False
         """Whether the script has skipped all batches of the step that ``loss`` last waited for."""
 
-        self._hook: Final = recipe.optimizer.register_step_post_hook(self._after_step)
-        self._averages: Final = {id(one): number for number, one, _ in recipe.weight_averages()}
-        for key, number in self._averages.items():
-            INTERCEPTORS[key] = partial(self._defers_update, number)
+    def start(self, *, has_trained: bool = False) -> None:
+        """Offer or submit a job; raises GreedwError, after which ``stay_alone`` may follow."""
+        with self._run.starting_job():
+            self._starts.start(has_trained=has_trained)
+        self._own.hand_over_if_ready(self.step)
+        self._watch_updates()
 
-    def follow(self, job: ScriptJob) -> None:
-        """Follow a job, whose first step may be earlier than the recipe's."""
-        self._follow(StartedJob(self._recipe, job))
+    def restart(self, find_job: Callable[[], ScriptJob | None]) -> None:
+        """Continue a run. ``find_job`` loads its resume point; raises GreedwError."""
+        self._starts.restart(find_job)
+        self._watch_updates()
 
-    def begin_alone(self, pending: PendingJob) -> None:
-        """Compute the steps until a pending job takes over."""
-        self._follow(self._own.begin(pending))
+    def stay_alone(self) -> None:
+        """Compute all steps without a job."""
+        self._starts.handle(roles.GaveUp())
+        self._watch_updates()
 
-    def watch_own_steps(self) -> None:
-        """Compute the steps, and offer a job as soon as their time is known."""
-        self._own.watch(self.step)
+    def _watch_updates(self) -> None:
+        self._hooks.enter_context(self._recipe.optimizer.register_step_post_hook(self._after_step))
+        for number, average, _ in averages_of(self._recipe.optimized):
+            INTERCEPTORS[id(average)] = partial(self._defers_update, number)
+            self._hooks.callback(INTERCEPTORS.pop, id(average), None)
+
+    @property
+    def _recipe(self) -> Recipe:
+        return self._starts.recipe
+
+    @property
+    def _follower(self) -> JobFollower | None:
+        role = self._starts.role
+        return role.follower if isinstance(role, roles.Following | roles.Ended) else None
+
+    @property
+    def _job(self) -> ScriptJob | None:
+        return None if self._follower is None else self._follower.job
 
     @property
     def is_following(self) -> bool:
@@ -122,8 +143,8 @@ class RemoteTraining:
 
         With ``is_exact``, it is known to have drawn each earlier epoch once.
         """
-        orders = self._own.orders
-        if self._follower is None and not (self._own.may_have_job or self._imposing.is_imposed):
+        orders = self._starts.orders
+        if isinstance(self._starts.role, roles.Alone) and not self._imposing.is_imposed:
             return
         if self.step != epoch * self._recipe.settings.steps_per_epoch:
             if self.step != self._first_step:
@@ -133,19 +154,27 @@ class RemoteTraining:
             current = orders.at_epoch(epoch)
             if not orders.agrees_with(current, is_exact=is_exact or self._has_exact_orders):
                 self._diverge(Divergence("changed the order of the samples"))
-                self._own.orders = current
+                self._starts.orders = current
                 self._imposing.impose(current)
 
-    def begin_step(self) -> None:
-        """Change between a job and the script's own steps. ``begin_batch`` includes this."""
-        is_new, self._begun_step = self._begun_step != self.step, self.step
+    def computing(self) -> AbstractContextManager[None]:
+        """Return the context for a call of the loss in one of the script's own steps."""
+        role = self._starts.role
+        if isinstance(role, roles.Observing) and not role.first.is_observed:
+            return role.first.observing()
+        return nullcontext()
+
+    def _begin_step(self) -> None:
+        """Change between a job and the script's own steps."""
+        is_new = self._begun_step != self.step
+        self._begun_step = self.step
         if not is_new or self.step >= self._recipe.settings.steps:
             return
         last = None if self._job is None else self._job.return_step
         if last is not None and self.step >= last:
             self._diverge(_RETURN)
         if self._follower is None:
-            self._follow(self._own.begin_step(self.step))
+            self._own.begin_step(self.step)
 
     def end_step(self, steps_done: int) -> None:
         """Count a step whose optimizer step the script's loss scaler has skipped, if it has."""
@@ -170,9 +199,9 @@ class RemoteTraining:
         elif index is not None and index not in batches:
             self.diverge("skipped batches")
         elif index in {None, first}:
-            self.begin_step()
+            self._begin_step()
         if self._follower is not None:
-            if index in {None, first} and not self.is_outdated:
+            if index in {None, first} and self._follower.needs_probe:
                 DEVICE_TURN.take()
             self._diverge(self._follower.check(is_quick=index not in {None, first, batches[-1]}))
         if self._follower is None or self._job is None:
@@ -272,14 +301,12 @@ class RemoteTraining:
 
     def finish(self) -> None:
         """End the training. Outdated weights are brought up to date if the script uses them."""
-        self._is_finished = True
-        self._hook.remove()
-        for key in self._averages:
-            INTERCEPTORS.pop(key, None)
+        self._hooks.close()
         self._own.finish()
         try:
             self.save_result()
         finally:
+            self._starts.handle(roles.TrainingEnded())
             self._run.end_job(None if self._follower else self.step, self._recipe.settings.steps)
         DEVICE_TURN.take_alone()
         if self._follower is not None:
@@ -291,23 +318,10 @@ class RemoteTraining:
 
     # -- changing between the job and the script's own steps ---------------------------------------
 
-    def _follow(self, start: StartedJob | None) -> None:
-        if start is None:
-            return
-        self._recipe, self._job, self._first_step = start.recipe, start.job, self.step
-        with self._run.excluding_time():
-            self._follower = JobFollower(
-                start.recipe, start.job, self._changes.ignored, self._diverge, start.taken_over
-            )
-        if start.job.settings.precision is Precision.FLOAT16 and not self._has_followed:
-            print_warning(
-                "a step whose float16 gradient overflows is repeated with a smaller loss scale, "
-                "whereas python would skip it"
-            )
-        self._has_followed = True
-
     def _after_step(self, *_: object) -> None:
-        if self._is_catching_up or _is_inner_step(self._recipe.optimizer):
+        if isinstance(self._starts.role, roles.CatchingUp) or _is_inner_step(
+            self._recipe.optimizer
+        ):
             return
         self.step += 1
         self._pending = []
@@ -323,18 +337,21 @@ class RemoteTraining:
     def _diverge(self, divergence: Divergence | None) -> None:
         if divergence is None:
             return
-        is_ending = self._is_finished or self._recipe.is_ending()
+        is_ending = isinstance(self._starts.role, roles.Ended) or self._recipe.is_ending()
         if (follower := self._follower) is None:
             self._own.note_change(self.step, divergence, is_ending=is_ending)
             return
-        self._follower = self._job = None
+        self._starts.handle(roles.JobLeft())
         with self._run.leaving_job(self.step):
-            self._own.note_change(self.step, divergence, is_ending=is_ending, has_left_job=True)
-            if is_ending:
-                self._prefer_later_state(follower)
-            else:
-                self._announce(follower, divergence)
-            self._catch_up(follower)
+            try:
+                if is_ending:
+                    self._prefer_later_state(follower)
+                else:
+                    self._announce(follower, divergence)
+                follower.catch_up(self._pending)
+            finally:
+                self._pending = []
+                self._own.note_change(self.step, divergence, is_ending=is_ending)
 
     def _announce(self, follower: JobFollower, why: Divergence) -> None:
         if why is _RETURN and not follower.is_outdated:
@@ -344,7 +361,8 @@ class RemoteTraining:
             )
             return
         text = why.describe(self.step)
-        text += ", until a further job is worth its start" if self._own.may_have_job else ""
+        if self._run.allows_jobs and not why.is_lasting:
+            text += ", until a further job is worth its start"
         if follower.is_outdated:
             text += (
                 f". The steps after {follower.loaded_step:,} are computed again for their weights"
@@ -361,17 +379,12 @@ class RemoteTraining:
                 )
             follower.load_later_state(later)
 
-    def _catch_up(self, follower: JobFollower) -> None:
-        self._is_catching_up = True
-        try:
-            follower.catch_up(self._pending)
-        finally:
-            self._is_catching_up, self._pending = False, []
-
     def _learned_rules(self) -> list[AverageRule]:
         """Return rules that continue the script's recent updates of its weight averages."""
         rules = [rule for rule in self._recipe.average_rules if not rule.period]
-        for number, (before, last) in sorted(self._update_steps.items()):
+        unused = {number for number, _, _ in self._recipe.weight_averages()}
+        for number in sorted(unused & self._update_steps.keys()):
+            before, last = self._update_steps[number]
             period = last - before
             is_regular = self.step - last <= period and number not in {r.number for r in rules}
             if is_regular and not all(map(self._recipe.settings.keeps, (last, last + period))):

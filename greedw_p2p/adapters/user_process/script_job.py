@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.snapshot import Snapshot
@@ -59,6 +60,16 @@ class PendingJob(Protocol):
     """Why it cannot start, with the remedy; empty while it can."""
 
     @property
+    def settings(self) -> ScriptSettings:
+        """The settings with which it has been offered."""
+        ...
+
+    @property
+    def pays_to_wait(self) -> bool:
+        """Whether sending the script's state later would take longer than the members' start."""
+        ...
+
+    @property
     def has_started(self) -> bool:
         """Whether the members have started it, because the script seemed dead."""
         ...
@@ -78,16 +89,16 @@ class PendingJob(Protocol):
         """Whether it can take over now, and would finish sooner than the script."""
         ...
 
-    def waiting_at_start(self) -> AbstractContextManager[None]:
-        """Return a context for a hand-over before the first step, after a wait if that pays off."""
+    def wait_for_turn(self) -> bool:
+        """Return whether it is the head of the queue, so that its script may train now."""
+        ...
+
+    def wait_at_start(self) -> bool:
+        """Wait for the workers before the first step, and return ``is_ready``."""
         ...
 
     def note_progress(self, steps_done: int, step_s: float) -> None:
         """Note the script's newest step, and its time per step; 0 if that is unknown."""
-        ...
-
-    def hand_over(self, step: int | None, path: str) -> ScriptJob:
-        """Start it from a saved state, or else from its own start; raises GreedwError."""
         ...
 
 
@@ -96,7 +107,17 @@ class ScriptRun(Protocol):
 
     @property
     def prefers_own_steps(self) -> bool:
-        """Whether a further job is offered. Otherwise the script submits it, and waits."""
+        """Whether a job is offered. Otherwise the script submits it, and waits."""
+        ...
+
+    @property
+    def allows_jobs(self) -> bool:
+        """False if the script's files have changed since its start."""
+        ...
+
+    @property
+    def ignores_checks(self) -> bool:
+        """Whether a failed numerical check is only a warning."""
         ...
 
     @property
@@ -109,16 +130,51 @@ class ScriptRun(Protocol):
         """The ids of the parameters that earlier trainings have changed."""
         ...
 
-    def submit(self, recipe: Recipe, changes: bytes) -> ScriptJob:
-        """Start a further job at the recipe's first step; raises GreedwError."""
+    def starting_job(self) -> AbstractContextManager[None]:
+        """Return a context whose time is greedw's, and predicts that of a further start."""
         ...
 
-    def offer(self, recipe: Recipe, changes: bytes) -> PendingJob:
-        """Let the members load a further job; raises GreedwError."""
+    def submit(self, recipe: Recipe, summary: RecipeSummary, changes: bytes) -> ScriptJob:
+        """Start or queue a job at the recipe's first step; raises GreedwError."""
         ...
 
-    def withdraw(self) -> None:
-        """End the pending job."""
+    def reserve(self, recipe: Recipe) -> PendingJob:
+        """Ask for a pending job's place in the queue."""
+        ...
+
+    def replace_queued(self, recipe: Recipe) -> PendingJob | None:
+        """Wait for the submitted job's turn, and reserve its place; None if that job stays."""
+        ...
+
+    def offer(
+        self,
+        pending: PendingJob,
+        recipe: Recipe,
+        summary: RecipeSummary,
+        changes: bytes,
+        *,
+        waits: bool = False,
+    ) -> None:
+        """Let the members load a reserved job; raises GreedwError."""
+        ...
+
+    def postpone(self, pending: PendingJob, recipe: Recipe, summary: RecipeSummary) -> None:
+        """Record that a reserved job is offered only after the first step; raises GreedwError."""
+        ...
+
+    def complete_offer(self, pending: PendingJob, summary: RecipeSummary) -> bool:
+        """Send an examination's result. Return False if the job must be offered again."""
+        ...
+
+    def hand_over(self, pending: PendingJob, step: int | None, path: str | None) -> ScriptJob:
+        """Start a job from a saved state, or else from its own start; raises GreedwError.
+
+        The script's turn on a GPU ends with a successful call.
+        """
+        ...
+
+    def withdraw(self, pending: PendingJob) -> None:
+        """End a pending job, unless it has ended."""
         ...
 
     def own_time_s(self) -> float:
@@ -144,12 +200,14 @@ class ScriptRun(Protocol):
         """Return an unused path for a restart checkpoint with the script's own state."""
         ...
 
-    def record_own_state(self, step: int, path: str, *, is_published: bool) -> None:
+    def record_own_state(
+        self, step: int, path: str, pending: PendingJob | None, *, is_published: bool
+    ) -> None:
         """Make that checkpoint the resume point and update the pending job; raises GreedwError."""
         ...
 
     def start_seconds(self) -> float:
-        """Return the expected time of a start; infinite if there can be no further job."""
+        """Return the expected time of a further job's start."""
         ...
 
     def record_resume_point(self, step: int, path: str) -> None:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Container, Generator, Iterable, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +25,7 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.adapters.context.invocation import Invocation
+from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.context.side_effects import seeded
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, ScriptLaunch
@@ -37,7 +39,7 @@ from greedw_p2p.shipping.declared_requirements import read_declaration
 from greedw_p2p.shipping.file_access import FileRecorder
 from greedw_p2p.shipping.launch import LaunchSettings, is_secret_variable
 from greedw_p2p.shipping.package_listing import list_packages
-from greedw_p2p.shipping.script_files import ScriptUse, select_script_files
+from greedw_p2p.shipping.script_files import ScriptSelection, ScriptUse, select_script_files
 from greedw_p2p.shipping.script_imports import script_imports
 
 _SAMPLES_READ: Final = 16
@@ -45,6 +47,9 @@ _SAMPLES_READ: Final = 16
 
 SUBMIT_TIMEOUT_S: Final = 3600.0
 """The local worker repeats the set-up and computes several steps, possibly on a laptop's CPU."""
+
+_SYSTEM: Final = tuple(f"/{name}/" for name in ("dev", "proc", "sys"))
+"""Libraries read these directories in a first step, and a selection never has their files."""
 
 _QUEUE_WAIT: Final = "a place in the queue, which is full"
 _QUEUE_POLL_S: Final = 2.0
@@ -65,6 +70,10 @@ class PackedJob:
     options: dict[str, Any]
     training: dict[str, Any]
     files: ExitStack
+    selection: ScriptSelection
+    used: frozenset[str]
+    modules: frozenset[str]
+    """The paths and the modules from which the selection was made."""
 
     def upload(self, client: ControlClient) -> JobRequest:
         """Send the files to the daemon, and return the submission; raises GreedwError."""
@@ -138,7 +147,9 @@ class ScriptSubmission:
         self._recorder.stop()
         with ExitStack() as files:
             start = files.enter_context(self._start_file(recipe, changes))
-            program = self._pack(recipe_summary, start)
+            use = self._use(start)
+            selection = select_script_files(use)
+            program = self._pack(recipe_summary, selection, start)
             # A restart repeats the command's own assignments.
             names = *program.launch.inherited_variables(os.environ), *program.launch.variables
             self._record_variables(filter(self._is_inherited, names))
@@ -159,7 +170,25 @@ class ScriptSubmission:
                 "seed": recipe_summary.seed,
                 "is_repeated": is_further,
             }
-            return PackedJob(program, options, training, files.pop_all())
+            used = use.accesses.read | use.accesses.listed | use.accesses.tested
+            modules = frozenset(use.modules)
+            return PackedJob(program, options, training, files.pop_all(), selection, used, modules)
+
+    def record_files(self) -> None:
+        """Record the files that the script's first step uses."""
+        self._recorder.start()
+
+    def lacks_files(self, packed: PackedJob) -> bool:
+        """End that record, and return whether it has a file that the job would now include."""
+        self._recorder.stop()
+        accesses, sent = self._recorder.accesses, packed.selection
+        used = (accesses.read | accesses.listed | accesses.tested) - packed.used
+        paths = (os.path.join(os.sep, path) for path in used)
+        new = [path for path in paths if not (path.startswith(_SYSTEM) or _has(sent, path))]
+        new_modules = filter(is_own_module, self._recorder.modules - packed.modules)
+        files = (str(vars(sys.modules[name]).get("__file__")) for name in new_modules)
+        new += (path for path in files if not _has(sent, path))
+        return bool(new) and any(map(partial(_has, select_script_files(self._use(None))), new))
 
     def _record_variables(self, names: Iterable[str]) -> None:
         """Store variables for a restart, but only the names of credentials."""
@@ -206,11 +235,12 @@ class ScriptSubmission:
         finally:
             path.unlink(missing_ok=True)
 
-    def _pack(self, recipe_summary: RecipeSummary, start: Path | None) -> PackedProgram:
+    def _pack(
+        self, recipe_summary: RecipeSummary, files: ScriptSelection, start: Path | None
+    ) -> PackedProgram:
         record, invocation = self._record, self._invocation
         variables = [*map(os.fsdecode, record.variables)]
         variables += (f"{name}={value}" for name, value in invocation.variables.items())
-        files = select_script_files(self._use(start))
         root = Path(files.layout.path_of(os.curdir))
         try:
             settings = LaunchSettings.create(files.imported, root, invocation.arguments, variables)
@@ -254,3 +284,9 @@ class ScriptSubmission:
             resumed if record.resume_path else None,  # its state is in the start file
             tuple(invocation.variables.values()),
         )
+
+
+def _has(selection: ScriptSelection, path: str) -> bool:
+    name = selection.layout.name_of(path)
+    sent = selection.bundle.files, selection.data.sizes, selection.data.directories
+    return any(name in names for names in sent)

@@ -1,19 +1,17 @@
-"""The jobs of one training call: the first one, and those after the script's changes.
+"""The daemon's side of one training call's jobs, and their entries in the run's record.
 
-A job is either *pending*, while the script computes its own steps, or submitted while the script
-waits. The script waits if an option asks for the cluster's way of computing, under Slurm, and if
-another run is ahead of it in the queue. In the last case, a pending job replaces the queued one
-when its turn comes, if the script is still alive.
+``job_starts.py`` decides which job starts, and when. The script waits for a submitted job if an
+option asks for the cluster's way of computing, under Slurm, and if another run is ahead of it in
+the queue. In the last case, a pending job replaces the queued one when its turn comes, if the
+script is still alive.
 """
 
-import math
 import os
 import signal
 import time
 from collections.abc import Callable, Container, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -33,19 +31,21 @@ from greedw_cli.scripts.script_process.submission import (
     print_choice_note,
 )
 from greedw_daemon.cluster.state_files import write_file
-from greedw_daemon.jobs.pending.records import PendingUpdate
+from greedw_daemon.jobs.pending.records import PendingUpdate, SavedState
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
 from greedw_p2p.adapters.restart.own_states import expected_bytes
-from greedw_p2p.description.program_settings import OWN_STATE
+from greedw_p2p.adapters.user_process.script_job import PendingJob
+from greedw_p2p.description.program_settings import OWN_STATE, REFERENCE_BYTES_MAX
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.hand_over import LOADING_US
 from greedw_p2p.log.history import OwnSteps
 from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.record import pack
 
 _ASSUMED_START_S: Final = 60.0
@@ -97,8 +97,12 @@ class TrainingCall:
         self._run, self._directory, self._is_restartable = run, run.directory, is_restartable
         self.prefers_own_steps: Final = run.directory.read().prefers_own_steps
         self.trained_before: Final = run.trained_before
+        self.ignores_checks: Final = run.directory.read().ignores_checks
+        self.allows_jobs: Final = run.submission is not None
         self._job: RemoteJob | None = None
-        self._pending: tuple[RemotePendingJob, RecipeSummary] | None = None
+        """The newest started job, while a restart may need its states."""
+
+        self._is_announced = False
         self._submitted = self._forecast_us = 0
         self._offered: RemotePendingJob | None = None
         self._program = run.directory.read().program if is_restartable else ""
@@ -110,67 +114,166 @@ class TrainingCall:
     def adopt(self, job: RemoteJob) -> None:
         """Follow a job."""
         self._job, job.clock, job.may_return = job, self._run.clock, self.prefers_own_steps
+        self._is_announced = True
         self._run.jobs.append(job)
         self._run.has_had_job, self._run.is_trained_alone = True, None
 
-    def begin(self, recipe: Recipe, changes: bytes) -> RemoteJob | RemotePendingJob:
-        """Offer or submit the call's first job; raises GreedwError.
+    # -- the start of a job ------------------------------------------------------------------------
 
-        A run's first job has no ``changes``, unless its script has resumed from a checkpoint.
-        """
-        if not self.prefers_own_steps or recipe.settings.first_step == recipe.settings.steps:
-            return self.submit(recipe, changes)
-        pending, started_s = self._reserve(recipe), time.monotonic()
-        try:
-            summary = self._summary_of(recipe)
-            if has_turn := pending.wait_for_turn():
-                self._offer(pending, recipe, summary, changes, waits=self._pays_to_wait(pending))
-        except BaseException:
-            pending.withdraw()
-            raise
-        if not has_turn:
-            pending.withdraw()
-            job = self._submit(recipe, summary, changes, started_s)
-            if self._pays_to_wait(pending):
-                return job
-            if (replacement := self._replace_queued(job, recipe, summary, changes)) is None:
-                return job
-            pending, started_s = replacement, time.monotonic()
-        self._note_offer(started_s)
-        text = (
-            f"Job {pending.id}: {summary.settings.steps:,} steps of {batch_of(recipe):,} samples."
+    @contextmanager
+    def starting_job(self) -> Generator[None]:
+        """Return a context whose time is greedw's, and predicts that of a further start."""
+        clock = self._run.clock
+        started_s = time.monotonic() - clock.queued_s
+        submitted = self._submitted
+        with clock.excluding():
+            yield
+        elapsed_s = time.monotonic() - clock.queued_s - started_s
+        if self._submitted > submitted:
+            self._run.start_s = min(elapsed_s, _START_S_MAX)
+        else:
+            self._run.start_s = max(_OFFER_FACTOR * elapsed_s, LOADING_US / 1e6)
+
+    def submit(self, recipe: Recipe, summary: RecipeSummary, changes: bytes) -> RemoteJob:
+        """Start or queue a job at the recipe's first step; raises GreedwError."""
+        summary = self._numbered(recipe, summary)
+        directory, settings, is_further = self._directory, summary.settings, self._is_further
+        before = directory.read()
+        name, program = "", before.program
+        if is_further or not 0 < before.resume_step == settings.steps:
+            name, program = self._submission().submit(recipe, summary, changes)
+        self._program = program
+        fields = {"recipe_summary": pack(summary), "program": program}
+        own_job = before.own_job if self._is_restartable else None
+        directory.update(job=name, own_steps=None, own_job=own_job, **fields)
+        is_preemptible = before.shared and self._is_restartable
+        self.adopt(
+            job := PreemptibleJob(directory, name, summary, recipe)
+            if is_preemptible
+            else RemoteJob(directory, name, summary)
         )
-        if not pending.is_loading_here:
-            print_stderr(f"{text} The script trains by itself until the cluster is faster.")
-            return pending
-        duration = formatting.duration(pending.status.transfer_us / 1e6)
-        print_stderr(
-            f"{text} The script waits for the members, because sending them its state later would "
-            f"take {duration}."
+        if is_further:  # a restart still needs the results of the job with the resume point
+            directory.update(recipe_summary=before.recipe_summary, program=before.program)
+            if self._is_restartable and not before.shared:
+                write_file(changes_path(directory, settings.result_offset), changes)
+                self._restart_fields = {**fields, "own_job": None, "own_points": ()}
+        if self._submitted and settings.first_step:
+            print_stderr(f"The job continues the training after step {settings.first_step:,}.")
+        self._submitted += 1
+        return job
+
+    def reserve(self, recipe: Recipe, replaces: JobId | None = None) -> RemotePendingJob:
+        """Ask for a pending job's place in the queue."""
+        record, settings = self._directory.read(), recipe.settings
+        sized = (one for one in recipe.model.parameters() if not torch.nn.parameter.is_lazy(one))
+        update = PendingUpdate(
+            new_job_id(record.id.rpartition("-")[0]) if self._is_further else record.id,
+            record.id,
+            tuple(record.job_options.get("without") or ()),
+            expected_bytes(recipe),
+            steps_done=settings.first_step,
+            replaces=replaces,
+            takes_turns=DEVICE_TURN.is_claimed,
+            device_bytes=sum(one.numel() * one.element_size() for one in sized if not one.is_cpu),
         )
+        return RemotePendingJob(self._directory, update, settings.steps)
+
+    def replace_queued(self, recipe: Recipe) -> RemotePendingJob | None:
+        """Wait for the submitted job's turn, and reserve its place; None if that job stays."""
+        assert self._job is not None, "a job has been submitted"
+        name = JobId(self._directory.read().job)
+        queued_s = time.monotonic()
+        pending = self.reserve(recipe, replaces=name)
+        with ExitStack() as unless_replaced:
+            unless_replaced.callback(pending.withdraw)
+            with DEVICE_TURN.released():
+                if not pending.wait_in_queue():
+                    return None
+                self._job.end()
+            self._run.replaced.add(name)
+            self._run.clock.queued_s += time.monotonic() - queued_s
+            if self._is_restartable:
+                self._directory.update(own_job="", own_points=(), request=b"")
+            unless_replaced.pop_all()
+        self._is_announced = False
         return pending
 
-    def offer(self, recipe: Recipe, changes: bytes) -> RemotePendingJob:
-        """Let the members load a further job; raises GreedwError."""
-        pending, started_s = self._reserve(recipe), time.monotonic()
-        try:
-            self._offer(pending, recipe, self._summary_of(recipe), changes, waits=False)
-        except BaseException:
-            pending.withdraw()
-            raise
-        self._note_offer(started_s)
-        return pending
+    def offer(
+        self,
+        pending: PendingJob,
+        recipe: Recipe,
+        summary: RecipeSummary,
+        changes: bytes,
+        *,
+        waits: bool = False,
+    ) -> None:
+        """Let the members load a reserved job; raises GreedwError."""
+        assert isinstance(pending, RemotePendingJob)
+        summary = self._numbered(recipe, summary)
+        directory, settings = self._directory, summary.settings
+        packed = self._submission().pack(recipe, summary, changes)
+        if not self._is_further:
+            fields = {"job": pending.id, "own_job": pending.id, "recipe_summary": pack(summary)}
+            directory.update(own_points=((settings.first_step, b""),), **fields)
+        elif self._is_restartable:
+            write_file(changes_path(directory, settings.result_offset), changes)
+        measured_us = next((job.round_us for job in reversed(self._run.jobs)), 0)
+        pending.error_us = max(measured_us - self._forecast_us, 0) if self._forecast_us else 0
+        pending.changes = changes
+        self._begin_own_steps(pending, recipe, waits=waits)
+        pending.offer(packed, summary, waits=waits)
+        if not summary.is_examined:
+            self._submission().record_files()
+        if self._offered is not None:
+            self._program = self._offered.program or self._program
+        self._offered = pending
 
-    def submit(self, recipe: Recipe, changes: bytes) -> RemoteJob:
-        """Start a job at the recipe's first step, and wait for that; raises GreedwError."""
-        started_s = time.monotonic()
-        with self._run.clock.excluding():
-            return self._submit(recipe, self._summary_of(recipe), changes, started_s)
+    def postpone(self, pending: PendingJob, recipe: Recipe, summary: RecipeSummary) -> None:
+        """Record that a reserved job is offered only after the first step; raises GreedwError."""
+        assert isinstance(pending, RemotePendingJob)
+        if not self._is_further:
+            summary = self._numbered(recipe, summary)
+            self._directory.update(job=pending.id, own_job="", recipe_summary=pack(summary))
+        self._begin_own_steps(pending, recipe, waits=False)
+
+    def complete_offer(self, pending: PendingJob, summary: RecipeSummary) -> bool:
+        """Send an examination's result. Return False if the job must be offered again."""
+        assert isinstance(pending, RemotePendingJob)
+        assert pending.packed is not None, "the job has been offered"
+        summary = msgspec.structs.replace(summary, settings=pending.settings)
+        is_too_long = len(summary.reference()) > REFERENCE_BYTES_MAX
+        if is_too_long or self._submission().lacks_files(pending.packed):
+            return False
+        if self._directory.read().own_job == pending.id:  # members may start the job from now on
+            self._directory.update(recipe_summary=pack(summary))
+        pending.complete(summary)
+        return True
+
+    def hand_over(self, pending: PendingJob, step: int | None, path: str | None) -> RemoteJob:
+        """Start a job from a saved state, or else from its own start; raises GreedwError."""
+        assert isinstance(pending, RemotePendingJob)
+        assert pending.summary is not None, "the job has been offered"
+        reply = pending.hand_over(
+            None if step is None else SavedState(step, os.fsencode(path or ""))
+        )
+        try:
+            return self._follow(pending, pending.summary, step, reply)
+        except StateDirError:
+            pending.withdraw()
+            DEVICE_TURN.take()
+            raise
+
+    def withdraw(self, pending: PendingJob) -> None:
+        """End a pending job. The members continue that of a script whose machine shuts down."""
+        assert isinstance(pending, RemotePendingJob)
+        with self.excluding_time():
+            if self._run.is_terminated:
+                pending.close()
+            else:
+                pending.withdraw()
 
     def start_seconds(self) -> float:
         """Return the expected time of a job's start. With ``--together``, one change is free."""
-        if self._run.submission is None:
-            return math.inf
         is_free = self._submitted <= 1 and self._directory.read().job_options.get("together")
         return 0.0 if is_free else self._run.start_s
 
@@ -219,20 +322,23 @@ class TrainingCall:
         """Whether a restart could use the script's own states."""
         return self.prefers_own_steps and self._is_restartable
 
-    def record_own_state(self, step: int, path: str, *, is_published: bool) -> None:
+    def record_own_state(
+        self, step: int, path: str, pending: PendingJob | None, *, is_published: bool
+    ) -> None:
         """Make a checkpoint the resume point, and update the pending job; raises GreedwError."""
         if not self._is_restartable:
             self._directory.remove_restart_files(keep=Path(path))
             return
         fields: dict[str, object] = {"own_job": "", "own_points": ()}
-        if self._pending is not None:
-            (pending, summary), before = self._pending, self._directory.read()
+        assert isinstance(pending, RemotePendingJob | None)
+        if pending is not None and pending.summary is not None:
+            before = self._directory.read()
             points = before.own_points if before.own_job == pending.id else ()
             if is_published:
                 points = (*points[-1:], (step, os.fsencode(path)))
             fields = {"own_job": pending.id, "own_points": points, "job": pending.id}
             fields |= {
-                "recipe_summary": pack(summary),
+                "recipe_summary": pack(pending.summary),
                 "program": pending.program or before.program,
             }
         if (own := self._directory.read().own_steps) is not None:
@@ -242,11 +348,13 @@ class TrainingCall:
         except OSError as error:
             raise StateDirError(f"{path} cannot be written: {error.strerror}") from error
         self._restart_fields = {}
-        if self._pending is not None and step > self._pending[1].settings.first_step:
-            self._pending[0].note_state(
-                step, os.path.join(path, OWN_STATE), is_published=is_published
-            )
-            self._remove_changes(keep=self._pending[1].settings.result_offset)
+        if (
+            pending is not None
+            and pending.summary is not None
+            and step > pending.settings.first_step
+        ):
+            pending.note_state(step, os.path.join(path, OWN_STATE), is_published=is_published)
+            self._remove_changes(keep=pending.settings.result_offset)
         if (job := self._job) is not None:
             self._job = None
             job.release_states(job.settings.steps + 1)
@@ -270,20 +378,10 @@ class TrainingCall:
         """Stop the job if it is still running, unless a restart may need it."""
         if self._job is not None:
             self._job.end()
-        if self._pending is not None:
-            pending, self._pending = self._pending[0], None
-            with self.excluding_time():
-                pending.close() if self._run.is_terminated else pending.withdraw()
         if own_steps is not None and self.prefers_own_steps:
             self._run.is_trained_alone = own_steps == total
             with suppress(StateDirError):
                 self._directory.update(own_steps=OwnSteps(own_steps, total))
-
-    def withdraw(self) -> None:
-        """End the pending job."""
-        assert self._pending is not None, "there is a pending job"
-        self._pending[0].withdraw()
-        self._pending = None
 
     @contextmanager
     def leaving_job(self, step: int) -> Generator[None]:
@@ -312,13 +410,13 @@ class TrainingCall:
     def _is_further(self) -> bool:
         return self._run.has_had_job or not self._is_restartable
 
-    def _summary_of(self, recipe: Recipe) -> RecipeSummary:
-        """Summarize a new job's recipe, and give it unused result numbers."""
-        self._run.trained.update(map(id, recipe.trained))
-        ignores_checks = self._directory.read().ignores_checks
-        return self._numbered(RecipeSummary.of(recipe, ignores_checks=ignores_checks))
+    def _submission(self) -> ScriptSubmission:
+        assert self._run.submission is not None, "the run allows jobs"
+        return self._run.submission()
 
-    def _numbered(self, summary: RecipeSummary) -> RecipeSummary:
+    def _numbered(self, recipe: Recipe, summary: RecipeSummary) -> RecipeSummary:
+        """Give a new job unused result numbers."""
+        self._run.trained.update(map(id, recipe.trained))
         before = self._directory.read()
         settings = with_kept_steps(summary.settings, before.keep_every)
         offset = before.results_end if self._is_further else 0
@@ -326,101 +424,25 @@ class TrainingCall:
         settings = msgspec.structs.replace(settings, result_offset=offset)
         return msgspec.structs.replace(summary, settings=settings)
 
-    def _submit(
-        self, recipe: Recipe, summary: RecipeSummary, changes: bytes, started_s: float
-    ) -> RemoteJob:
-        assert self._run.submission is not None, "start_seconds() is finite"
-        directory, settings, is_further = self._directory, summary.settings, self._is_further
-        before = directory.read()
-        name, program = "", before.program
-        if is_further or not 0 < before.resume_step == settings.steps:
-            name, program = self._run.submission().submit(recipe, summary, changes)
-        self._program = program
-        fields = {"recipe_summary": pack(summary), "program": program}
-        own_job = before.own_job if self._is_restartable else None
-        directory.update(job=name, own_steps=None, own_job=own_job, **fields)
-        is_preemptible = before.shared and self._is_restartable
-        self.adopt(
-            job := PreemptibleJob(directory, name, summary, recipe)
-            if is_preemptible
-            else RemoteJob(directory, name, summary)
+    def _begin_own_steps(self, pending: RemotePendingJob, recipe: Recipe, *, waits: bool) -> None:
+        settings = recipe.settings
+        self._directory.update(
+            own_steps=OwnSteps(settings.first_step, settings.steps), waits_for=""
         )
-        if is_further:  # a restart still needs the results of the job with the resume point
-            directory.update(recipe_summary=before.recipe_summary, program=before.program)
-            if self._is_restartable and not before.shared:
-                write_file(changes_path(directory, settings.result_offset), changes)
-                self._restart_fields = {**fields, "own_job": None, "own_points": ()}
-        if self._submitted and settings.first_step:
-            print_stderr(f"The job continues the training after step {settings.first_step:,}.")
-        self._submitted += 1
-        self._run.start_s = min(time.monotonic() - started_s, _START_S_MAX)
-        return job
-
-    def _pays_to_wait(self, pending: RemotePendingJob) -> bool:
-        """Return whether sending the state later would take longer than the members' start."""
-        is_fastest = bool(self._directory.read().job_options.get("fastest"))
-        return is_fastest and pending.status.transfer_us > LOADING_US
-
-    def _replace_queued(
-        self, job: RemoteJob, recipe: Recipe, summary: RecipeSummary, changes: bytes
-    ) -> RemotePendingJob | None:
-        """Wait for a job's turn, and offer a pending job in its place; None if the job stays."""
-        name = JobId(self._directory.read().job)
-        queued_s = time.monotonic()
-        pending = self._reserve(recipe, replaces=name)
-        with ExitStack() as unless_offered:
-            unless_offered.callback(pending.withdraw)
-            with DEVICE_TURN.released():
-                if not pending.wait_in_queue():
-                    return None
-                job.end()
-            self._run.replaced.add(name)
-            self._run.clock.queued_s += time.monotonic() - queued_s
-            if self._is_restartable:
-                self._directory.update(own_job="", own_points=(), request=b"")
-            self._offer(pending, recipe, self._numbered(summary), changes, waits=False)
-            unless_offered.pop_all()
-        return pending
-
-    def _reserve(self, recipe: Recipe, replaces: JobId | None = None) -> RemotePendingJob:
-        record, settings = self._directory.read(), recipe.settings
-        name = new_job_id(record.id.rpartition("-")[0]) if self._is_further else record.id
-        without, nbytes = tuple(record.job_options.get("without") or ()), expected_bytes(recipe)
-        update = PendingUpdate(
-            name, record.id, without, nbytes, steps_done=settings.first_step, replaces=replaces
-        )
-        return RemotePendingJob(self._directory, update, settings.steps)
-
-    def _offer(
-        self,
-        pending: RemotePendingJob,
-        recipe: Recipe,
-        summary: RecipeSummary,
-        changes: bytes,
-        *,
-        waits: bool,
-    ) -> None:
-        assert self._run.submission is not None, "start_seconds() is finite"
-        directory, settings = self._directory, summary.settings
-        packed = self._run.submission().pack(recipe, summary, changes)
-        directory.update(own_steps=OwnSteps(settings.first_step, settings.steps), waits_for="")
-        if not self._is_further:
-            fields = {"job": pending.id, "own_job": pending.id, "recipe_summary": pack(summary)}
-            directory.update(own_points=((settings.first_step, b""),), **fields)
-        elif self._is_restartable:
-            write_file(changes_path(directory, settings.result_offset), changes)
-        measured_us = next((job.round_us for job in reversed(self._run.jobs)), 0)
-        pending.error_us = max(measured_us - self._forecast_us, 0) if self._forecast_us else 0
-        pending.changes, pending.on_start = changes, partial(self._follow, pending, summary)
-        pending.offer(packed, waits=waits)
-        if self._offered is not None:
-            self._program = self._offered.program or self._program
-        self._offered = pending
-        self._pending, self._run.has_had_job = (pending, summary), True
-        self._run.is_trained_alone, self._run.clock.machine = False, pending.status.machine
-
-    def _note_offer(self, started_s: float) -> None:
-        self._run.start_s = max(_OFFER_FACTOR * (time.monotonic() - started_s), LOADING_US / 1e6)
+        self._run.has_had_job = True
+        self._run.is_trained_alone = False
+        self._run.clock.machine = pending.status.machine
+        if self._is_announced:
+            return
+        self._is_announced = True
+        role = "trains by itself until the cluster is faster"
+        if waits:
+            duration = formatting.duration(pending.status.transfer_us / 1e6)
+            role = (
+                f"waits for the members, because sending them its state later would take {duration}"
+            )
+        size = f"{settings.steps:,} steps of {batch_of(recipe):,} samples"
+        print_stderr(f"Job {pending.id}: {size}. The script {role}.")
 
     def _follow(
         self,
@@ -439,7 +461,6 @@ class TrainingCall:
         directory.update(
             job=pending.id, own_steps=None, own_job=None, own_points=(), request=b"", **fields
         )
-        self._pending = None
         self.adopt(job := RemoteJob(directory, pending.id, summary))
         if not self._is_restartable:
             directory.update(recipe_summary=before.recipe_summary, program=before.program)

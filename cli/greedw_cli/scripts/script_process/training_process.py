@@ -16,7 +16,6 @@ from greedw_cli.daemon import CALL_TIMEOUT_S, read_status
 from greedw_cli.scripts.execution import CommandExecution, TrainingOutcome, stdin_identity
 from greedw_cli.scripts.job_client import RemoteJob
 from greedw_cli.scripts.script_clock import ScriptClock
-from greedw_cli.scripts.script_process.pending_job import RemotePendingJob
 from greedw_cli.scripts.script_process.preemption import PLAIN_SUFFIX
 from greedw_cli.scripts.script_process.submission import EarlierTrainings, ScriptSubmission
 from greedw_cli.scripts.script_process.training_call import RunJobs, TrainingCall, changes_path
@@ -26,10 +25,9 @@ from greedw_daemon.control.job_calls import WithdrawPendingJob
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_daemon.runs.run_times import write_times
 from greedw_p2p.adapters.context.invocation import Invocation
-from greedw_p2p.adapters.guards.write_checks import check_step_writes
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
-from greedw_p2p.adapters.restart.script_changes import ScriptChanges, apply_changes
+from greedw_p2p.adapters.restart.script_changes import apply_changes
 from greedw_p2p.adapters.restart.start_state import load_start
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
@@ -89,24 +87,15 @@ class TrainingProcess:
         with self._run.clock.excluding():
             if is_first and self._record.resume_step and not self._is_restart:
                 self._load_checkpoint(recipe)  # a new job continues a run of an earlier Slurm job
-            changes = ScriptChanges(recipe)
-            recipe.average_rules[:] = recipe.expected_average_rules()
-            job: RemoteJob | RemotePendingJob | None = None
+            training = RemoteTraining(recipe, call)
             if not is_first:
-                job = self._start_later_training(call, recipe, changes)
+                self._start_later_training(training)
             elif not self._is_restart:
-                job = self._start_job(call, recipe, changes)
+                self._start(training)
             elif self._record.own_job is None:
-                call.adopt(job := self._find_job(recipe))
+                training.restart(partial(self._find_job, call, recipe))
             else:
-                self._restart_alone(recipe)
-            training = RemoteTraining(recipe, call, changes)
-            if isinstance(job, RemotePendingJob):
-                training.begin_alone(job)
-            elif job is not None:
-                training.follow(job)
-            elif is_first:
-                training.watch_own_steps()
+                training.restart(partial(self._restart_alone, recipe))
         self._run.clock.note_start()
         # The script may now outlive the command, so only ``sys.stdin`` may read the terminal.
         if self._execution.settings.stdin == stdin_identity():
@@ -128,24 +117,15 @@ class TrainingProcess:
                 self._notes.add(note)
                 print_stderr(f"note: {note}")
 
-    def _start_job(
-        self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges
-    ) -> RemoteJob | RemotePendingJob:
-        recipe.check_batched_reading()
-        check_step_writes(recipe)
+    def _start(self, training: RemoteTraining) -> None:
         self._directory.update(seed=self._seed, entry=os.fsencode(self._invocation.name))
         if not self.has_begun and (variables := portable_variables(self._invocation.variables)):
             names = ", ".join(sorted(variables))
             print_stderr(f"note: the members also get variables that the command has set: {names}")
-        has_trained = recipe.settings.first_step or self.has_begun
-        # A member may have drawn other random numbers before its lazy modules draw theirs.
-        needs_state = has_trained or recipe.first_call.has_lazy_parameters
-        return call.begin(recipe, changes.encode(recipe) if needs_state else b"")
+        training.start(has_trained=self.has_begun)
 
-    def _start_later_training(
-        self, call: TrainingCall, recipe: Recipe, changes: ScriptChanges
-    ) -> RemoteJob | RemotePendingJob | None:
-        """Submit a job for a training that has no resume points; None if it is refused."""
+    def _start_later_training(self, training: RemoteTraining) -> None:
+        """Start a training that has no resume points. It stays alone if its job is refused."""
         self._directory.update(
             has_trained_again=True, resume_step=0, resume_path=b"", own_points=()
         )
@@ -166,12 +146,12 @@ class TrainingProcess:
         try:
             if self._run.submission is None:
                 raise ProgramError("the script's files have changed since its start")
-            return self._start_job(call, recipe, changes)
+            self._start(training)
         except GreedwError as error:
             print_stderr(f"warning: this training runs on this machine only: {error}")
-            return None
+            training.stay_alone()
 
-    def _find_job(self, recipe: Recipe) -> RemoteJob:
+    def _find_job(self, call: TrainingCall, recipe: Recipe) -> RemoteJob:
         job = RemoteJob.of_restart(self._directory)
         if self._load_own_state(recipe):
             job.start_after(recipe.settings.first_step)
@@ -184,6 +164,7 @@ class TrainingProcess:
         self._recorder.stop()
         if not self._record.results_end:  # version 0.3
             self._directory.update(results_end=job.settings.steps + 1)
+        call.adopt(job)
         return job
 
     def _restart_alone(self, recipe: Recipe) -> None:

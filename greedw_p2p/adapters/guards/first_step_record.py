@@ -1,0 +1,159 @@
+"""Lets greedw's checks follow a script's first step, although they need the state before it.
+
+A worker has the script's objects as they are at the training call. The script records its own
+objects at that call and after its first real call of the loss, without a further pass. Before its
+second step, it returns to the recorded values for the duration of the checks.
+
+The record has a copy of the trained parameters in host memory. Large data has only a digest, so a
+change of it is reported instead of undone.
+"""
+
+import os
+from collections.abc import Generator, Iterable, MutableMapping
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final, NamedTuple
+
+from greedw_p2p.adapters.context.contents import is_a
+from greedw_p2p.adapters.context.side_effects import assigned
+from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign, undone
+from greedw_p2p.adapters.inputs.step_inputs import StepInputs
+from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.weight_averages import tensors_of
+from greedw_p2p.programs.type_guards import attributes_of
+from greedw_p2p.pytorch.tensors import Tensor, torch
+
+
+class _AfterCall(NamedTuple):
+    """The first call of the loss, the changes before it, and the values after it."""
+
+    call: ObservedCall
+    earlier: list[InputChange]
+    inputs: StepInputs
+    weights: list[Tensor]
+
+
+class FirstStepRecord:
+    """The state of a script at its training call."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe: Final = recipe
+        self._trained: Final = recipe.trained
+        self._at_call: Final = _recorded_inputs(recipe, ())
+        self._flags: Final = [(one, one.requires_grad) for one in recipe.model.parameters()]
+        self._groups: Final = list(recipe.optimizer.param_groups)
+        schedulers = (attributes_of(scheduler) for scheduler, _ in recipe.schedulers)
+        tables: Iterable[MutableMapping[str, Any]] = (*self._groups, *schedulers, os.environ)
+        self._tables: Final = [(table, dict(table)) for table in tables]
+        self._after: _AfterCall | None = None
+        self.has_initialized_weights = False
+        """Whether the first batch has set weights or statistics, which workers may not repeat."""
+
+        self.irreversible: list[InputChange] = []
+        """The changes that ``rewound`` could not undo."""
+
+        recipe.first_call.is_done = True
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the first call of the loss has been observed."""
+        return self._after is not None
+
+    def prepare_call(self) -> tuple[ObservedCall, list[InputChange]]:
+        """Return the observer of the first call, and the script's changes before that call."""
+        earlier = self._at_call.changes(is_thorough=False)
+        return ObservedCall(self._recipe.search, self._recipe.optimized), earlier
+
+    def complete(self, call: ObservedCall, earlier: list[InputChange]) -> None:
+        """Record the values after the first call."""
+        trained = set(map(id, self._trained))
+        changed_before = {one.input for one in earlier}
+        written = {id(one.value) for one in call.in_place}
+        written.update(
+            id(one.value)
+            for one in self._at_call.data()
+            if one not in changed_before and one.has_changed(is_thorough=id(one.value) in trained)
+        )
+        self.has_initialized_weights = not trained.isdisjoint(written)
+        unchanged = (one for one in self._at_call.data() if id(one.value) not in written)
+        inputs = _recorded_inputs(self._recipe, unchanged)
+        inputs.omit(self._trained)
+        self._after = _AfterCall(call, earlier, inputs, list(map(_on_host, self._trained)))
+
+    @contextmanager
+    def rewound(self) -> Generator[None]:
+        """Return a context in which the script's objects equal those of a new worker."""
+        assert self._after is not None, "the first step has called the loss"
+        recipe, after = self._recipe, self._after
+        with ExitStack() as stack:
+            # An outer autocast context keeps its casts of the weights.
+            stack.callback(torch.clear_autocast_cache)
+            torch.clear_autocast_cache()
+            changes = after.inputs.changes()
+            self._rewind_inputs(stack, after, changes)
+            self._rewind_training(stack, after)
+            data = (one for one in (*after.earlier, *changes) if one.input.parts is None)
+            remaining = [one for one in data if one.input.has_changed(is_thorough=True)]
+            written = {id(one.value) for one in after.call.in_place}
+            known = (one for one in after.inputs.data() if id(one.value) not in written)
+            recorded = {id(one.value): one for one in known}
+            stack.enter_context(assigned(recipe.search, recorded_data=recorded))
+            recipe.initialize_after(after.call)
+            self.has_initialized_weights |= recipe.first_call.has_written_statistics
+            averages = recipe.weight_averages() if remaining else ()
+            unused = {id(one) for _, average, _ in averages for one in tensors_of(average)}
+            self.irreversible = [one for one in remaining if id(one.input.value) not in unused]
+            yield
+
+    def _rewind_inputs(
+        self, stack: ExitStack, after: _AfterCall, changes: list[InputChange]
+    ) -> None:
+        # ``initialize_after`` also undoes writes that no later call has changed.
+        for change in after.call.variables:
+            stack.callback(assign, change.input.value, change.key, change.value())
+        for found in after.call.in_place:
+            stack.callback(restore_tensor, found.value, _on_host(found.value))
+        stack.enter_context(undone(changes))
+        stack.enter_context(undone(after.earlier))
+        backups = {id(found.value): values for found, values in after.call.backups.items()}
+        for found in (change.input for change in changes if change.input.content is None):
+            if (values := backups.get(id(found.value))) is not None:
+                _set_temporarily(stack, found.value, values)
+
+    def _rewind_training(self, stack: ExitStack, after: _AfterCall) -> None:
+        for parameter in reversed(self._trained):  # the host never has two copies of all weights
+            _set_temporarily(stack, parameter, after.weights.pop())
+        for parameter, flag in self._flags:
+            stack.callback(parameter.requires_grad_, parameter.requires_grad)
+            parameter.requires_grad_(flag)
+            stack.callback(setattr, parameter, "grad", parameter.grad)
+            parameter.grad = None
+        stack.enter_context(assigned(self._recipe.optimizer, param_groups=self._groups))
+        for table, content in self._tables:
+            stack.callback(_set_items, table, dict(table))
+            _set_items(table, content)
+
+
+def _recorded_inputs(recipe: Recipe, unchanged: Iterable[Input]) -> StepInputs:
+    """Record the inputs, without hashing some data again. A lazy tensor has no values yet."""
+    inputs = StepInputs(recipe.search, with_data=False)
+    lazy = torch.nn.parameter.UninitializedTensorMixin
+    inputs.inputs = [one for one in inputs.inputs if not is_a(one.value, lazy)]
+    inputs.record_data({id(one.value): one for one in unchanged})
+    return inputs
+
+
+def _on_host(tensor: Tensor) -> Tensor:
+    return tensor.detach().to("cpu", copy=True)
+
+
+def _set_temporarily(stack: ExitStack, tensor: Tensor, values: Tensor) -> None:
+    stack.callback(restore_tensor, tensor, _on_host(tensor))
+    restore_tensor(tensor, values)
+
+
+def _set_items(table: MutableMapping[str, Any], content: dict[str, Any]) -> None:
+    """Replace a table's items without emptying it, because other threads may read it."""
+    for name in table.keys() - content.keys():
+        del table[name]
+    table.update(content)

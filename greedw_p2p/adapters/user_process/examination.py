@@ -1,0 +1,89 @@
+"""The checks of a script in its own process, which give the values that workers must repeat.
+
+A script that waits for its job is examined at the training call. Any other script takes its first
+step first, and is examined in the recorded state of that call (``first_step_record.py``).
+"""
+
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Final, NamedTuple
+
+from greedw_p2p.adapters.guards.first_step_record import FirstStepRecord
+from greedw_p2p.adapters.guards.step_guards import InputGuard, ScheduleGuard
+from greedw_p2p.adapters.guards.write_checks import check_step_writes
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
+from greedw_p2p.adapters.restart.script_changes import ScriptChanges
+from greedw_p2p.adapters.user_process.job_follower import Divergence
+from greedw_p2p.adapters.user_process.pending_guard import PendingGuard
+
+
+def record_set_up(recipe: Recipe) -> ScriptChanges:
+    """Record the inputs as a worker has them after the script's set-up."""
+    recipe.discover()
+    changes = ScriptChanges(recipe)
+    recipe.average_rules[:] = recipe.expected_average_rules()
+    return changes
+
+
+def check_steps(recipe: Recipe) -> None:
+    """Raise ProgramError if a job could not reproduce the script's steps."""
+    recipe.check_batched_reading()
+    check_step_writes(recipe)
+
+
+class Examination(NamedTuple):
+    """The result of the checks. Without a ``summary``, the workers need the script's state."""
+
+    changes: ScriptChanges
+    guard: PendingGuard
+    summary: RecipeSummary | None
+
+
+class FirstStep:
+    """A script's first step, which precedes all of greedw's passes."""
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        summary: RecipeSummary | None,
+        excluding_time: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        """``summary`` is that of the offered job, if the workers can start from their set-up."""
+        self._recipe: Final = recipe
+        self._excluding_time: Final = excluding_time
+        self._record: Final = FirstStepRecord(recipe)
+        self.summary: Final = summary
+        self.schedule: Final = ScheduleGuard(recipe)
+        self.divergences: Final[list[Divergence]] = []
+        """The changes that the adapter has reported. They take effect after the examination."""
+
+    @property
+    def is_observed(self) -> bool:
+        """Whether the script has called its loss."""
+        return self._record.is_complete
+
+    @contextmanager
+    def observing(self) -> Generator[None]:
+        """Return the context for the script's first call of its loss."""
+        with self._excluding_time():
+            call, earlier = self._record.prepare_call()
+        with call.observing_passively():
+            yield
+        with self._excluding_time():
+            self._record.complete(call, earlier)
+
+    def examine(self) -> Examination:
+        """Make the checks, and leave the script's objects as they are; raises ProgramError."""
+        recipe, record = self._recipe, self._record
+        with record.rewound():
+            changes = record_set_up(recipe)
+            check_steps(recipe)
+            inputs = InputGuard(recipe, recipe.settings.first_step, changes.ignored)
+            # The guard has taken these for effects of its own probe.
+            changes.ignored.difference_update(one.path for one in record.irreversible)
+            guard = PendingGuard(recipe, inputs, self.schedule)
+            if self.summary is None or record.irreversible or record.has_initialized_weights:
+                return Examination(changes, guard, None)
+            summary = self.summary.examined(recipe, has_repeated_loss=inputs.has_repeated_loss)
+            return Examination(changes, guard, summary)
