@@ -74,7 +74,7 @@ def train(recipe):
                 replace(recipe, loss=loss), step - 1, batches.of(step - 1)
             )
         except ProgramError as error:
-            losses[step] = str(error)
+            losses[step] = error
             break
         for average in averages:
             average.apply_pending()
@@ -127,8 +127,8 @@ class ForkedJob:
         self.losses, self.states, self.outcomes = results
 
     def loss_of(self, step):
-        if isinstance(self.losses[step], str):
-            raise GreedwError(self.losses[step])
+        if isinstance(self.losses[step], GreedwError):
+            raise self.losses[step]
         self.steps_read.add(step)
         return self.losses[step]
 

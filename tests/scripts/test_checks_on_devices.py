@@ -5,6 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from greedw_p2p.programs.host import ProgramHost
+
 torch = pytest.importorskip("torch")
 
 from greedw_p2p.adapters.context.failed_checks import CheckError
@@ -77,7 +79,7 @@ def verify_on(path, name):
     torch.strict.manual_seed_all = lambda number: seed(number ^ 1)
     torch.strict.get_device_properties = lambda _: SimpleNamespace(**properties | {"name": name})
     try:
-        ProgramLoader().load(str(path)).verify()
+        ProgramLoader().load(str(path)).admit(b"", ProgramHost())
     except CheckError as error:
         return str(error)
     return ""

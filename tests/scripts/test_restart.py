@@ -41,7 +41,7 @@ def planned_optimizer(recipe, step):
 class Job:
     """A job whose loss and weights are the number of the step."""
 
-    allows_local_sgd, return_step = False, None
+    allows_local_sgd, return_step, allows_jobs = False, None, True
     own_time_s, excluding_time = staticmethod(time.monotonic), contextlib.nullcontext
     core_wait_s = staticmethod(lambda: 0.0)
 
@@ -82,9 +82,8 @@ class Job:
         self.settings = self.settings or scripts("recipes.recipe_summary").with_kept_steps(
             recipe.settings, 5
         )
-        changes = scripts("restart.script_changes").ScriptChanges(recipe)
-        training = scripts("user_process.remote_training").RemoteTraining(recipe, self, changes)
-        training.follow(self)
+        training = scripts("user_process.remote_training").RemoteTraining(recipe, self)
+        training.restart(lambda: self)
         return training
 
     def run(self, script):

@@ -18,9 +18,6 @@ from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
-WRITES_VARIABLE: Final = "the step's own code changes "
-"""The cause with which a job fails, before the variable's name."""
-
 
 class OwnVariables:
     """Compares the variables after a call of the loss with those before it."""

@@ -9,7 +9,6 @@ stopped, and the script's own code computes the further steps from the exact sta
 
 import inspect
 import math
-import re
 import shutil
 import time
 import traceback
@@ -19,8 +18,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from greedw_p2p.adapters.guards.gradient_access import USES_GRADIENTS
-from greedw_p2p.adapters.inputs.own_variables import WRITES_VARIABLE
 from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.weight_averages import INTERCEPTORS, AverageRule, averages_of
@@ -30,23 +27,14 @@ from greedw_p2p.adapters.user_process.job_follower import Divergence, JobFollowe
 from greedw_p2p.adapters.user_process.job_starts import JobStarts
 from greedw_p2p.adapters.user_process.own_loop import OwnLoop
 from greedw_p2p.adapters.user_process.script_job import ScriptJob, ScriptRun
+from greedw_p2p.adapters.user_process.step_failures import divergence_of
 from greedw_p2p.description.program_settings import ZERO_LOSS
 from greedw_p2p.errors import CheckpointError, GreedwError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_note, print_warning
-from greedw_p2p.reduction.faults import NOT_FINITE
 
 _ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20
 """Upper bound on the sum of ``ZERO_LOSS`` over the samples of a step."""
-
-_OWN_FAILURES: Final = (
-    (NOT_FINITE, "reached a loss or a gradient that is not finite", True),
-    (USES_GRADIENTS, "used the gradients inside its step", True),
-    (f"{WRITES_VARIABLE}(.*?);", r"changed \1 inside its step", False),
-    (r"loss\(\) writes to (.*?), although", r"changed \1 inside its step", True),
-    (r"loss\(\) unfreezes (.*?), which", r"unfrozen \1 inside its step", False),
-)
-"""The patterns of a job's failures after which the script continues, and their ``Divergence``."""
 
 _RETURN: Final = Divergence("taken its steps back")
 
@@ -209,11 +197,10 @@ class RemoteTraining:
         try:
             loss = self._job.loss_of(self.step + 1)
         except GreedwError as error:
-            for pattern, text, is_lasting in _OWN_FAILURES:
-                if found := re.search(pattern, str(error)):
-                    self._diverge(Divergence(found.expand(text), is_lasting))
-                    return None
-            raise
+            if (failure := divergence_of(error)) is None:
+                raise
+            self._diverge(failure)
+            return None
         if divergence := self._follower.compare_outcome():
             self._diverge(divergence)
             return None

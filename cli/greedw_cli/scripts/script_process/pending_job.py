@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.jobs import reply_lines
+from greedw_cli.jobs.member_notices import print_submission_warning
 from greedw_cli.scripts.script_process.submission import SUBMIT_TIMEOUT_S, PackedJob
 from greedw_cli.waiting import WaitingClient, reporting_wait
 from greedw_daemon.control import job_calls
@@ -291,7 +292,9 @@ class RemotePendingJob:
         self._call()
         self.failure = self.status.refusal
         for warning in self.status.warnings:
-            self._notify(f"warning: {warning}")
+            if warning not in self._notices:
+                self._notices.add(warning)
+                print_submission_warning(warning)
         forecast = self.status.forecast
         if (
             forecast is not None

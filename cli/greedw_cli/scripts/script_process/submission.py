@@ -30,8 +30,7 @@ from greedw_p2p.adapters.context.side_effects import seeded
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, ScriptLaunch
 from greedw_p2p.adapters.restart.start_state import save_start
-from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
+from greedw_p2p.errors import Cause, DaemonError, Exit
 from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.record import pack
@@ -178,6 +177,10 @@ class ScriptSubmission:
         """Record the files that the script's first step uses."""
         self._recorder.start()
 
+    def stop_recording(self) -> None:
+        """End that record, which slows down each access to a file."""
+        self._recorder.stop()
+
     def lacks_files(self, packed: PackedJob) -> bool:
         """End that record, and return whether it has a file that the job would now include."""
         self._recorder.stop()
@@ -203,7 +206,7 @@ class ScriptSubmission:
             try:
                 return submit(client, call)
             except DaemonError as error:
-                if QUEUE_FULL not in str(error):
+                if error.cause is not Cause.QUEUE_FULL:
                     if error.exit_code not in {Exit.NOT_RUNNING, Exit.UNREACHABLE}:
                         self._directory.update(request=self._record.request)  # no job has started
                     raise

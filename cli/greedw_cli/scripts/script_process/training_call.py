@@ -266,6 +266,8 @@ class TrainingCall:
     def withdraw(self, pending: PendingJob) -> None:
         """End a pending job. The members continue that of a script whose machine shuts down."""
         assert isinstance(pending, RemotePendingJob)
+        if pending.summary is not None:  # otherwise a submission may still need the record
+            self._submission().stop_recording()
         with self.excluding_time():
             if self._run.is_terminated:
                 pending.close()
