@@ -91,9 +91,9 @@ def test_steps_that_the_scripts_scaler_skips_count_as_steps(run):
 
     counts, warnings, jobs = run("lightning.pytorch", source)
 
+    assert ["float16" in warning for warning in warnings] == [True], warnings
     # The scales 2**17 and 2**16 overflow, as under python.
     assert (counts, jobs) == (str([1] * 8 + [2] * 24), [set(range(4, 17))])
-    assert ["float16" in warning for warning in warnings] == [True]
 
 
 def test_trainer_that_ends_its_epochs_early_reads_other_samples_in_each(run):

@@ -329,6 +329,9 @@ class _FitAdapter:
         if self._scaler is not None and trainer.precision_plugin.scaler is self._scaler:
             trainer.precision_plugin.scaler = torch.amp.GradScaler(enabled=False)
         if remote_training.is_skipped:
+            is_last = index % settings.accumulate == settings.batches_in(step) - 1
+            if is_last and getattr(trainer.precision_plugin, "scaler", None) is not None:
+                recipe.optimizer.step()  # with a scaler, Lightning omits this step without gradients
             return None
 
         def backward(factor: float) -> None:

@@ -421,7 +421,11 @@ class Recipe:
     @contextmanager
     def _seeded(self) -> Generator[None]:
         with without_breakpoints(), seeded(0), self.generators.restoring():
-            yield
+            # An outer autocast context would keep casts without gradients for the next call.
+            try:
+                yield
+            finally:
+                torch.clear_autocast_cache()
 
     def small_loss(
         self, step: int, data_seed: int = 0, first: int = 0, *, is_mean: bool = False

@@ -14,7 +14,7 @@ from greedw_p2p.adapters.guards.write_checks import check_step_writes
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.restart.script_changes import ScriptChanges
-from greedw_p2p.adapters.user_process.job_follower import Divergence
+from greedw_p2p.adapters.user_process.divergence import Divergence
 from greedw_p2p.adapters.user_process.pending_guard import PendingGuard
 
 

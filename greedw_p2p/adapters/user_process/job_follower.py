@@ -22,6 +22,7 @@ from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
 from greedw_p2p.adapters.recipes.weight_averages import load_average, tensors_of
 from greedw_p2p.adapters.restart.start_state import place_moments
+from greedw_p2p.adapters.user_process.divergence import CHANGED_HOOKS, Divergence
 from greedw_p2p.adapters.user_process.kept_states import KeptState
 from greedw_p2p.adapters.user_process.script_job import ScriptJob
 from greedw_p2p.description.program_settings import ScriptSettings
@@ -46,38 +47,6 @@ class _Rollback(NamedTuple):
     moments: dict[Tensor, Any]
     groups: list[list[dict[str, Any]]]
     updates: list[tuple[int, int]]
-
-
-class Divergence(NamedTuple):
-    """What the script has done that the job does not repeat, as a phrase for a message."""
-
-    text: str
-    is_lasting: bool = False
-    """Whether a further job could not repeat it either."""
-
-    needs_weights: bool = False
-    is_unverified: bool = False
-    """Whether the text instead says why greedw cannot verify the members' steps."""
-
-    @staticmethod
-    def unverified(reason: str) -> "Divergence":
-        """Return the lasting divergence for such a reason."""
-        return Divergence(reason, is_lasting=True, is_unverified=True)
-
-    def describe(self, step: int) -> str:
-        """Return the start of the warning for a divergence after this many steps."""
-        if self.is_unverified:
-            return (
-                f"greedw cannot verify the members' steps after step {step:,}, because "
-                f"{self.text}. The script continues on this machine"
-            )
-        return (
-            f"after step {step:,} the script has {self.text}, which the members do not repeat. "
-            "It continues on this machine"
-        )
-
-
-CHANGED_HOOKS: Final = Divergence("changed the hooks on its gradients", is_lasting=True)
 
 
 def lasting_divergence(recipe: Recipe, inputs: InputGuard) -> Divergence | None:

@@ -14,8 +14,9 @@ from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.adapters.restart.script_changes import ScriptChanges
 from greedw_p2p.adapters.user_process import script_role as roles
+from greedw_p2p.adapters.user_process.divergence import Divergence
 from greedw_p2p.adapters.user_process.examination import FirstStep, check_steps, record_set_up
-from greedw_p2p.adapters.user_process.job_follower import Divergence, JobFollower
+from greedw_p2p.adapters.user_process.job_follower import JobFollower
 from greedw_p2p.adapters.user_process.pending_guard import PendingGuard
 from greedw_p2p.adapters.user_process.script_job import PendingJob, ScriptJob, ScriptRun
 from greedw_p2p.description.program_settings import Precision

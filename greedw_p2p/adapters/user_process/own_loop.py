@@ -24,7 +24,7 @@ from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
 from greedw_p2p.adapters.restart.own_states import SavingSchedule, write_own_state
 from greedw_p2p.adapters.user_process import script_role as roles
-from greedw_p2p.adapters.user_process.job_follower import Divergence
+from greedw_p2p.adapters.user_process.divergence import Divergence
 from greedw_p2p.adapters.user_process.job_starts import JobStarts
 from greedw_p2p.adapters.user_process.pending_guard import HandOverState, state_mark
 from greedw_p2p.adapters.user_process.script_job import PendingJob, ScriptRun

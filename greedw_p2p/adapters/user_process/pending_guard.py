@@ -13,11 +13,8 @@ from greedw_p2p.adapters.guards.step_guards import InputGuard, ScheduleGuard
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import hyperparameters_of
 from greedw_p2p.adapters.recipes.weight_averages import averages_of, tensors_of
-from greedw_p2p.adapters.user_process.job_follower import (
-    CHANGED_HOOKS,
-    Divergence,
-    lasting_divergence,
-)
+from greedw_p2p.adapters.user_process.divergence import CHANGED_HOOKS, Divergence
+from greedw_p2p.adapters.user_process.job_follower import lasting_divergence
 from greedw_p2p.pytorch.tensors import flatten_arguments
 
 

@@ -23,11 +23,11 @@ from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.weight_averages import INTERCEPTORS, AverageRule, averages_of
 from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
 from greedw_p2p.adapters.user_process import script_role as roles
-from greedw_p2p.adapters.user_process.job_follower import Divergence, JobFollower
+from greedw_p2p.adapters.user_process.divergence import Divergence, divergence_of
+from greedw_p2p.adapters.user_process.job_follower import JobFollower
 from greedw_p2p.adapters.user_process.job_starts import JobStarts
 from greedw_p2p.adapters.user_process.own_loop import OwnLoop
 from greedw_p2p.adapters.user_process.script_job import ScriptJob, ScriptRun
-from greedw_p2p.adapters.user_process.step_failures import divergence_of
 from greedw_p2p.description.program_settings import ZERO_LOSS
 from greedw_p2p.errors import CheckpointError, GreedwError
 from greedw_p2p.programs.device_turn import DEVICE_TURN

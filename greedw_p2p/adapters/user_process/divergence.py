@@ -1,0 +1,54 @@
+"""The reasons for which a script computes its next step itself."""
+
+from typing import Final, NamedTuple
+
+from greedw_p2p.errors import Cause, GreedwError
+
+
+class Divergence(NamedTuple):
+    """What the script has done that the job does not repeat, as a phrase for a message."""
+
+    text: str
+    is_lasting: bool = False
+    """Whether a further job could not repeat it either."""
+
+    needs_weights: bool = False
+    is_unverified: bool = False
+    """Whether the text instead says why greedw cannot verify the members' steps."""
+
+    @staticmethod
+    def unverified(reason: str) -> "Divergence":
+        """Return the lasting divergence for such a reason."""
+        return Divergence(reason, is_lasting=True, is_unverified=True)
+
+    def describe(self, step: int) -> str:
+        """Return the start of the warning for a divergence after this many steps."""
+        if self.is_unverified:
+            return (
+                f"greedw cannot verify the members' steps after step {step:,}, because "
+                f"{self.text}. The script continues on this machine"
+            )
+        return (
+            f"after step {step:,} the script has {self.text}, which the members do not repeat. "
+            "It continues on this machine"
+        )
+
+
+CHANGED_HOOKS: Final = Divergence("changed the hooks on its gradients", is_lasting=True)
+
+
+def divergence_of(error: GreedwError) -> Divergence | None:
+    """Return the divergence that has failed a job, or None if the script must fail too."""
+    match error.cause:
+        case Cause.NOT_FINITE:
+            return Divergence("reached a loss or a gradient that is not finite", is_lasting=True)
+        case Cause.USED_GRADIENTS:
+            return Divergence("used the gradients inside its step", is_lasting=True)
+        case Cause.WROTE_VARIABLE:
+            return Divergence(f"changed {error.subject} inside its step")
+        case Cause.WROTE_TENSOR:
+            return Divergence(f"changed {error.subject} inside its step", is_lasting=True)
+        case Cause.UNFROZE_PARAMETER:
+            return Divergence(f"unfrozen {error.subject} inside its step")
+        case _:
+            return None

@@ -1,0 +1,103 @@
+"""counted.py DIRECTORY FRAMEWORK [OPTION...]: reports each pass, search and move of its weights.
+
+It sends these events to the abstract socket EVENTS. A sleep per sample stands for a GPU, and the
+script's own steps pause while PACE_FILE exists. On the test device, ``small-member`` gives the
+machine ``gpu-small`` too little memory for a batch, and ``full`` leaves no room for a worker. With
+``late-file``, the loss is the first to read a file.
+"""
+
+import os
+import socket
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+
+import greedw
+
+OUT, FRAMEWORK, OPTIONS = Path(sys.argv[1]), sys.argv[2], sys.argv[3:]
+EVENTS, PACE_FILE = os.environ.get("EVENTS"), os.environ.get("PACE_FILE", "")
+DEVICE = "strict:0" if hasattr(torch, "strict") else "cpu"
+MIB = 2**20
+
+
+def report(event):
+    if EVENTS:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
+            channel.sendto(f"{PROCESS} {event}".encode(), f"\0{EVENTS}")
+
+
+def count_calls(module, kind, method, event, counts=lambda _: True):
+    owner = getattr(__import__(f"greedw_p2p.{module}", fromlist=[kind]), kind)
+    own = getattr(owner, method)
+
+    def counted(self, *args):
+        if counts(self):
+            report(event)
+        return own(self, *args)
+
+    setattr(owner, method, counted)
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.net = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 3))
+
+    def forward(self, x, labels):
+        report(f"pass {len(x)}")
+        time.sleep(0.02 * len(x) * bool(EVENTS))
+        if DEVICE != "cpu":
+            torch.empty(len(x) * MIB // 2, dtype=torch.uint8, device=DEVICE)  # activations
+        factor = float(Path("factor" + ".bin").read_text()) if "late-file" in OPTIONS else 1
+        return {"loss": factor * nn.functional.cross_entropy(self.net(x), labels)}
+
+
+def is_done(number):
+    """End the training soon after the pauses, or at the step among the options."""
+    report("step")
+    if os.path.exists(PACE_FILE):
+        time.sleep(0.5)
+        return False
+    return str(number) in OPTIONS or (bool(EVENTS) and number % 4 == 0)
+
+
+def train_with_trainer():
+    from transformers import Trainer, TrainerCallback, TrainingArguments  # noqa: PLC0415
+
+    class Steps(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop = is_done(state.global_step)
+
+    quiet = {"report_to": [], "disable_tqdm": True, "use_cpu": True, "save_strategy": "no"}
+    arguments = TrainingArguments(
+        str(OUT), max_steps=4000, per_device_train_batch_size=32, learning_rate=1e-2, **quiet
+    )
+    Trainer(model, arguments, train_dataset=samples, callbacks=[Steps()]).train()
+
+
+def train_in_loop():
+    loader = torch.utils.data.DataLoader(samples, 32)
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
+    for step in greedw.train(model, loader, optimizer, lambda m, b: m(**b)["loss"], steps=4000):
+        if is_done(step.number):
+            break
+
+
+PARTS = Path.cwd().parts
+PROCESS = PARTS[PARTS.index("programs") - 1] if "GREEDW_MEMBER" in os.environ else "script"
+count_calls("adapters.inputs.input_search", "InputSearch", "__init__", "search")
+count_calls("pytorch.offloading", "OffloadedTensors", "offload", "move")
+count_calls("pytorch.offloading", "OffloadedTensors", "restore", "move", lambda one: one._offloaded)
+if DEVICE != "cpu":
+    is_small = "small-member" in OPTIONS and PROCESS == "gpu-small"
+    limit = 12 if is_small else 17 if "full" in OPTIONS else 24
+    sys.modules["tests.support.strict_device"].STATE.limit_bytes = limit * MIB
+torch.manual_seed(0)
+samples = [{"x": x, "labels": x[:3].argmax()} for x in torch.randn(100 * 32, 8)]
+model = Model().to(DEVICE)
+OUT.mkdir(exist_ok=True)
+train_with_trainer() if FRAMEWORK == "trainer" else train_in_loop()
+torch.save(model.state_dict(), OUT / "final.pt")

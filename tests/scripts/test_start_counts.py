@@ -1,0 +1,113 @@
+"""The passes, searches and moves of weights that the default start costs, on real daemons."""
+
+import secrets
+import socket
+import threading
+from pathlib import Path
+
+import pytest
+
+from tests.scripts.conftest import WAIT_S, Reference, assert_same_values
+from tests.scripts.device_cluster import device_cluster, with_device
+from tests.support.hand_over import run_with_hand_over
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytest.importorskip("accelerate", reason="pip install -r tests/frameworks.txt")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_scripts", "project")]
+
+
+class Events(list):
+    """The reports of ``counted.py``, in their order."""
+
+    def __init__(self):
+        self.name = f"greedw-test-{secrets.token_hex(8)}"
+        self.option = "--env", f"EVENTS={self.name}"
+
+    def count_until(self, step, start):
+        """Return the number of events with this start, up to the end of a step."""
+        ends = [index for index, event in enumerate(self) if event == "script step"]
+        return sum(event.startswith(start) for event in self[: ends[step - 1]])
+
+    def assert_result_of_python(self, *words):
+        Reference.start("counted.py", "alone", *words, str(self.count("script step"))).output()
+        assert_same_values("out", "alone")
+
+
+@pytest.fixture(scope="module")
+def _fork(fork_transformers):
+    pass
+
+
+@pytest.fixture
+def events():
+    found = Events()
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
+        channel.bind(f"\0{found.name}")
+
+        def receive():
+            while event := channel.recv(99):
+                found.append(event.decode())
+
+        (thread := threading.Thread(target=receive)).start()
+        yield found
+        channel.sendto(b"", f"\0{found.name}")
+        thread.join(WAIT_S)
+
+
+@pytest.fixture(scope="module")
+def gpus(_fork, greedw):
+    with device_cluster(greedw, "gpu", "gpu-small") as found:
+        yield found
+
+
+@pytest.mark.boundary
+def test_start_keeps_to_its_budget_of_passes_and_searches(pair, events, start_greedw):
+    words = *events.option, "counted.py", "out", "trainer"
+
+    own, output = run_with_hand_over(start_greedw, pair, *words, limit_s=WAIT_S)
+
+    assert "warning" not in output
+    assert events.count_until(1, "script pass") == 1
+    in_script = events.count_until(own + 1, "script pass") - own
+    assert in_script + events.count_until(own, "a pass") <= 14, events
+    assert events.count_until(own, "b pass") <= 18, events
+    assert events.count_until(own + 1, "b pass") > events.count_until(own, "b pass")
+    assert [events.count(f"{name} search") for name in ("script", "a", "b")] == [1, 1, 1]
+    events.assert_result_of_python("trainer")
+
+
+def test_file_that_only_the_first_step_reads_is_sent(pair, events, start_greedw):
+    Path("factor.bin").write_text("0.5")
+    words = *events.option, "counted.py", "out", "loop", "late-file"
+
+    _, output = run_with_hand_over(start_greedw, pair, *words, limit_s=WAIT_S)
+
+    assert "warning" not in output
+    assert "factor.bin" in output
+    events.assert_result_of_python("loop", "late-file")
+
+
+@pytest.mark.parametrize("member", ["equal-member", "small-member"])
+def test_hand_over_on_a_gpu_takes_one_turn_and_uses_a_smaller_member(
+    gpus, events, start_greedw, member
+):
+    words = *events.option, with_device("counted.py"), "out", "loop", member
+
+    with gpus.shell_of("gpu"):
+        own, output = run_with_hand_over(start_greedw, gpus.cluster, *words, limit_s=WAIT_S)
+
+    assert "warning" not in output
+    # If that step is a kept one, the weights move twice more for the script's evaluation.
+    assert events.count_until(own + 1, ("script move", "gpu move")) == 1 + 2 * (own % 100 == 99)
+    assert events.count_until(own + 1, "gpu-small pass") > events.count_until(own, "gpu-small pass")
+    events.assert_result_of_python("loop")
+
+
+def test_no_worker_starts_beside_a_script_that_fills_its_gpu(gpus, events, start_greedw):
+    words = *events.option, with_device("counted.py"), "out", "loop", "full"
+
+    with gpus.shell_of("gpu"), pytest.raises(AssertionError, match="too little memory on gpu"):
+        run_with_hand_over(start_greedw, gpus.cluster, *words, limit_s=WAIT_S)
+
+    assert not [event for event in events if event.startswith("gpu ")]
+    events.assert_result_of_python("loop")
