@@ -79,7 +79,7 @@ def run(call, tmp_path):
         script = tmp_path / "script.py"
         script.write_text(SCRIPT.format(**PLAIN | parts))
         printed, warnings, jobs = call(printed_in_fork, "torch._dynamo", script, **options)
-        assert printed.startswith("pass\nstep\n"), printed
+        assert printed.startswith("pass\nstep\n")
         return json.loads(printed.splitlines()[-1]), warnings, jobs
 
     return run

@@ -199,11 +199,13 @@ def _follow(
 ) -> Iterator[tuple[int, float]]:
     frame = _loop_frame()
     assert frame is not None, "the script advances the loop"
-    variables = LoopVariables(frame, recipe.module, step_type)
+    variables = LoopVariables(frame, recipe.model, step_type)
 
     def parts() -> Mapping[str, object]:
         stored = try_encode(optimizer_settings(recipe))  # a scheduler may not be plain data
-        return {_VARIABLES: variables.state()} | ({_OPTIMIZER: stored} if stored else {})
+        return {_VARIABLES: variables.state(recipe.module)} | (
+            {_OPTIMIZER: stored} if stored else {}
+        )
 
     try:
         if (restart := session.restart_checkpoint) is not None:

@@ -148,6 +148,11 @@ class ChangedAttributes:
                 state[key, name] = _encode_attribute(stored) if all(map(_is_data, now)) else None
         return state
 
+    def has_initial_objects(self, key: tuple[str, int], name: str, value: object) -> bool:
+        """Return whether a value consists of the objects that an attribute had at the start."""
+        before, _ = self._initial.get((key, name), ([], []))
+        return list(map(id, before)) == list(map(id, contents_of(value)))
+
     def restore(self, state: Mapping[tuple[tuple[str, int], str], _Stored]) -> None:
         """Load the result of ``state``."""
         lost: list[str] = []

@@ -33,23 +33,32 @@ class LoopVariables:
 
     def __init__(self, frame: FrameType, model: Module, step_type: type[Any]) -> None:
         """``step_type`` is the class of the loop's own variable."""
-        self._frame, self._model, self._step_type = frame, model, step_type
+        self._frame = frame
+        self._step_type = step_type
         self._copies = [Variables() for _ in self._namespaces()]
         named = [item for namespace in self._namespaces() for item in namespace.items()]
         self._data = {id(value): value for _, value in named if _is_large(value)}
-        self._refresh()
+        self._refresh(model)
         directory = os.path.dirname(frame.f_code.co_filename)
         objects = {id(v): v for _, v in named if _is_helper(v, directory)}.values()
         self._changed = ChangedAttributes([*self._copies, *objects])
 
-    def state(self) -> dict[str, Any]:
-        """Return the changes in their stored form."""
-        self._refresh()
+    def state(self, module: Module) -> dict[str, Any]:
+        """Return the changes in their stored form. ``module`` has all tensors of a job's state."""
+        self._refresh(module)
+        changed = self._changed.state()
+        # Only the first step has shown that a variable outside the model belongs to that state.
+        for index, namespace in enumerate(self._namespaces()):
+            key = Variables.__name__, index
+            for name, value in vars(self._copies[index]).items():
+                is_new = value is _OPAQUE and (key, name) in changed
+                if is_new and self._changed.has_initial_objects(key, name, namespace[name]):
+                    del changed[key, name]
         steps = [
             {name: astuple(v) for name, v in namespace.items() if type(v) is self._step_type}
             for namespace in self._namespaces()
         ]
-        return {"changed": self._changed.state(), "steps": steps}
+        return {"changed": changed, "steps": steps}
 
     def restore(self, state: dict[str, Any]) -> None:
         """Load the result of ``state``, and warn of the variables that it lacks."""
@@ -67,8 +76,8 @@ class LoopVariables:
         module, local = self._frame.f_globals, self._frame.f_locals
         return [module] if local is module else [module, local]
 
-    def _refresh(self) -> None:
-        weights = set(map(_storage_of, named_tensors(self._model).values())) - {0}
+    def _refresh(self, model: Module) -> None:
+        weights = set(map(_storage_of, named_tensors(model).values())) - {0}
         for copy, namespace in zip(self._copies, self._namespaces(), strict=True):
             vars(copy).clear()
             for name, value in namespace.items():
