@@ -60,7 +60,7 @@ CASES = {
     "lazy layer": {"layer": "nn.LazyLinear(8)"},
     "initialization from the batch": {"layer": "Standardized()"},
     "replaced tensor": {"layer": "nn.utils.spectral_norm(nn.Linear(8, 8))"},
-    "learning rate in the loss": {"factor": "10 * scheduler.get_last_lr()[0]"},
+    "learning rate in the loss": {"factor": "10 * optimizer.param_groups[0]['lr']"},
     "number": {"after": "config.factor = 0.5"},
     "list": {"after": "config.terms.append(0.5)"},
     "labels": {"after": "Y[5:] += 1"},
@@ -106,9 +106,9 @@ def test_checks_leave_no_trace_in_a_script_that_stays_alone(run, case):
     ("parts", "reason"),
     [
         ({"layer": "Counting()"}, "the loss changes 1.calls of the model"),
-        ({"factor": "1 / (not torch.equal(batch[0][0], X[0]) or len(batch[0]) == 8 and not torch.equal(batch[0], X[:8]))"}, "ZeroDivisionError"),  # noqa: E501
+        ({"factor": "(1 / (not torch.equal(batch[0], X[:8])))"}, "ZeroDivisionError"),
     ],
-)  # fmt: skip
+)
 def test_script_that_fails_a_check_continues_with_pythons_result(run, parts, reason):
     found, (warning,), jobs = run(parts, has_jobs=True, own_steps=3)
 
