@@ -10,6 +10,7 @@ from typing import Final, Protocol
 import msgspec
 
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.executor import events as work
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
 from greedw_p2p.executor.reports import Applied, Report, SegmentTrained, SnapshotSaved
@@ -175,7 +176,7 @@ class SimWorker:
             self._restart_after_us = restart_after_us
             self.post(work.WorkerExited("the device was lost", is_device_lost=True))
 
-    def fail(self, reason: str, *, saves: bool) -> None:
+    def fail(self, reason: str, *, saves: bool, diagnosis: Diagnosis = NO_DIAGNOSIS) -> None:
         """End the process permanently; with ``saves``, it first writes a snapshot if it can."""
         if self._process is None:
             self.open()
@@ -185,7 +186,7 @@ class SimWorker:
         self._kill_reason = reason
         if saved:
             self.snapshots.add(saved)
-        self.post(work.WorkerExited(reason, is_permanent=True, saved=saved))
+        self.post(work.WorkerExited(reason, is_permanent=True, saved=saved, diagnosis=diagnosis))
 
     def freeze(self, duration_us: int) -> None:
         """Suspend only the worker process, for ``duration_us`` microseconds."""
