@@ -17,7 +17,7 @@ from greedw_daemon.programs.secondary_files import SecondaryProgramFiles
 from greedw_daemon.upgrading import upgrader
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_daemon.worker.resources import WorkerResources
-from greedw_p2p.errors import DataSetError
+from greedw_p2p.errors import Cause, DataSetError
 from greedw_p2p.shipping.bundle import digest_of
 from tests.environments.conftest import WAIT_S, install
 from tests.jobs.test_programs import ProgramNode, packed_of
@@ -98,7 +98,9 @@ def test_unusable_interpreter_is_named_in_the_warning_and_in_a_refusal(tmp_path,
     assert environment.resources.python is None
     assert python in environment.warning
     assert cause in environment.warning
-    refusal = environment.explain(DataSetError("no module", hint="install it: pip install x"))
+    refusal = environment.explain(
+        DataSetError("no module", hint="install it: pip install x", cause=Cause.MISSING_MODULE)
+    )
     assert environment.warning in str(refusal)
     assert not refusal.hint
 

@@ -47,7 +47,7 @@ def test_existing_directory_shares_only_its_new_files(directory):
     assert rank_0.readable(*old, new) == [new]
     assert rank_0.access.is_withheld(os.path.abspath(directory))
     remedy = old[0] if directory[1] != "." else os.path.abspath(directory)
-    assert f"--with {remedy}" in rank_0.access.refusal(os.path.abspath(old[0]))
+    assert f"--with {remedy}" in rank_0.access.refusal(os.path.abspath(old[0])).strerror
 
 
 @pytest.mark.parametrize("use", [Use.READ, Use.UPDATE, Use.APPEND, Use.CREATE])

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.rank_process.files.paths import SharedPaths, status_of
-from greedw_daemon.rank_process.files.records import SharedKind
+from greedw_daemon.rank_process.files.records import PrivatePathError, SharedKind
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.command_data import holds_secret
@@ -31,7 +31,7 @@ from greedw_p2p.shipping.file_layout import FileLayout, is_below, is_translated,
 from greedw_p2p.shipping.file_selection import is_environment, is_hidden_or_generated
 from greedw_p2p.shipping.project_files import is_general_directory
 
-PRIVATE: Final = "greedw does not share hidden files and possible credentials among ranks"
+_PRIVATE: Final = "greedw does not share hidden files and possible credentials among ranks"
 _OUTSIDE: Final = (
     "ranks share only the project, the paths in the command and those that rank 0 uses"
 )
@@ -161,7 +161,7 @@ class Access:
         """Return the entries of a directory that are shared individually."""
         return sorted(basename(path) for path in self._visible if dirname(path) == directory)
 
-    def refusal(self, path: str) -> str:
+    def refusal(self, path: str) -> OSError | None:
         """Return the reason why a path is not shared in full, with a remedy, if there is one."""
         if os.path.isdir(path):
             is_shared = self.kind(path) is SharedKind.WHOLE or not self._has_invisible(path)
@@ -169,10 +169,10 @@ class Access:
             is_shared = path in self._used or is_below(path, self._trees)
             is_shared = is_shared and not self._is_private(path)
         if is_shared:
-            return ""
+            return None
         if is_below(path, self._trees) or path in self._refused:
-            return self._private_text(path)
-        return self._outside_text(path)
+            return self._private_error(path)
+        return self._outside_error(path)
 
     def is_withheld(self, path: str) -> bool:
         """Return whether a rank's result could differ, because it cannot see a refused path."""
@@ -197,7 +197,7 @@ class Access:
     def check_read(self, path: str) -> None:
         """Raise OSError unless a file's content is shared."""
         if problem := self.refusal(path):
-            raise OSError(errno.EACCES, problem)
+            raise problem
         if not os.path.isfile(path):
             raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
         for one in {path, os.path.realpath(path)}:
@@ -205,7 +205,7 @@ class Access:
             if holds_secret(one, top, is_used=path in self._used) or (
                 one.endswith(".py") and is_secret_module(one, Path(one).read_bytes())
             ):
-                raise OSError(errno.EACCES, self._private_text(path))
+                raise self._private_error(path)
 
     def check_write(self, path: str, *, may_be_hidden: bool = False) -> None:
         """Raise OSError unless ranks may create a path."""
@@ -214,9 +214,9 @@ class Access:
             or self._accepts_entries(dirname(path))
             or is_below(path, self._trees)
         ):
-            raise OSError(errno.EACCES, self._outside_text(path))
+            raise self._outside_error(path)
         if self._is_private(path, is_new=may_be_hidden) or self._has_credential_name(path):
-            raise OSError(errno.EACCES, self._private_text(path))
+            raise self._private_error(path)
 
     def check_link(self, path: str, link: str) -> None:
         """Raise OSError unless a symbolic link at a path leads to shared content."""
@@ -228,7 +228,7 @@ class Access:
         target = os.path.normpath(os.path.join(base, link))
         problem = self.refusal(target)
         if problem or not (is_below(target, self._trees) or os.path.isfile(target)):
-            raise OSError(errno.EACCES, problem or self._outside_text(target))
+            raise problem or self._outside_error(target)
 
     def expects_output(self, path: str) -> bool:
         """Return whether a hidden path is in a cache, or in a directory in which rank 0 writes."""
@@ -239,13 +239,15 @@ class Access:
     def _accepts_entries(self, directory: str) -> bool:
         return directory in self._writable or is_below(directory, self._open_trees)
 
-    def _private_text(self, path: str) -> str:
+    def _private_error(self, path: str) -> OSError:
         given = os.path.relpath(path, self._working) if is_within(path, self._working) else path
-        return f"{PRIVATE}. To share this one: --with {given}. Pass secret values with --env"
+        text = f"{_PRIVATE}. To share this one: --with {given}. Pass secret values with --env"
+        return PrivatePathError(errno.EACCES, text)
 
-    def _outside_text(self, path: str) -> str:
+    def _outside_error(self, path: str) -> OSError:
         is_whole = os.path.isdir(path) or is_general_directory(Path(path).parent)
-        return f"{_OUTSIDE}. To share this one: --with {path if is_whole else dirname(path)}"
+        text = f"{_OUTSIDE}. To share this one: --with {path if is_whole else dirname(path)}"
+        return OSError(errno.EACCES, text)
 
     def _has_invisible(self, directory: str) -> bool:
         if not self.is_visible(directory, self.kind(dirname(directory))):

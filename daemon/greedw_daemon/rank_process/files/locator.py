@@ -25,7 +25,7 @@ from greedw_daemon.rank_process.files.paths import (
     version_of,
 )
 from greedw_daemon.rank_process.files.process_records import Locate, Location
-from greedw_daemon.rank_process.files.records import OriginEntry, SharedKind
+from greedw_daemon.rank_process.files.records import OriginEntry, OriginReply, SharedKind
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.shipping.file_layout import is_below, is_within, replace_prefix
@@ -54,7 +54,7 @@ class Locator:
         self.local_outputs: Final[set[str]] = set()
         """The paths in the temporary directory that only this rank has written."""
 
-        self.withheld: Final[dict[str, str]] = {}
+        self.withheld: Final[dict[str, OriginReply]] = {}
         """The paths that this rank could not find although the user has them, with the reasons."""
 
         self._missing: set[str] = set()
@@ -262,8 +262,9 @@ class Locator:
 
     def _require(self, path: str, use: Use) -> bool:
         """Wait for a path that the user's machine has. Only a test may go on without it."""
-        if problem := self._wait(path, use, _EXISTING_WAIT_S):
-            self.withheld[path] = problem
+        reply = self._final_reply(path, use, _EXISTING_WAIT_S)
+        if problem := os.fsdecode(reply.problem):
+            self.withheld[path] = reply
             if use is not Use.TEST:
                 raise OSError(errno.ENOENT, problem)
         return not problem
@@ -318,13 +319,17 @@ class Locator:
 
     def _wait(self, path: str, use: Use | None, wait_s: float) -> str:
         """Let rank 0 catch up, and return the reason if the path is not shared by then."""
+        return os.fsdecode(self._final_reply(path, use, wait_s).problem)
+
+    def _final_reply(self, path: str, use: Use | None, wait_s: float) -> OriginReply:
+        """Let rank 0 catch up, and return the last reply; an empty one once the path is shared."""
         deadline_s = time.monotonic() + wait_s
         while True:
             reply = self._mirror.refresh(path)
             if use and self._is_shared(path, use) and self._is_complete(path, use):
-                return ""
+                return OriginReply()
             if not reply.is_pending or time.monotonic() > deadline_s:
-                return os.fsdecode(reply.problem)
+                return reply
             self.lock.wait(_POLL_S)
 
     def _file(self, path: str, entry: OriginEntry, use: Use) -> str:

@@ -20,7 +20,6 @@ from typing import Final
 import msgspec
 
 from greedw_daemon.rank_process.files import process_records, records
-from greedw_daemon.rank_process.files.access import PRIVATE
 from greedw_daemon.rank_process.files.environment import kill_command
 from greedw_daemon.rank_process.files.homes import HomeComparison
 from greedw_daemon.rank_process.files.locator import Locator
@@ -29,6 +28,7 @@ from greedw_daemon.rank_process.files.mirror import Mirror
 from greedw_daemon.rank_process.files.mirror_locks import MirrorLocks
 from greedw_daemon.rank_process.files.paths import original, printable, socket_path
 from greedw_daemon.rank_process.files.process_records import Location, receive_frame, send_frame
+from greedw_daemon.rank_process.files.records import PrivatePathError
 from greedw_daemon.rank_process.files.repeated_work import FILES_MIN
 from greedw_daemon.rank_process.files.transfers import Origin
 from greedw_daemon.ranks.connection import RankConnection
@@ -165,9 +165,10 @@ class _Member:
     def _report_withheld(self) -> None:
         """Many data sets skip a missing sample, and the user sees only rank 0's output."""
         while self._locator.withheld:
-            path, reason = self._locator.withheld.popitem()
-            if (kind := reason.startswith(PRIVATE)) not in self._reported:
-                self._reported.add(kind)
+            path, reply = self._locator.withheld.popitem()
+            if reply.is_private not in self._reported:
+                self._reported.add(reply.is_private)
+                reason = os.fsdecode(reply.problem)
                 text = f"warning: rank {self._settings.rank} cannot read {path}: {reason}"
                 self._daemon.notify(printable(text))
 
@@ -188,9 +189,9 @@ class _Member:
             self._mirror.deliver(is_last=is_last)
         except OSError as error:
             raise _undelivered(error.errno, error.filename, error.strerror) from error
-        for path, reason in self._mirror.refused.items():
-            if not reason.startswith(PRIVATE) and is_last:
-                raise _undelivered(errno.EACCES, path, reason)
+        for path, refusal in self._mirror.refused.items():
+            if not isinstance(refusal, PrivatePathError) and is_last:
+                raise _undelivered(errno.EACCES, path, refusal.strerror)
 
     def _report_local_files(self) -> None:
         mirror = self._mirror

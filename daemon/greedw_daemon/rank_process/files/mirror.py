@@ -79,7 +79,7 @@ class Mirror:
     def __init__(self, scratch: Path, origin: Origin) -> None:
         self.root: Final = str(scratch / MIRROR)
         self.collectives: Final = Collectives(scratch)
-        self.refused: Final[dict[str, str]] = {}
+        self.refused: Final[dict[str, OSError]] = {}
         """The local changes that the origin has not accepted, with the reasons."""
 
         self.consumed: Final[dict[str, bytes]] = {}
@@ -653,7 +653,7 @@ class Mirror:
                 self.refused.pop(path, None)
             except OSError as error:
                 if error.errno == errno.EACCES and status:
-                    self.refused[path] = str(error.strerror)
+                    self.refused[path] = error.with_traceback(None)
                 elif error.errno == errno.EBUSY or os.path.lexists(self.root + path):
                     raise OSError(error.errno, error.strerror, path) from error
             self._changed.discard(path)

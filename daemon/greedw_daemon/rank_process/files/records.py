@@ -175,6 +175,7 @@ class DeliverFile(_Request, frozen=True):
         tail: the file's end. ``WriteChunk`` requests carry the bytes between ``kept`` and it.
         base: the version that the rank has modified; None if it has written the whole file.
         mtime_ns: the file's modification time, by the origin's clock.
+        is_private: the problem is that of a ``PrivatePathError``.
         identity: that of the origin's file, if the rank has changed its copy in place.
         is_append: the bytes after ``kept`` belong at the end of the origin's file, whatever it has.
     """
@@ -266,6 +267,10 @@ Request = (
 )
 
 
+class PrivatePathError(PermissionError):
+    """A path is not shared, because it is hidden or may hold credentials."""
+
+
 class OriginReply(Record, frozen=True):
     """The answer to any request.
 
@@ -279,6 +284,7 @@ class OriginReply(Record, frozen=True):
         is_current: readers of the path get the delivered content, or the entry has been created
             or removed.
         time_ns: for ``Changes``, the origin's clock.
+        is_private: the problem is that of a ``PrivatePathError``.
     """
 
     entries: dict[bytes, OriginEntry | None] = msgspec.field(
@@ -295,3 +301,4 @@ class OriginReply(Record, frozen=True):
     time_ns: int = 0
     errno: int = 0
     problem: bytes = b""
+    is_private: bool = False

@@ -82,13 +82,15 @@ class OriginServer:
 
     def handle(self, rank: int, payload: bytes) -> bytes:
         """Return the reply to a request, which may be malformed."""
+        is_private = False
         try:
             return pack(self._serve(rank, _DECODER.decode(payload)))
         except OSError as error:
             code, text = error.errno or errno.EIO, error.strerror or str(error)
+            is_private = isinstance(error, records.PrivatePathError)
         except (ValueError, OverflowError, RuntimeError, msgspec.DecodeError) as error:
             code, text = errno.EINVAL, f"invalid file request: {error}"
-        return pack(OriginReply(errno=code, problem=os.fsencode(text[:500])))
+        return pack(OriginReply(errno=code, problem=os.fsencode(text[:500]), is_private=is_private))
 
     def on_rank_lost(self, rank: int) -> None:
         """Release the locks of a rank that the run continues without."""
@@ -175,7 +177,8 @@ class OriginServer:
             has_more,
             is_pending=is_behind and is_running and not self._access.is_settled(path),
             is_withheld=bool(problem) and self._access.is_withheld(path),
-            problem=os.fsencode(problem),
+            problem=os.fsencode(str(problem.strerror)) if problem else b"",
+            is_private=isinstance(problem, records.PrivatePathError),
             time_ns=time.time_ns(),
         )
 

@@ -15,7 +15,13 @@ import msgspec
 from greedw_daemon.rank_process.files import records
 from greedw_daemon.rank_process.files.batches import POLL_S
 from greedw_daemon.rank_process.files.paths import digest_of
-from greedw_daemon.rank_process.files.records import CHUNK_BYTES, OriginEntry, OriginReply, Request
+from greedw_daemon.rank_process.files.records import (
+    CHUNK_BYTES,
+    OriginEntry,
+    OriginReply,
+    PrivatePathError,
+    Request,
+)
 from greedw_daemon.ranks.protocol import FILE_REQUESTS_MAX
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.record import pack, unpack
@@ -145,5 +151,6 @@ class Origin:
         while batch := list(islice(payloads, FILE_REQUESTS_MAX)):
             for payload in self._ask(batch):
                 if (reply := unpack(payload, OriginReply)).errno:
-                    raise OSError(reply.errno, os.fsdecode(reply.problem))
+                    kind = PrivatePathError if reply.is_private else OSError
+                    raise kind(reply.errno, os.fsdecode(reply.problem))
                 yield reply
