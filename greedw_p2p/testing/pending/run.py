@@ -100,6 +100,9 @@ class _Simulation:
         if len(self._members) > 1 and rng.random() < 0.15:  # the others are still a quorum
             rng.choice(self._members).defect = Defect.HANGS_IN_PROBE
             return
+        if rng.random() < 0.15:
+            for host in self._members:
+                host.defect = Defect.LACKS_MEMORY
         for host in self._hosts.values():
             if rng.random() < (0.1 if host is self._origin else 0.4):
                 host.defect = rng.choice((Defect.SLOW, Defect.LACKS_MEMORY, *_REFUSING))
@@ -139,6 +142,8 @@ class _Simulation:
         self._is_origin_lost = True
         self._origin.crash()
         self.script.die()
+        if self.world.rng.random() < 0.3:  # a member also loses its quorum for good
+            self.world.cuts.append(frozenset({self.world.rng.choice(self._members).me.node}))
 
     def _partition(self, host: PendingHost) -> None:
         cut = frozenset({host.me.node, self.world.rng.choice(list(self._hosts))})
