@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import tarfile
+from collections import Counter
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -24,7 +25,7 @@ from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.wire.messages import PROTOCOL_VERSION
 from tests.stored import archives
-from tests.stored.make import RUN_EPOCHS
+from tests.stored.make import HAND_OVER_EPOCHS, HANDED_OVER, RUN_EPOCHS
 
 STORED = Path(__file__).parents[1] / "stored"
 PROGRAM = STORED / "programs" / "arrays.py"
@@ -243,7 +244,7 @@ def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
 
 @pytest.mark.boundary(cases=1)
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-@pytest.mark.parametrize("version", ["0.4.0", "0.3.0"])
+@pytest.mark.parametrize("version", ["0.5.0", "0.4.0", "0.3.0"])
 def test_upgrade_keeps_a_running_script_and_its_job(
     prepare, greedw, pytestconfig, tmp_path, version
 ):
@@ -288,6 +289,128 @@ def test_upgrade_keeps_a_running_script_and_its_job(
     assert run.returncode == 0
     archives.assert_same_output(sample, "running", output, first_epoch=1)
     archives.assert_same_weights(sample, "running", sample / "project" / "running.npz")
+    assert a.call("audit", job=job["id"])["audit"]["complete"]
+
+
+@pytest.fixture
+def pair_of_0_5_0(prepare, greedw, pytestconfig, tmp_path):
+    """Return a cluster of two daemons of 0.5.0, and a function that upgrades it."""
+    release = unpack("0.5.0", pytestconfig)
+    add_current_kernels(release)
+    installed = tmp_path / "site-packages"
+    installed.symlink_to(release / "code")
+    cluster = prepare("a", "b")
+    run_from(cluster, installed, release / "kernels")
+    cluster.start()
+    cluster.form()
+    a, b = cluster.daemons.values()
+    at_a = ("--state-dir", a.state_dir)
+    # The first command waits for the fork server. On a busy host, a job would end meanwhile.
+    assert greedw("upgrade", "--check", *at_a, limit_s=UPGRADE_S).code == 0
+
+    def upgrade():
+        old_build = a.status()["build"]
+        install_this_version(installed, release)
+        target = greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()["target"]
+        assert a.status()["build"] == b.status()["build"] == target != old_build
+
+    return cluster, upgrade
+
+
+def wait_for_samples(cluster, job):
+    """Wait until every member has computed further samples of a job."""
+
+    def samples():
+        nodes = cluster.first.call("audit", job=job)["audit"]["nodes"]
+        return Counter({node["name"]: node["samples"] for node in nodes})
+
+    wait_for_round(cluster, cluster.first, job, round_at(cluster.first, job) + 1)
+    before = samples()
+    what = "samples of every member"
+    cluster.wait_for(lambda: set(samples() - before) == set(cluster.daemons), UPGRADE_S, what)
+
+
+def test_upgrade_from_0_5_0_keeps_a_running_job_on_both_members(pair_of_0_5_0, greedw):
+    cluster, upgrade = pair_of_0_5_0
+    a = cluster.first
+    options = ("--batch", "30", "--epochs", "100000", "--together", "--detach")
+    job = subprocess.check_output(
+        [
+            sys.executable,
+            "-P",
+            "-m",
+            "greedw_cli",
+            "train",
+            PROGRAM,
+            *options,
+            "--state-dir",
+            a.state_dir,
+        ],
+        env=os.environ | a.environment,
+        text=True,
+        timeout=TRAIN_S,
+    ).strip()
+    wait_for_samples(cluster, job)
+    upgrade()
+    wait_for_samples(cluster, job)
+    assert stop_and_audit(greedw, cluster, job)
+
+
+@pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
+@pytest.mark.parametrize("case", ["before", "after"])
+def test_upgrade_from_0_5_0_keeps_a_script_before_and_after_its_hand_over(
+    pair_of_0_5_0, tmp_path, case
+):
+    cluster, upgrade = pair_of_0_5_0
+    a, b = cluster.daemons.values()
+    sample = archives.unpack(STORED / "hand-over" / "0.5.0.tar.xz", tmp_path / "sample")
+    pauses = tmp_path / "pauses"
+    pauses.mkdir()
+    (pauses / "slow").touch()
+    (pauses / a.name).touch()  # a hand-over needs the worker on the script's machine
+    errors = tmp_path / "errors.txt"
+    script = ("--env", "PAUSES", "hand_over.py", case, str(HAND_OVER_EPOCHS))
+    # Release 0.5.0 has a variable that turns its default start off.
+    inherited = {name: value for name, value in os.environ.items() if "GREEDW_TEST" not in name}
+
+    def has_handed_over():
+        text = errors.read_text()
+        assert run.poll() is None, text
+        assert "this machine only" not in text, text
+        return HANDED_OVER in text
+
+    with (
+        errors.open("w") as sink,
+        subprocess.Popen(
+            [sys.executable, "-P", "-m", "greedw_cli", "run", "--state-dir", a.state_dir, *script],
+            cwd=sample / "project",
+            env=inherited | a.environment | {"PAUSES": str(pauses)},
+            stdout=subprocess.PIPE,
+            stderr=sink,
+            text=True,
+        ) as run,
+    ):
+        try:
+            if case == "before":
+                what = "a published state"
+                cluster.wait_for(lambda: list(b.state_dir.glob("scripts/*/own-*")), TRAIN_S, what)
+                assert not a.call("jobs")["jobs"]
+                upgrade()
+            (pauses / a.name).unlink()
+            cluster.wait_for(has_handed_over, UPGRADE_S, "the hand-over")
+            (job,) = a.call("jobs")["jobs"]
+            wait_for_round(cluster, a, job["id"], job["first_round"] + 5)
+            if case == "after":
+                upgrade()
+                wait_for_round(cluster, a, job["id"], round_at(a, job["id"]) + 1)
+            shutil.rmtree(pauses)
+            output, _ = run.communicate(timeout=UPGRADE_S)
+        finally:
+            run.kill()
+    assert run.returncode == 0, errors.read_text()
+    assert 0 < job["first_round"] < round_at(a, job["id"]) == job["rounds"], errors.read_text()
+    archives.assert_same_output(sample, case, output, first_epoch=1)
+    archives.assert_same_weights(sample, case, sample / "project" / f"{case}.npz")
     assert a.call("audit", job=job["id"])["audit"]["complete"]
 
 
@@ -414,17 +537,34 @@ greedw_cli.scripts.supervisor._Supervisor._stop_job(types.SimpleNamespace(_direc
 """
 
 
+LATE_IMPORT_OF_A_SUPERVISOR = """
+import pathlib, sys, types
+from greedw_cli.scripts.supervisor.main import RunDirectory, _Supervisor
+
+print(flush=True)
+input()  # the upgrade
+
+_Supervisor._stop_job(types.SimpleNamespace(_directory=RunDirectory(pathlib.Path(sys.argv[1]))))
+"""
+
+
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
+@pytest.mark.parametrize(
+    ("version", "code"),
+    [("0.4.0", LATE_IMPORTS), ("0.5.0", LATE_IMPORT_OF_A_SUPERVISOR)],
+    ids=["0.4.0", "0.5.0"],
+)
 def test_processes_of_a_run_find_the_modules_that_they_import_after_an_upgrade(
-    pytestconfig, tmp_path
+    pytestconfig, tmp_path, version, code
 ):
-    release, installed = unpack("0.4.0", pytestconfig), tmp_path / "site-packages"
+    release = unpack(version, pytestconfig)
+    installed = tmp_path / "site-packages"
     installed.symlink_to(release / "code")
-    sample = archives.unpack(STORED / "runs" / "0.4.0.tar.xz", tmp_path / "sample")
+    sample = archives.unpack(STORED / "runs" / f"{version}.tar.xz", tmp_path / "sample")
     runs = [RunDirectory(record.parent) for record in sample.glob("**/runs/*/record")]
     run = next(run for run in runs if b"running" in run.read().command)
     with subprocess.Popen(
-        [sys.executable, "-P", "-c", LATE_IMPORTS, run.path],
+        [sys.executable, "-P", "-c", code, run.path],
         env=os.environ | {"PYTHONPATH": str(installed)},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -438,5 +578,6 @@ def test_processes_of_a_run_find_the_modules_that_they_import_after_an_upgrade(
         finally:
             process.kill()
     assert process.returncode == 0, errors
-    assert "upgraded before this script imported transformers.trainer" in errors
+    if version == "0.4.0":
+        assert "upgraded before this script imported transformers.trainer" in errors
     assert f"greedw stop {run.read().job}" in errors  # it has tried to, but no daemon runs

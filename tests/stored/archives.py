@@ -1,9 +1,11 @@
 """Unpacks the stored samples of earlier releases, and compares results with them."""
 
+import os
 import re
 import tarfile
 from pathlib import Path
 
+import msgspec
 import numpy as np
 
 EPOCH_LINE = re.compile(r"^epoch (\d+) loss (\S+) norm (\S+)$", re.MULTILINE)
@@ -18,6 +20,23 @@ def unpack(archive: Path, directory: Path) -> Path:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         packed.extractall(directory)  # noqa: S202 - a trusted archive
     return directory
+
+
+def relocate_runs(sample: Path) -> None:
+    """Point the records of a sample's runs to the unpacked project and restart checkpoints."""
+    for record in sample.glob("**/runs/*/record"):
+        _, *fields = msgspec.msgpack.decode(record.read_bytes())
+        moved = [_relocated(field, record.parent) for field in fields]
+        record.write_bytes(msgspec.msgpack.encode([os.fsencode(sample / "project"), *moved]))
+
+
+def _relocated(field: object, run: Path) -> object:
+    if isinstance(field, list):
+        return [_relocated(item, run) for item in field]
+    if isinstance(field, bytes) and field.startswith(b"/"):
+        _, found, name = os.fsdecode(field).partition(f"/runs/{run.name}/")
+        return os.fsencode(run / name) if found else field
+    return field
 
 
 def assert_same_weights(sample: Path, case: str, file: Path) -> None:

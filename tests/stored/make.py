@@ -16,6 +16,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import tomllib
 from pathlib import Path
 
 import numpy as np
@@ -26,6 +27,7 @@ GUEST = "guest"
 """A node that joins and is then evicted."""
 
 PACKAGES = ("greedw_p2p", "daemon/greedw_daemon", "cli/greedw_cli", "cli/greedw")
+KERNELS = "greedw_p2p/kernels/__pycache__"
 
 WAIT_S = 600.0
 OMITTED = ("lock", "lock.host", "reserve", "control.sock", "runs/*/spare-*")
@@ -37,6 +39,12 @@ through the daemon's working directory, so it is valid wherever the sample is un
 
 RUN_EPOCHS = {"completed": 2, "finished": 4, "running": 20, "queued": 3}
 """The runs of the sample in runs/, in order of submission. Only the first script has ended."""
+
+HAND_OVER_EPOCHS = 40
+HAND_OVER_CASES = ("before", "after")
+"""The clusters of the sample in hand-over/, named by the time of their power failure."""
+
+HANDED_OVER = "The job continues the training after step"
 
 AUTO_OPTIONS = ("--batch", 8, "--lr", 0.01, "--local-steps", "auto")
 
@@ -65,6 +73,15 @@ class Release:
         installed = sample.parent / "site-packages"
         for package in PACKAGES:
             shutil.copytree(source / package, installed / Path(package).name)
+        # Without its own metadata, the release would report the version of this environment.
+        version = tomllib.loads((source / "pyproject.toml").read_text())["project"]["version"]
+        metadata = installed / f"greedw_p2p-{version}.dist-info"
+        metadata.mkdir()
+        (metadata / "METADATA").write_text(f"Name: greedw-p2p\nVersion: {version}\n")
+        # Cached kernels are named by their source, so the release reuses the unchanged ones.
+        (installed / KERNELS).mkdir(exist_ok=True)
+        for kernel in (HERE.parents[1] / KERNELS).glob("*.nbc"):
+            shutil.copy(kernel, installed / KERNELS)
         self.environment = kept | {"PYTHONPATH": str(installed), "GREEDW_CONFIG": os.devnull}
         self.environment["PAUSES"] = str(sample.parent / "pauses")  # see programs/train.py
         # Runs record their interpreter and PATH, which must not name the maintainer's directories.
@@ -134,6 +151,13 @@ class Release:
                 for child in children.split():
                     os.kill(int(child), signal.SIGKILL)
 
+    def cut_power(self):
+        """Kill all scripts and daemons, so that no daemon sees a script end."""
+        for daemon in self.daemons.values():
+            daemon.send_signal(signal.SIGSTOP)
+        self.kill_scripts()
+        self.kill()
+
     def run_json(self, name, *arguments):
         return json.loads(self.run(name, *arguments, "--json"))
 
@@ -169,7 +193,13 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("commit", help="the release's commit, or a directory with its source")
     parser.add_argument("name", help="name of the sample: the release's version")
-    scenarios = {"jobs": run_jobs, "runs": run_scripts, "auto": run_auto, "ranks": run_ranks}
+    scenarios = {
+        "jobs": run_jobs,
+        "runs": run_scripts,
+        "auto": run_auto,
+        "ranks": run_ranks,
+        "hand-over": run_hand_overs,
+    }
     kinds = parser.add_mutually_exclusive_group()
     for kind in scenarios:
         text = f"create the sample in {kind}/"
@@ -252,7 +282,8 @@ def run_cluster(release):
     # After all members restart, they agree on a successor lineage.
     release.start(*MEMBERS)
     release.wait_for_members(*MEMBERS)
-    ranked = release.run(first, "pagerank", "--rounds", 20, "--detach")
+    # In 0.5.0, PageRank fails in single-node mode.
+    ranked = release.run(first, "pagerank", "--rounds", 20, "--together", "--detach")
     release.wait_for_end(ranked)
     texts = ("text-cnn", "--data", f"{DATA}/texts.tsv", "--embeddings", f"{DATA}/vectors.txt")
     interrupted = release.run(first, "train", *texts, "--batch", 10, "--epochs", 9999, "--detach")
@@ -329,7 +360,7 @@ def run_auto(release):
     ids = {"solo": start("arrays.py", 4)}
     release.wait_for_end(ids["solo"])
     # Local SGD is chosen if a step takes about as long as an all-reduce.
-    release.emulate(slowdown=15)
+    release.emulate(slowdown=4)
     ids["finished"] = start("circle.py", 4)
     assert release.job(first, ids["finished"])["local_steps"], "the release chose another mode"
     release.wait_for_end(ids["finished"])
@@ -365,10 +396,7 @@ def run_ranks(release):
     finished, running = release.run_json(first, "status")["runs"]
     assert (finished["state"], running["state"]) == ("finished", "running")
     recorded = {"finished": finished, "running": running, "queued": release.job(first, job)}
-    for daemon in release.daemons.values():  # they must not see the script end
-        daemon.send_signal(signal.SIGSTOP)
-    release.kill_scripts()
-    release.kill()
+    release.cut_power()
     (release.sample / "runs.json").write_text(json.dumps(recorded, indent=2) + "\n")
     prune(release, (first,))
 
@@ -384,7 +412,7 @@ def record_exports(release, name, jobs):
 
 def run_scripts(release):
     """Cut the power during several ``greedw run``, and record their results under ``python``."""
-    write_project(release.sample / "project")
+    write_project(release.sample / "project", "train.py")
     pauses = release.sample.parent / "pauses"
     pauses.mkdir()
     for pause in ("finished.script", "running.script", "running.job"):
@@ -415,20 +443,67 @@ def run_scripts(release):
     assert [job["state"] for job in jobs.values()] == ["finished", "finished", "running", "queued"]
     (release.sample / "jobs.json").write_text(json.dumps(jobs, indent=2) + "\n")
     shutil.rmtree(pauses)
-    expected = write_project(release.sample / "expected")
-    for case, epochs in RUN_EPOCHS.items():
-        with (expected / f"{case}.txt").open("w") as output:
-            command = [sys.executable, "train.py", case, str(epochs)]
-            subprocess.run(
-                command, cwd=expected, env=release.environment, stdout=output, check=True
-            )
+    record_expected(release, "train.py", RUN_EPOCHS)
     prune(release, (first,))
 
 
-def write_project(directory):
+def run_hand_overs(release):
+    """Cut the power before and after the hand-over of a ``greedw run`` without options."""
+    write_project(release.sample / "project", "hand_over.py")
+    pauses = release.sample.parent / "pauses"
+    pauses.mkdir()
+    (pauses / "slow").touch()
+    (pauses / MEMBERS[0]).touch()  # a hand-over needs the worker on the script's machine
+    runs = {"before": interrupt_script(release, "before")}
+    (pauses / MEMBERS[0]).unlink()
+    runs["after"] = interrupt_script(release, "after")
+    (release.sample / "runs.json").write_text(json.dumps(runs, indent=2) + "\n")
+    shutil.rmtree(pauses)
+    record_expected(release, "hand_over.py", dict.fromkeys(HAND_OVER_CASES, HAND_OVER_EPOCHS))
+
+
+def interrupt_script(release, case):
+    """Interrupt a run on a new cluster, move that to the directory ``case``, and return the run."""
+    first, second = release.form_pair()
+    release.start_script(first, "hand_over.py", case, HAND_OVER_EPOCHS)
+
+    def output():
+        return "".join(file.read_text() for file in (release.sample / first).glob("runs/*/std*"))
+
+    if case == "before":
+        wait_for(lambda: "epoch 2 " in output())
+        wait_for(lambda: list((release.sample / second).glob("scripts/*/own-*")))
+    else:
+        wait_for(lambda: HANDED_OVER in output())
+        epochs = output().count(" norm ")
+        wait_for(lambda: output().count(" norm ") > epochs + 2)
+        wait_for(lambda: list((release.sample / first).glob("checkpoints/*/[0-9]*")))
+    status = release.run_json(first, "status")
+    release.cut_power()
+    states = [job["state"] for job in status["jobs"]]
+    assert states == ([] if case == "before" else ["running"]), status
+    prune(release, (first, second))
+    (release.sample / case).mkdir()
+    for name in (first, second):
+        shutil.move(release.sample / name, release.sample / case)
+    return status["runs"][0]
+
+
+def record_expected(release, script, epochs_by_case):
+    """Record a script's output and weights under ``python``."""
+    expected = write_project(release.sample / "expected", script)
+    for case, epochs in epochs_by_case.items():
+        with (expected / f"{case}.txt").open("w") as output:
+            command = [sys.executable, script, case, str(epochs)]
+            subprocess.run(
+                command, cwd=expected, env=release.environment, stdout=output, check=True
+            )
+
+
+def write_project(directory, script):
     """Create a directory with a training script and its data, and return it."""
     directory.mkdir()
-    shutil.copy(HERE / "programs" / "train.py", directory)
+    shutil.copy(HERE / "programs" / script, directory)
     points = np.random.default_rng(1).normal(size=(200, 4))
     labels = points[:, 0] * points[:, 1] > 0
     np.savetxt(directory / "points.txt", np.column_stack((points, labels)), "%.3f")

@@ -86,7 +86,7 @@ def daemon(sample, jobs, fork_pytorch):
         yield daemon
 
 
-@pytest.mark.boundary
+@pytest.mark.boundary(cases=1)
 @pytest.mark.slow
 @needs_torch
 def test_ended_jobs_are_listed_as_before_and_the_others_have_trained(daemon, jobs, greedw):

@@ -1,18 +1,16 @@
 """Each ``greedw run`` of an earlier release can be completed (README.md)."""
 
 import json
-import os
 from importlib.util import find_spec
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 from tests.shell.conftest import closing, greedw  # noqa: F401
 from tests.support.forked_process import ForkedPopen
 
-from .archives import assert_same_output, assert_same_weights, unpack
+from .archives import assert_same_output, assert_same_weights, relocate_runs, unpack
 from .make import RUN_EPOCHS
 
 # ruff: noqa: F811 - an imported fixture
@@ -26,11 +24,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("torch"), reaso
 
 @pytest.fixture(scope="module", params=SAMPLES, ids=lambda path: path.name.removesuffix(".tar.xz"))
 def sample(request, tmp_path_factory, fork_pytorch):
-    """Unpack a sample, and point its runs to the new location of their working directory."""
     directory = unpack(request.param, tmp_path_factory.mktemp("stored"))
-    for record in (directory / NAME).glob("runs/*/record"):
-        _, *fields = msgspec.msgpack.decode(record.read_bytes())
-        record.write_bytes(msgspec.msgpack.encode([os.fsencode(directory / "project"), *fields]))
+    relocate_runs(directory)
     return directory
 
 
@@ -54,7 +49,7 @@ def daemon(sample, jobs):
         yield cluster.first
 
 
-@pytest.mark.boundary
+@pytest.mark.boundary(cases=2)
 def test_all_jobs_are_listed_with_a_complete_audit(daemon, jobs, greedw):
     listed = greedw("jobs", "--json", "--state-dir", daemon.state_dir).json()["jobs"]
     assert {job["id"]: job["round"] for job in listed} == {

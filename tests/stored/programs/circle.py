@@ -1,5 +1,7 @@
 """A PyTorch classifier without batch normalization, which would prevent overlapped local steps."""
 
+import time
+
 import torch
 from torch import nn
 
@@ -16,4 +18,8 @@ def data():
 
 def loss(model, batch):
     points, labels = batch
+    # Local SGD splits each batch, so it gains nothing unless a step's time depends on its samples.
+    end_s = time.thread_time() + 0.002 * len(points)
+    while time.thread_time() < end_s:
+        pass
     return nn.functional.cross_entropy(model(points), labels)
