@@ -108,7 +108,10 @@ def test_command_that_starts_a_job_reports_data_transfer_progress(
 ) -> None:
     lacking = "1 machine lacks the data: sending 51 MB to nas, 40 % done"
     jobs = msgspec.to_builtins(
-        [job_with(state="finished"), job_with(state="preparing", reason=lacking)]
+        [
+            job_with(state="finished"),
+            job_with(state="preparing", reason=lacking, activities=["fetching-data"]),
+        ]
     )
 
     def answer(name: str, _arguments: dict[str, Any]) -> dict[str, Any]:

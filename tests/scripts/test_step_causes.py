@@ -14,14 +14,14 @@ import torch
 import greedw
 
 def loss(model, batch):
-    value = model(batch / 100).square().mean()
-    if (batch == 61).any():
+    value = model(batch / 1000).square().mean()
+    if (batch == 333).any():  # a sample that no check before the job reads
         {action}
     return value
 
 model = torch.nn.Linear(1, 1)
 model.bias.requires_grad_(False)
-loader = torch.utils.data.DataLoader(torch.arange(80.0)[:, None], 8)
+loader = torch.utils.data.DataLoader(torch.arange(800.0)[:, None], 8)
 for step in greedw.train(model, loader, torch.optim.SGD([model.weight], 0.1), loss, epochs=1):
     print(step.number)
 """
