@@ -33,14 +33,14 @@ for step in greedw.train(model, loader, optimizer, loss, epochs=3, accumulate={a
 @pytest.fixture
 def run(greedw, pair):
     def run_script(
-        options, statement="pass", first="nn.Linear(4, 6)", *, is_exact=True, accumulate=2
+        options, statement="pass", first="nn.Linear(4, 6)", *, is_exact=True, accumulate=2, code=0
     ):
         Path("script.py").write_text(
             SCRIPT.format(statement=statement, first=first, accumulate=accumulate)
         )
         words = "run", "--state-dir", pair.first.state_dir, *options, "script.py"
         done = greedw(*words, limit_s=WAIT_S)
-        assert done.code == 0, done
+        assert done.code == code, done
         if is_exact:
             assert_same_output(done.out, Reference.start("script.py", "alone").output())
         return done.err
@@ -48,14 +48,16 @@ def run(greedw, pair):
     return run_script
 
 
-@pytest.mark.boundary(cases=1)
 @pytest.mark.parametrize("options", MODES)
-def test_script_computes_its_own_steps_if_the_members_have_another_gradient(run, options):
-    errors = run(options, "if 'GREEDW_MEMBER' in os.environ: return 2 * value - value.detach()")
+def test_waiting_script_is_refused_if_all_members_have_another_gradient(run, options):
+    statement = "if 'GREEDW_MEMBER' in os.environ: return 2 * value - value.detach()"
 
-    assert "after step 0, because the gradient norm of the same samples is" in errors
+    errors = run(options, statement, is_exact=False, code=1)
+
+    assert "the gradient norm of the same samples is" in " ".join(errors.split())
 
 
+@pytest.mark.boundary(cases=1)
 @pytest.mark.parametrize("options", MODES)
 def test_later_check_compares_the_members_at_a_kept_step(run, options):
     statement = "value *= 1 + ('GREEDW_MEMBER' in os.environ and model[-1].bias[0] != start)"
