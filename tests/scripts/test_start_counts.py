@@ -23,10 +23,16 @@ class Events(list):
         self.name = f"greedw-test-{secrets.token_hex(8)}"
         self.option = "--env", f"EVENTS={self.name}"
 
-    def count_until(self, step, start):
-        """Return the number of events with this start, up to the end of a step."""
-        ends = [index for index, event in enumerate(self) if event == "script step"]
-        return sum(event.startswith(start) for event in self[: ends[step - 1]])
+    def end_of(self, step):
+        return [index for index, event in enumerate(self) if event == "script step"][step - 1]
+
+    def first_share(self, own_steps, member):
+        """Return the position of a member's first pass in the job, which must exist."""
+        later = range(self.end_of(own_steps), len(self))
+        return next(index for index in later if self[index].startswith(f"{member} pass"))
+
+    def count_until(self, end, start):
+        return sum(event.startswith(start) for event in self[:end])
 
     def assert_result_of_python(self, *words):
         Reference.start("counted.py", "alone", *words, str(self.count("script step"))).output()
@@ -67,11 +73,10 @@ def test_start_keeps_to_its_budget_of_passes_and_searches(pair, events, start_gr
     own, output = run_with_hand_over(start_greedw, pair, *words, limit_s=WAIT_S)
 
     assert "warning" not in output
-    assert events.count_until(1, "script pass") == 1
-    in_script = events.count_until(own + 1, "script pass") - own
-    assert in_script + events.count_until(own, "a pass") <= 14, events
-    assert events.count_until(own, "b pass") <= 18, events
-    assert events.count_until(own + 1, "b pass") > events.count_until(own, "b pass")
+    assert events.count_until(events.end_of(1), "script pass") == 1
+    in_script = events.count_until(events.first_share(own, "b"), "script pass") - own
+    assert in_script + events.count_until(events.end_of(own), "a pass") <= 14, events
+    assert events.count_until(events.end_of(own), "b pass") <= 18, events
     assert [events.count(f"{name} search") for name in ("script", "a", "b")] == [1, 1, 1]
     events.assert_result_of_python("trainer")
 
@@ -97,9 +102,10 @@ def test_hand_over_on_a_gpu_takes_one_turn_and_uses_a_smaller_member(
         own, output = run_with_hand_over(start_greedw, gpus.cluster, *words, limit_s=WAIT_S)
 
     assert "warning" not in output
-    # If that step is a kept one, the weights move twice more for the script's evaluation.
-    assert events.count_until(own + 1, ("script move", "gpu move")) == 1 + 2 * (own % 100 == 99)
-    assert events.count_until(own + 1, "gpu-small pass") > events.count_until(own, "gpu-small pass")
+    moves = "script move", "gpu move"
+    assert events.count_until(events.first_share(own, "gpu-small"), moves) == 1
+    # After a kept step, the script gets the device back.
+    assert events.count_until(events.end_of(own + 1), moves) == (3 if own % 4 == 3 else 1)
     events.assert_result_of_python("loop")
 
 

@@ -56,7 +56,7 @@ class Model(nn.Module):
 
 
 def is_done(number):
-    """End the training soon after the pauses, or at the step among the options."""
+    """End the training at the first kept step after the pauses, or at the step among the options."""
     report("step")
     if os.path.exists(PACE_FILE):
         time.sleep(0.5)
@@ -71,7 +71,7 @@ def train_with_trainer():
         def on_step_end(self, args, state, control, **_):
             control.should_training_stop = is_done(state.global_step)
 
-    quiet = {"report_to": [], "disable_tqdm": True, "use_cpu": True, "save_strategy": "no"}
+    quiet = {"report_to": [], "disable_tqdm": True, "use_cpu": True, "save_steps": 4}
     arguments = TrainingArguments(
         str(OUT), max_steps=4000, per_device_train_batch_size=32, learning_rate=1e-2, **quiet
     )
@@ -81,7 +81,8 @@ def train_with_trainer():
 def train_in_loop():
     loader = torch.utils.data.DataLoader(samples, 32)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
-    for step in greedw.train(model, loader, optimizer, lambda m, b: m(**b)["loss"], steps=4000):
+    length = {"steps": 4000, "keep_every": 4}
+    for step in greedw.train(model, loader, optimizer, lambda m, b: m(**b)["loss"], **length):
         if is_done(step.number):
             break
 
