@@ -56,7 +56,7 @@ class Model(nn.Module):
 
 
 def is_done(number):
-    """End the training at the first kept step after the pauses, or at the step among the options."""
+    """End the training at the first kept step after the pauses, or at the given step."""
     report("step")
     if os.path.exists(PACE_FILE):
         time.sleep(0.5)
