@@ -30,6 +30,7 @@ from greedw_p2p.adapters.recipes.recipe import (
 )
 from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+from greedw_p2p.adapters.version_0_4 import note_local_training
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError
 from greedw_p2p.programs.batches import copy_batch
@@ -57,6 +58,9 @@ _STEP_ATTRIBUTES: Final = frozenset({"global_step", "epoch", "__dict__", "__redu
 
 def install(session: ScriptSession, module: Package) -> None:
     """Make ``Trainer.train`` run as a job."""
+    if not hasattr(Recipe, "discover"):  # a running script of version 0.5.0, after an upgrade
+        note_local_training(session, module)
+        return
     train = module.Trainer.train
 
     @wraps(train)

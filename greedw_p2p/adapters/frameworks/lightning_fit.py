@@ -39,6 +39,7 @@ from greedw_p2p.adapters.recipes.recipe import (
 from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.adapters.values.none_returns import may_return_none
+from greedw_p2p.adapters.version_0_4 import note_local_training
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError
 from greedw_p2p.programs.host import print_warning
@@ -54,6 +55,9 @@ _UNSUPPORTED_CALLBACKS: Final = frozenset(
 
 def install(session: ScriptSession, package: Package) -> None:
     """Make ``Trainer.fit`` run as a job."""
+    if not hasattr(Recipe, "discover"):  # a running script of version 0.5.0, after an upgrade
+        note_local_training(session, package)
+        return
     fit, checkpoint = package.Trainer.fit, session.restart_checkpoint
     if checkpoint is not None:
         reuse_log_versions(package, checkpoint)

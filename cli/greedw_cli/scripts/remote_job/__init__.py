@@ -1,6 +1,6 @@
-"""The module that a running supervisor of version 0.4.0 imports to end its job after an upgrade.
+"""Ends a run's job for its supervisor, which may be of version 0.4.0 or later.
 
-That process has loaded the modules of its own version, with which the current ones do not work.
+After an upgrade, that process has modules of its own version, which do not fit the current ones.
 This module therefore imports none, and ends the job in a new process.
 """
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 _CLOSE: Final = """
 import pathlib, sys
-from greedw_cli.scripts.job_client import RemoteJob
+from greedw_cli.scripts.followed_job import RemoteJob
 from greedw_daemon.runs.directory import RunDirectory
 RemoteJob.of_restart(RunDirectory(pathlib.Path(sys.argv[1]))).close()
 """

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.job_client import RemoteJob
+from greedw_cli.scripts.followed_job import RemoteJob
 from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_daemon.control import calls
 from greedw_daemon.runs.directory import (

@@ -20,7 +20,7 @@ import msgspec
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.jobs import reply_lines
-from greedw_cli.scripts.job_client import RemoteJob
+from greedw_cli.scripts.followed_job import RemoteJob
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.script_process.final_weights import describe_training, store_weights
 from greedw_cli.scripts.script_process.pending_job import RemotePendingJob

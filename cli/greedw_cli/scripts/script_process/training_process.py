@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, read_status
 from greedw_cli.scripts.execution import CommandExecution, TrainingOutcome, stdin_identity
-from greedw_cli.scripts.job_client import RemoteJob
+from greedw_cli.scripts.followed_job import RemoteJob
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.script_process.preemption import PLAIN_SUFFIX
 from greedw_cli.scripts.script_process.submission import EarlierTrainings, ScriptSubmission

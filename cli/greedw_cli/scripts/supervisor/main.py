@@ -23,6 +23,7 @@ from greedw_cli.scripts.execution import (
     stdin_identity,
 )
 from greedw_cli.scripts.own_restart import choose_resume_point
+from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_cli.scripts.script_clock import finish_times
 from greedw_cli.scripts.submitted_files import changed_files
 from greedw_cli.scripts.supervisor.command_process import (
@@ -120,8 +121,6 @@ class _Supervisor:
 
     def _stop_job(self) -> None:
         """End the job of a restarted script that has left its training early on purpose."""
-        from greedw_cli.scripts.job_client import RemoteJob  # noqa: PLC0415 - imports PyTorch
-
         RemoteJob.of_restart(self._directory).close()
 
     def _terminate(self) -> None:
