@@ -9,7 +9,7 @@ from greedw_p2p.record import Record
 from greedw_p2p.wire.pending_messages import JobOffer, JobPending, PendingJobLoaded, ScriptState
 
 
-class Send(Record, frozen=True):
+class SendPending(Record, frozen=True):
     """Send a message. It may be lost, but never overtakes an earlier one."""
 
     to: MemberId
@@ -28,20 +28,20 @@ class Assignment(Record, frozen=True):
     is_timed: bool = True
 
 
-class LoadProgram(Record, frozen=True):
+class RunSetUp(Record, frozen=True):
     """Run the script's set-up, unless that is done. A complete offer also begins the admission."""
 
     assignment: Assignment
 
 
-class Probe(Record, frozen=True):
+class ProbeJob(Record, frozen=True):
     """Admit the worker. It then analyzes the job, unless it can adopt ``findings``."""
 
     assignment: Assignment
     findings: ProgramFindings | None
 
 
-class OpenJob(Record, frozen=True):
+class OpenPendingJob(Record, frozen=True):
     """Open and time the job with the worker's findings."""
 
 
@@ -81,16 +81,18 @@ class StartJob(Record, frozen=True):
     script_time: StepTime | None = None
 
 
-class StopJob(Record, frozen=True):
+class StopWithdrawnJob(Record, frozen=True):
     """Ask the leader to stop the job."""
 
 
-class Release(Record, frozen=True):
+class ReleaseJob(Record, frozen=True):
     """Do as for ``StopWorker``, cancel the job's other actions, and delete its states."""
 
     run: JobId
 
 
-WorkerRequest = LoadProgram | Probe | OpenJob
-JobAction = KeepImports | WorkerRequest | StopWorker | StoreState | FetchState | StartJob | Release
-Effect = Send | StopJob | JobAction
+WorkerRequest = RunSetUp | ProbeJob | OpenPendingJob
+JobAction = (
+    KeepImports | WorkerRequest | StopWorker | StoreState | FetchState | StartJob | ReleaseJob
+)
+Effect = SendPending | StopWithdrawnJob | JobAction

@@ -49,7 +49,7 @@ class Withdrawn(Record, frozen=True):
     """The script no longer uses the job, even if the members have started it."""
 
 
-class Ticked(Record, frozen=True):
+class PendingTicked(Record, frozen=True):
     """Time has passed, and the facts may have changed."""
 
 
@@ -60,18 +60,18 @@ class Received(Record, frozen=True):
     message: JobPending | PendingJobLoaded
 
 
-class ProgramLoaded(Record, frozen=True):
-    """``LoadProgram`` has finished."""
+class SetUpFinished(Record, frozen=True):
+    """``RunSetUp`` has finished."""
 
 
 class Probed(Record, frozen=True):
-    """``Probe`` has finished, so the worker is admitted."""
+    """``ProbeJob`` has finished, so the worker is admitted."""
 
     analysis: Analysis
 
 
-class Opened(Record, frozen=True):
-    """``OpenJob`` has finished."""
+class WorkerOpened(Record, frozen=True):
+    """``OpenPendingJob`` has finished."""
 
     loaded: LoadedJob
 
@@ -102,13 +102,13 @@ class StartEnded(Record, frozen=True):
     """``StartJob`` has finished. The facts show whether the log has the job."""
 
 
-WorkerEvent = ProgramLoaded | Probed | Opened | WorkerRefused
+WorkerEvent = SetUpFinished | Probed | WorkerOpened | WorkerRefused
 
 Event = (
     ScriptCalled
     | HandOverRequested
     | Withdrawn
-    | Ticked
+    | PendingTicked
     | Received
     | WorkerEvent
     | StateStored

@@ -8,7 +8,7 @@ from greedw_p2p.log.history import RunState
 from greedw_p2p.view import View
 
 
-class Place(Enum):
+class LogPlace(Enum):
     """A pending job's place in the log."""
 
     WAITING = auto()
@@ -23,7 +23,7 @@ class Place(Enum):
     @property
     def is_in_log(self) -> bool:
         """Whether a node has submitted the job."""
-        return self in {Place.ACTIVE, Place.ENDED}
+        return self in {LogPlace.ACTIVE, LogPlace.ENDED}
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Facts:
     peers: tuple[Member, ...]
     config: Config | None
     view: View | None
-    place: Place
+    place: LogPlace
     run_state: RunState | None
     can_submit: bool = True
     has_worker: bool = False
@@ -61,4 +61,4 @@ class Facts:
     @property
     def keeps_worker(self) -> bool:
         """Whether the leader is about to ask for the job's worker."""
-        return self.place is Place.ACTIVE and self.has_worker
+        return self.place is LogPlace.ACTIVE and self.has_worker

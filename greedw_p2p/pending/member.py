@@ -85,7 +85,7 @@ class MemberJob:
                 self._orphaned_us = facts.now_us
             self.phase = phase
         if self.phase is MemberPhase.ENDED:
-            return [fx.Release(self.run)]
+            return [fx.ReleaseJob(self.run)]
         if self.phase in {MemberPhase.STARTING, MemberPhase.JOINING}:
             return []
         effects = self._advance_worker(facts) + self._fetch(facts) + self._report()
@@ -102,7 +102,7 @@ class MemberJob:
                     self._reported = None
                 elif not facts.place.is_in_log:
                     self.phase = MemberPhase.ENDED
-            case ev.ProgramLoaded() | ev.Probed() | ev.Opened() | ev.WorkerRefused():
+            case ev.SetUpFinished() | ev.Probed() | ev.WorkerOpened() | ev.WorkerRefused():
                 self._worker.record(event)
             case ev.StateStored(state):
                 self._state = state
@@ -150,7 +150,7 @@ class MemberJob:
         if report == self._reported:
             return []
         self._reported = report
-        return [fx.Send(self._origin, report)]
+        return [fx.SendPending(self._origin, report)]
 
     # -- states -----------------------------------------------------------------------------------
 

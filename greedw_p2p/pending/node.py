@@ -7,7 +7,7 @@ from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
 from greedw_p2p.pending.facts import Facts
 from greedw_p2p.pending.member import MemberJob
-from greedw_p2p.pending.origin import Origin, OriginPhase
+from greedw_p2p.pending.origin import OriginJob, OriginPhase
 from greedw_p2p.pending.withdrawal import Withdrawal
 from greedw_p2p.wire.pending_messages import JobOffer, JobPending
 
@@ -21,7 +21,7 @@ class PendingNode:
     """Nothing here is durable. Scripts and origins repeat all that a new incarnation needs."""
 
     def __init__(self) -> None:
-        self._jobs: dict[JobId, Origin | MemberJob] = {}
+        self._jobs: dict[JobId, OriginJob | MemberJob] = {}
         self._withdrawals: dict[JobId, Withdrawal] = {}
 
     @property
@@ -30,17 +30,17 @@ class PendingNode:
         return tuple(
             job
             for job, one in self._jobs.items()
-            if isinstance(one, Origin) and one.phase is not OriginPhase.JOINING
+            if isinstance(one, OriginJob) and one.phase is not OriginPhase.JOINING
         )
 
     def programs(self) -> list[ContentDigest]:
         """Return the programs that are in use."""
         return [one.offer.program for one in self._jobs.values() if one.offer is not None]
 
-    def origin(self, job: JobId) -> Origin | None:
+    def origin(self, job: JobId) -> OriginJob | None:
         """Return the job of a script on this machine."""
         found = self._jobs.get(job)
-        return found if isinstance(found, Origin) else None
+        return found if isinstance(found, OriginJob) else None
 
     def handle(self, job: JobId, event: ev.Event, facts_of: FactsOf) -> JobEffects:
         """Handle an event of one job, and return the effects with their jobs."""
@@ -57,7 +57,7 @@ class PendingNode:
         """Advance all jobs."""
         effects: JobEffects = []
         for job in tuple(self._jobs):
-            effects += self.handle(job, ev.Ticked(), facts_of)
+            effects += self.handle(job, ev.PendingTicked(), facts_of)
         for job, withdrawal in tuple(self._withdrawals.items()):
             if withdrawal.is_over(facts := facts_of(job, None)):
                 del self._withdrawals[job]
@@ -67,7 +67,7 @@ class PendingNode:
 
     def close(self) -> JobEffects:
         """Release all jobs without withdrawing them, because the next incarnation continues."""
-        effects: JobEffects = [(job, fx.Release(one.run)) for job, one in self._jobs.items()]
+        effects: JobEffects = [(job, fx.ReleaseJob(one.run)) for job, one in self._jobs.items()]
         self._jobs.clear()
         return effects
 
@@ -79,7 +79,7 @@ class PendingNode:
                     if self._jobs[earlier].run == run:
                         effects += self.handle(earlier, ev.Withdrawn(), facts_of)
                 self._withdrawals.pop(job, None)
-                self._jobs[job] = Origin(job, event, facts_of(job, run))
+                self._jobs[job] = OriginJob(job, event, facts_of(job, run))
             case ev.Received(sender, JobPending(offer=JobOffer() as offer) as message):
                 if not facts_of(job, offer.run).place.is_in_log:
                     self._jobs[job] = MemberJob(sender, message, offer)

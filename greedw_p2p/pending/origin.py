@@ -31,7 +31,7 @@ from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
 from greedw_p2p.pending.analyst import AnalystChoice
 from greedw_p2p.pending.answers import Answers
-from greedw_p2p.pending.facts import Facts, Place
+from greedw_p2p.pending.facts import Facts, LogPlace
 from greedw_p2p.pending.forecast import (
     JobForecast,
     JobPlan,
@@ -64,7 +64,7 @@ _LACKS_MEMORY: Final = (
 
 
 class OriginPhase(Enum):
-    """The states of ``Origin``."""
+    """The states of ``OriginJob``."""
 
     RESERVED = auto()
     """The job waits for its files and its turn."""
@@ -95,7 +95,7 @@ class OriginStatus:
     may_gain: bool = False
 
 
-class Origin:
+class OriginJob:
     """One pending job. ``status`` answers the newest call, and ``plan`` the hand-over."""
 
     def __init__(self, job: JobId, call: ev.ScriptCalled, facts: Facts) -> None:
@@ -133,7 +133,7 @@ class Origin:
         if facts.place.is_in_log and self.phase is not OriginPhase.STARTING:
             self._enter(OriginPhase.JOINING, facts)
         elif self.phase is OriginPhase.RESERVED:
-            if self.offer is not None and facts.place is Place.HAS_TURN:
+            if self.offer is not None and facts.place is LogPlace.HAS_TURN:
                 self._enter(OriginPhase.ANNOUNCED, facts)
         elif self.phase is OriginPhase.ANNOUNCED and self._run_state(facts) is RunState.INTERRUPTED:
             self._enter(OriginPhase.ORPHANED, facts)
@@ -163,7 +163,7 @@ class Origin:
                 if is_script and sender.node not in self.without:
                     self._reports[sender] = report
                     self._choice.add(report.analysis)
-            case ev.ProgramLoaded() | ev.Probed() | ev.Opened() | ev.WorkerRefused():
+            case ev.SetUpFinished() | ev.Probed() | ev.WorkerOpened() | ev.WorkerRefused():
                 self._worker.record(event)
                 self._choice.add(self._worker.analysis)
                 if self._worker.is_partial:
@@ -216,7 +216,10 @@ class Origin:
     def _end(self, facts: Facts) -> list[fx.Effect]:
         self._enter(OriginPhase.ENDED, facts)
         receivers = [] if facts.place.is_in_log else self._receivers(facts)
-        return [*(fx.Send(to, JobPending(self._job)) for to in receivers), fx.Release(self.run)]
+        return [
+            *(fx.SendPending(to, JobPending(self._job)) for to in receivers),
+            fx.ReleaseJob(self.run),
+        ]
 
     # -- loading ----------------------------------------------------------------------------------
 
@@ -272,7 +275,7 @@ class Origin:
         effects: list[fx.Effect] = []
         for member in self._receivers(facts):
             self._publication.renew_lease(member, facts.now_us)
-            effects.append(fx.Send(member, message))
+            effects.append(fx.SendPending(member, message))
         if answers.loading and self._worker.stage is WorkerStage.ABSENT:
             effects.append(fx.KeepImports())
         return effects
@@ -290,7 +293,7 @@ class Origin:
         sending_us = transfer_us(facts.view, facts.me.node, answers.stages, nbytes)
         refusal = answers.refusal()
         forecast = None if refusal else self._forecast(answers, facts)
-        is_undecided = forecast is None and not refusal and facts.place is Place.HAS_TURN
+        is_undecided = forecast is None and not refusal and facts.place is LogPlace.HAS_TURN
         return OriginStatus(
             transfer_us=sending_us,
             refusal=refusal,

@@ -7,7 +7,7 @@ block the queue and train in vain, so the origin stops it.
 from typing import Final
 
 from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending.facts import Facts, Place
+from greedw_p2p.pending.facts import Facts, LogPlace
 from greedw_p2p.pending.publication import LEASE_END_US
 
 STOP_INTERVAL_US: Final = 5_000_000
@@ -22,13 +22,13 @@ class Withdrawal:
 
     def is_over(self, facts: Facts) -> bool:
         """Return whether the withdrawn job can no longer run."""
-        if facts.is_resubmitted or facts.place is Place.ENDED:
+        if facts.is_resubmitted or facts.place is LogPlace.ENDED:
             return True
-        return facts.now_us > self._end_us and facts.place is not Place.ACTIVE
+        return facts.now_us > self._end_us and facts.place is not LogPlace.ACTIVE
 
     def tick(self, facts: Facts) -> list[fx.Effect]:
         """Stop the job if it has started."""
-        if facts.place is not Place.ACTIVE or facts.now_us < self._next_stop_us:
+        if facts.place is not LogPlace.ACTIVE or facts.now_us < self._next_stop_us:
             return []
         self._next_stop_us = facts.now_us + STOP_INTERVAL_US
-        return [fx.StopJob()]
+        return [fx.StopWithdrawnJob()]

@@ -36,11 +36,11 @@ class PendingWorker:
     def record(self, event: ev.WorkerEvent) -> None:
         """Record the result of the current request."""
         match event:
-            case ev.ProgramLoaded():
+            case ev.SetUpFinished():
                 self.stage = WorkerStage.WAITING
             case ev.Probed(analysis):
                 self.analysis = _with_notes_of(analysis, self._shared)
-            case ev.Opened(loaded):
+            case ev.WorkerOpened(loaded):
                 self.stage = WorkerStage.READY
                 self.loaded = loaded
             case ev.WorkerRefused(reason):
@@ -55,13 +55,13 @@ class PendingWorker:
             return self._load(assignment, WorkerStage.SETTING_UP)
         if self.stage is WorkerStage.PROBING and self.analysis is not None:
             self.stage = WorkerStage.OPENING
-            return [fx.OpenJob()]
+            return [fx.OpenPendingJob()]
         if self.stage is not WorkerStage.WAITING or assignment.offer.is_observing:
             return []
         if shared is not None or is_analyst:
             self.stage = WorkerStage.PROBING
             self._shared = shared
-            return [fx.Probe(assignment, None if shared is None else shared.findings)]
+            return [fx.ProbeJob(assignment, None if shared is None else shared.findings)]
         if self._assignment is not None and self._assignment.offer.is_observing:
             return self._load(assignment, WorkerStage.ADMITTING)
         return []
@@ -69,7 +69,7 @@ class PendingWorker:
     def _load(self, assignment: fx.Assignment, stage: WorkerStage) -> list[fx.Effect]:
         self.stage = stage
         self._assignment = assignment
-        return [fx.LoadProgram(assignment)]
+        return [fx.RunSetUp(assignment)]
 
 
 def _with_notes_of(own: Analysis, shared: Analysis | None) -> Analysis:

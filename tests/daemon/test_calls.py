@@ -79,6 +79,10 @@ WIRE_FORMAT = {
                 "state": {"step": 2, "path": "/w==", "is_published": True},
                 "wants_worker": False,
                 "replaces": "b",
+                "is_observing": True,
+                "takes_turns": True,
+                "device_bytes": 4,
+                "steps_left": 5,
             }
         },
         "has_turn must_wait transfer_us refusal forecast has_worker wants_state has_started",

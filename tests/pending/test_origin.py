@@ -10,7 +10,7 @@ from greedw_p2p.log.history import RunState
 from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
 from greedw_p2p.pending import origin
-from greedw_p2p.pending.facts import Facts, Place
+from greedw_p2p.pending.facts import Facts, LogPlace
 from greedw_p2p.pending.node import PendingNode
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.testing.pending.world import SECOND_US, World, findings_of, spec_of
@@ -35,7 +35,7 @@ class Desk:
         self.members = self.world.config.members
         self.node = PendingNode()
         self.seconds = 0
-        self.place = Place.HAS_TURN
+        self.place = LogPlace.HAS_TURN
         self.is_resubmitted = False
         self.effects = []
         self.script = ev.ScriptCalled("run", offer=OFFER, steps_left=999, step_us=SECOND_US)
@@ -64,7 +64,7 @@ class Desk:
 
     def load_here(self):
         self.call(wants_worker=True)
-        for event in (ev.ProgramLoaded(), ev.Probed(ANALYSIS), ev.Opened(LoadedJob(SPEC))):
+        for event in (ev.SetUpFinished(), ev.Probed(ANALYSIS), ev.WorkerOpened(LoadedJob(SPEC))):
             self.post(event)
 
     def last(self, kind):
@@ -76,19 +76,19 @@ def test_first_member_with_a_set_up_analyzes_once_the_reference_exists():
     desk.answer(2, WorkerStage.WAITING)
     desk.call(1)
     desk.answer(1, WorkerStage.WAITING)
-    assert desk.last(fx.Send).message.analyst is None
+    assert desk.last(fx.SendPending).message.analyst is None
     desk.call(offer=OFFER)
-    assert desk.last(fx.Send).message.analyst == desk.members[2].node
+    assert desk.last(fx.SendPending).message.analyst == desk.members[2].node
     desk.answer(2, WorkerStage.OPENING, analysis=ANALYSIS)
-    assert desk.last(fx.Send).message.analysis == ANALYSIS
+    assert desk.last(fx.SendPending).message.analysis == ANALYSIS
 
 
 def test_worker_on_a_shared_gpu_starts_only_when_the_findings_exist():
     desk = Desk(wants_worker=True, takes_turns=True)
     desk.answer(1, WorkerStage.PROBING)
-    assert desk.last(fx.LoadProgram) is None
+    assert desk.last(fx.RunSetUp) is None
     desk.answer(1, WorkerStage.OPENING, analysis=ANALYSIS)
-    assert desk.last(fx.LoadProgram) is not None
+    assert desk.last(fx.RunSetUp) is not None
 
 
 def test_job_starts_without_a_refusing_member_and_with_a_scaled_timing():
@@ -100,7 +100,7 @@ def test_job_starts_without_a_refusing_member_and_with_a_scaled_timing():
     assert status.warnings == ("node1 is left out: its loss differs",)
     assert status.forecast.alone_us == SECOND_US
     assert not status.awaits_members
-    assert not desk.last(fx.Probe).assignment.is_timed
+    assert not desk.last(fx.ProbeJob).assignment.is_timed
     desk.post(ev.HandOverRequested(ev.SavedState(7, b"")))
     start = desk.last(fx.StartJob)
     assert start.refusers == (desk.members[1].node,)
@@ -131,9 +131,11 @@ def test_early_estimate_needs_measured_steps_enough_of_them_and_a_small_gradient
 def test_withdrawn_job_is_stopped_unless_an_ordinary_job_has_its_id(is_resubmitted):
     desk = Desk()
     desk.post(ev.Withdrawn())
-    desk.place = Place.ACTIVE
+    desk.place = LogPlace.ACTIVE
     desk.is_resubmitted = is_resubmitted
-    assert desk.node.tick(desk.facts) == ([] if is_resubmitted else [("job", fx.StopJob())])
+    assert desk.node.tick(desk.facts) == (
+        [] if is_resubmitted else [("job", fx.StopWithdrawnJob())]
+    )
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from greedw_p2p.pending import events as ev
 from greedw_p2p.pending.answers import Answers
 from greedw_p2p.pending.facts import Facts
 from greedw_p2p.pending.member import MemberJob, MemberPhase
-from greedw_p2p.pending.origin import Origin
+from greedw_p2p.pending.origin import OriginJob
 from greedw_p2p.pending.publication import Publication
 from greedw_p2p.pending.withdrawal import Withdrawal
 from greedw_p2p.pending.worker import PendingWorker
@@ -23,7 +23,7 @@ from greedw_p2p.wire.pending_messages import Analysis
 _FOREVER_US: Final = 2**60
 _original_advance: Final = PendingWorker.advance
 _original_next_phase: Final = MemberJob._next_phase  # noqa: SLF001
-_original_start: Final = Origin._start  # noqa: SLF001
+_original_start: Final = OriginJob._start  # noqa: SLF001
 
 
 def _returning(value: object) -> Callable[..., object]:
@@ -43,7 +43,9 @@ def _skips_admission(
     self: PendingWorker, assignment: fx.Assignment, shared: Analysis | None, *, is_analyst: bool
 ) -> list[fx.Effect]:
     effects = _original_advance(self, assignment, shared, is_analyst=is_analyst)
-    return [fx.OpenJob() if shared and isinstance(one, fx.Probe) else one for one in effects]
+    return [
+        fx.OpenPendingJob() if shared and isinstance(one, fx.ProbeJob) else one for one in effects
+    ]
 
 
 def _ignores_reference(
@@ -51,7 +53,7 @@ def _ignores_reference(
 ) -> list[fx.Effect]:
     complete = replace(assignment, offer=replace(assignment.offer, is_observing=False))
     effects = _original_advance(self, complete, shared, is_analyst=is_analyst)
-    return [replace(e, assignment=assignment) if isinstance(e, fx.Probe) else e for e in effects]
+    return [replace(e, assignment=assignment) if isinstance(e, fx.ProbeJob) else e for e in effects]
 
 
 def _stays_orphaned(self: MemberJob, facts: Facts) -> MemberPhase:
@@ -60,7 +62,7 @@ def _stays_orphaned(self: MemberJob, facts: Facts) -> MemberPhase:
 
 
 def _includes_refusers(
-    self: Origin, state: ev.SavedState | None, answers: Answers, facts: Facts
+    self: OriginJob, state: ev.SavedState | None, answers: Answers, facts: Facts
 ) -> list[fx.Effect]:
     answers.refusers = ()
     return _original_start(self, state, answers, facts)
@@ -127,7 +129,7 @@ PENDING: Final = (
     _mutant(
         "refusing-member-included",
         "a hand-over does not exclude the members that have refused the job",
-        patch_attribute(Origin, "_start", _includes_refusers),
+        patch_attribute(OriginJob, "_start", _includes_refusers),
     ),
     _mutant(
         "one-refusal-ends-job",
@@ -147,6 +149,6 @@ PENDING: Final = (
     _mutant(
         "dead-script-keeps-turn",
         "the origin keeps the reservation of a job that no member can start",
-        patch_attribute(Origin, "_is_over", _returning(value=False)),
+        patch_attribute(OriginJob, "_is_over", _returning(value=False)),
     ),
 )

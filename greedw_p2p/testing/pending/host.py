@@ -14,7 +14,7 @@ from greedw_p2p.ids import NO_CONTENT, Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.log.history import RunState
 from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
-from greedw_p2p.pending.facts import Facts, Place
+from greedw_p2p.pending.facts import Facts, LogPlace
 from greedw_p2p.pending.node import JobEffects, PendingNode
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.testing.pending.oracle import require
@@ -59,7 +59,7 @@ class PendingHost:
         self.node = PendingNode()
         self.defect = Defect.NONE
         self.jobs: dict[JobId, _Job] = {}
-        self.places: dict[JobId, Place] = {}
+        self.places: dict[JobId, LogPlace] = {}
         self._world = world
         self._hosts = hosts
         self._run_state: RunState | None = RunState.RUNNING
@@ -98,7 +98,7 @@ class PendingHost:
         """Pass an event to the node."""
         self._perform(self.node.handle(job, event, self._facts))
 
-    def receive(self, sender: MemberId, sent: fx.Send) -> None:
+    def receive(self, sender: MemberId, sent: fx.SendPending) -> None:
         """Take a message, unless its connection has broken."""
         if sent.to != self.me.id or not self._world.connects(self.me.node, sender.node):
             return
@@ -118,7 +118,7 @@ class PendingHost:
             tuple(one for one in others if world.connects(self.me.node, one.node)),
             world.config,
             world.view,
-            self.places.get(job, Place.WAITING),
+            self.places.get(job, LogPlace.WAITING),
             self._run_state,
             can_submit=world.has_quorum(self.me.node),
             has_worker=job in self.jobs and self.jobs[job].worker is not None,
@@ -130,15 +130,15 @@ class PendingHost:
         world = self._world
         for name, effect in effects:
             world.trace.update(f"{world.now_us} {self.me.name} {type(effect).__name__}".encode())
-            if isinstance(effect, fx.Send):
+            if isinstance(effect, fx.SendPending):
                 self._send(effect)
-            elif not isinstance(effect, fx.StopJob):
+            elif not isinstance(effect, fx.StopWithdrawnJob):
                 self._act(name, self.jobs.setdefault(name, _Job()), effect)
             elif world.has_quorum(self.me.node):
                 require(name not in world.oracle.resume_points, "a job that is in use is stopped")
-                world.places[name] = Place.ENDED
+                world.places[name] = LogPlace.ENDED
 
-    def _send(self, effect: fx.Send) -> None:
+    def _send(self, effect: fx.SendPending) -> None:
         world = self._world
         if not world.is_unlucky():
             self._arrival_us = max(self._arrival_us, world.now_us + world.rng.randint(1, 200_000))
@@ -147,7 +147,7 @@ class PendingHost:
 
     def _act(self, name: JobId, job: _Job, effect: fx.JobAction) -> None:
         match effect:
-            case fx.LoadProgram() | fx.Probe() | fx.OpenJob() | fx.StartJob():
+            case fx.RunSetUp() | fx.ProbeJob() | fx.OpenPendingJob() | fx.StartJob():
                 self._request(name, job, effect)
             case fx.StopWorker():
                 job.worker = None
@@ -155,7 +155,7 @@ class PendingHost:
                 self._later(name, partial(self._store, job, effect.saved.step))
             case fx.FetchState():
                 self._later(name, partial(self._fetch, name, job, effect))
-            case fx.Release():
+            case fx.ReleaseJob():
                 del self.jobs[name]
             case fx.KeepImports():
                 pass
@@ -186,38 +186,38 @@ class PendingHost:
     # -- workers ----------------------------------------------------------------------------------
 
     def _request(self, name: JobId, job: _Job, request: fx.WorkerRequest | fx.StartJob) -> None:
-        require(job.worker or isinstance(request, fx.LoadProgram), "a request has no worker")
+        require(job.worker or isinstance(request, fx.RunSetUp), "a request has no worker")
         worker = job.worker = job.worker or _Worker()
-        if isinstance(request, fx.Probe):
+        if isinstance(request, fx.ProbeJob):
             self._world.oracle.on_probe(name, request, self.me.node)
-        elif not isinstance(request, fx.LoadProgram):
+        elif not isinstance(request, fx.RunSetUp):
             require(worker.findings, "a job is opened or started by a worker without admission")
         if isinstance(request, fx.StartJob):
             refusers = {one.node for one in job.refusers if one in self._world.config}
-            place = self.places.get(name, Place.WAITING)
+            place = self.places.get(name, LogPlace.WAITING)
             self._world.oracle.on_submission(request, place, refusers)
             is_own = self.me.node == self._world.origin
             require(is_own or request.spec.first_round == job.stored_step, "a state is missing")
         require(worker.request is None, "a worker gets a request before it has finished the last")
         worker.request = request
-        if not (isinstance(request, fx.Probe) and self.defect is Defect.HANGS_IN_PROBE):
+        if not (isinstance(request, fx.ProbeJob) and self.defect is Defect.HANGS_IN_PROBE):
             self._later(name, lambda: self._finish(name, worker) if job.worker is worker else None)
 
     def _finish(self, name: JobId, worker: _Worker) -> ev.Event:
         request = worker.request
         worker.request = None
         match request:
-            case fx.LoadProgram() if self.defect is not Defect.FAILS_SET_UP:
-                return ev.ProgramLoaded()
-            case fx.Probe(assignment, shared) if self.defect is not Defect.FAILS_ADMISSION:
+            case fx.RunSetUp() if self.defect is not Defect.FAILS_SET_UP:
+                return ev.SetUpFinished()
+            case fx.ProbeJob(assignment, shared) if self.defect is not Defect.FAILS_ADMISSION:
                 is_partial = self.defect is Defect.LACKS_MEMORY
                 worker.findings = shared or findings_of(is_partial=is_partial)
                 worker.is_timed = assignment.is_timed
                 return ev.Probed(Analysis(worker.findings, () if shared else (ANALYSIS_NOTE,)))
-            case fx.OpenJob():
+            case fx.OpenPendingJob():
                 assert worker.findings is not None, "the request was checked"
                 step_time = StepTime(SECOND_US if worker.is_timed else 0)
-                return ev.Opened(LoadedJob(spec_of(name, worker.findings), step_time))
+                return ev.WorkerOpened(LoadedJob(spec_of(name, worker.findings), step_time))
             case fx.StartJob():
                 require(worker.is_timed or request.script_time, "a job starts without a timing")
                 if self._world.has_quorum(self.me.node):

@@ -5,7 +5,7 @@ from collections import Counter
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending.facts import Place
+from greedw_p2p.pending.facts import LogPlace
 
 
 class PendingViolationError(Exception):
@@ -28,7 +28,7 @@ class PendingOracle:
         self._has_faults = has_faults
         self._analyses = Counter[JobId]()
 
-    def on_probe(self, job: JobId, probe: fx.Probe, node: NodeId) -> None:
+    def on_probe(self, job: JobId, probe: fx.ProbeJob, node: NodeId) -> None:
         """Check a request for an admission and an analysis."""
         require(not probe.assignment.offer.is_observing, "a worker is admitted without a reference")
         if probe.findings is not None:
@@ -38,7 +38,7 @@ class PendingOracle:
             require(self._analyses[job] == 1, "a job is analyzed twice without a fault")
             require(node != probe.assignment.origin, "the origin analyzes although a member can")
 
-    def on_submission(self, start: fx.StartJob, known: Place, refusers: set[NodeId]) -> None:
+    def on_submission(self, start: fx.StartJob, known: LogPlace, refusers: set[NodeId]) -> None:
         """Check a start against the submitter's knowledge of the log and of refusals."""
         require(not known.is_in_log, "a job is started a second time")
         findings = None if start.spec.program is None else start.spec.program.findings

@@ -13,10 +13,10 @@ from functools import partial
 from typing import Final
 
 from greedw_p2p.ids import NodeId
-from greedw_p2p.pending.facts import Place
+from greedw_p2p.pending.facts import LogPlace
 from greedw_p2p.testing.pending.host import Defect, PendingHost
 from greedw_p2p.testing.pending.oracle import PendingViolationError, require
-from greedw_p2p.testing.pending.script import Role, SimScript
+from greedw_p2p.testing.pending.script import SimRole, SimScript
 from greedw_p2p.testing.pending.world import SECOND_US, World
 from greedw_p2p.testing.runner import RunOutcome
 
@@ -73,12 +73,12 @@ class _Simulation:
         for job in self.world.first_steps:
             must_be_stopped = self.script.withdrawals.get(job) == self._origin.me.incarnation
             if self._is_origin_lost or not must_be_stopped:
-                self.world.places[job] = Place.ENDED
+                self.world.places[job] = LogPlace.ENDED
 
     def _unfinished(self) -> str:
-        if self.script.role not in {Role.FOLLOWING, Role.REFUSED, Role.DEAD}:
+        if self.script.role not in {SimRole.FOLLOWING, SimRole.REFUSED, SimRole.DEAD}:
             return "the script gets neither a hand-over nor a refusal"
-        if any(place is not Place.ENDED for place in self.world.places.values()):
+        if any(place is not LogPlace.ENDED for place in self.world.places.values()):
             return "a reservation or a withdrawn job is left in the queue"
         if any(host.jobs or host.node.programs() for host in self._hosts.values()):
             return "a worker or a state is left"
@@ -86,11 +86,11 @@ class _Simulation:
 
     def _check_outcome(self) -> None:
         script = self.script
-        if script.role is Role.REFUSED:
+        if script.role is SimRole.REFUSED:
             is_unable = self._origin.defect in {*_REFUSING, Defect.LACKS_MEMORY}
             is_alone = all(host.defect in _REFUSING for host in self._members)
             require(is_unable or is_alone, "a job is refused although a member can run it")
-        elif script.role is Role.DEAD and not self._has_faults and script.has_offered:
+        elif script.role is SimRole.DEAD and not self._has_faults and script.has_offered:
             require(self.world.first_steps, "no member continues the job of a dead script")
 
     # -- faults -----------------------------------------------------------------------------------
@@ -121,7 +121,7 @@ class _Simulation:
                 world.within(self._faults_s, action)
 
     def _kill_script(self) -> None:
-        self._has_faults |= self.script.role is Role.HANDING_OVER  # this cancels the start
+        self._has_faults |= self.script.role is SimRole.HANDING_OVER  # this cancels the start
         self.script.die()
         if self._has_faults and self.world.rng.random() < 0.5:
             self.world.within(_OUTAGE_S // 3, self._restart_script)

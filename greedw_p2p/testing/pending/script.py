@@ -6,7 +6,7 @@ from typing import Final
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.log.history import RunState
 from greedw_p2p.pending import events as ev
-from greedw_p2p.pending.facts import Place
+from greedw_p2p.pending.facts import LogPlace
 from greedw_p2p.pending.origin import OriginPhase, OriginStatus
 from greedw_p2p.testing.pending.host import ANALYSIS_NOTE, PendingHost
 from greedw_p2p.testing.pending.oracle import require
@@ -16,7 +16,7 @@ from greedw_p2p.wire.pending_messages import JobOffer
 _RUN: Final = JobId("run-0")
 
 
-class Role(Enum):
+class SimRole(Enum):
     """The states of the script."""
 
     WAITING = auto()
@@ -32,7 +32,7 @@ class SimScript:
     """It offers jobs until one takes over or is refused."""
 
     def __init__(self, world: World, host: PendingHost) -> None:
-        self.role = Role.WAITING if world.rng.random() < 0.15 else Role.TRAINING
+        self.role = SimRole.WAITING if world.rng.random() < 0.15 else SimRole.TRAINING
         self.job = _RUN
         self.step = 0
         self.has_offered = False
@@ -47,9 +47,9 @@ class SimScript:
         self._gain_step = world.rng.choice((0, 0, 40, 130, 130))
         """The step from which the script expects a gain."""
 
-        self._observed_step = 0 if self.role is Role.WAITING else world.rng.randrange(12)
+        self._observed_step = 0 if self.role is SimRole.WAITING else world.rng.randrange(12)
         self._status = OriginStatus()
-        self._wants_worker = self.role is Role.WAITING
+        self._wants_worker = self.role is SimRole.WAITING
         self._state: ev.SavedState | None = None
         self._published = [0]
         world.oracle.resume_points[self.job] = {0}
@@ -61,21 +61,21 @@ class SimScript:
 
     def die(self) -> None:
         """Kill the script's process, which cancels its call."""
-        if self.role is Role.HANDING_OVER:
+        if self.role is SimRole.HANDING_OVER:
             self._host.post(self.job, ev.StartEnded())
-        if self.role not in {Role.FOLLOWING, Role.REFUSED}:
-            self.role = Role.DEAD
+        if self.role not in {SimRole.FOLLOWING, SimRole.REFUSED}:
+            self.role = SimRole.DEAD
             self._world.run_state = RunState.INTERRUPTED
 
     def restart(self) -> None:
         """Start a dead script again."""
-        if self.role is Role.DEAD:
-            self.role = Role.RESTARTING
+        if self.role is SimRole.DEAD:
+            self.role = SimRole.RESTARTING
             self._world.run_state = RunState.RUNNING
 
     def change_training(self) -> None:
         """Replace the job by another one."""
-        if self.role is Role.TRAINING and self._host.is_up:
+        if self.role is SimRole.TRAINING and self._host.is_up:
             self._offer_next()
 
     def drop_worker(self) -> None:
@@ -86,25 +86,25 @@ class SimScript:
         """Take a step, or check the outcome of a hand-over or of the script's absence."""
         if not self._host.is_up:
             self._status = OriginStatus()
-        elif self.role in {Role.TRAINING, Role.WAITING}:
+        elif self.role in {SimRole.TRAINING, SimRole.WAITING}:
             self._train()
-        elif self.role is Role.HANDING_OVER:
+        elif self.role is SimRole.HANDING_OVER:
             origin = self._host.node.origin(self.job)
             if origin is None or origin.phase is not OriginPhase.STARTING:
                 self._continue(follows=self._world.first_steps.get(self.job) == self.step)
-        elif self.role is Role.RESTARTING and self._world.has_quorum(self._world.origin):
+        elif self.role is SimRole.RESTARTING and self._world.has_quorum(self._world.origin):
             self._continue(follows=self.job in self._world.first_steps)
 
     def _continue(self, *, follows: bool) -> None:
         if follows:
-            self.role = Role.FOLLOWING
+            self.role = SimRole.FOLLOWING
         else:
             self._offer_next()
 
     def _train(self) -> None:
         status = self._status
         is_ready = status.has_worker and status.forecast is not None and not status.awaits_members
-        if self.role is Role.TRAINING:
+        if self.role is SimRole.TRAINING:
             self.step += 1
             if is_ready or status.wants_state or self._world.rng.random() < 0.1:
                 self._save(is_published=status.wants_state and not is_ready)
@@ -112,12 +112,12 @@ class SimScript:
             self._wants_worker = has_hope and self.step >= self._gain_step
         if is_ready and status.forecast is not None:
             require(status.forecast.plan.notes == (ANALYSIS_NOTE,), "the analyst's notes are lost")
-            self.role = Role.HANDING_OVER
+            self.role = SimRole.HANDING_OVER
             self._host.post(self.job, ev.HandOverRequested(self._state))
         elif status.refusal:
             self._withdraw()
-            self.role = Role.REFUSED
-        elif self._host.places.get(self.job, Place.WAITING).is_in_log:
+            self.role = SimRole.REFUSED
+        elif self._host.places.get(self.job, LogPlace.WAITING).is_in_log:
             self._offer_next()
         else:
             self._call()
@@ -129,7 +129,7 @@ class SimScript:
         self._world.oracle.resume_points[self.job] = {*self._published, self.step}
 
     def _call(self) -> None:
-        is_measured = self.role is Role.TRAINING and not self.is_observing
+        is_measured = self.role is SimRole.TRAINING and not self.is_observing
         call = ev.ScriptCalled(
             _RUN,
             offer=JobOffer(_RUN, NO_CONTENT, b"", self.is_observing, self.job != _RUN),
@@ -152,7 +152,7 @@ class SimScript:
 
     def _offer_next(self) -> None:
         self._withdraw()
-        self.role = Role.TRAINING
+        self.role = SimRole.TRAINING
         self.job = JobId(f"run-{len(self.withdrawals)}")
         self._status = OriginStatus()
         self._wants_worker = False

@@ -15,7 +15,7 @@ from greedw_p2p.description.spec import JobSizes, JobSpec
 from greedw_p2p.description.tasks import OwnUpdates, ProgramTask
 from greedw_p2p.ids import NO_CONTENT, Incarnation, JobId, NodeId
 from greedw_p2p.log.history import RunState
-from greedw_p2p.pending.facts import Place
+from greedw_p2p.pending.facts import LogPlace
 from greedw_p2p.plan.fold import genesis_view
 from greedw_p2p.testing.pending.oracle import PendingOracle
 
@@ -65,7 +65,7 @@ class World:
         self.view: Final = genesis_view(self.config)
         self.origin: Final = rng.choice(self.config.nodes)
         self.run_state = RunState.RUNNING
-        self.places: dict[JobId, Place] = {}
+        self.places: dict[JobId, LogPlace] = {}
         self.first_steps: dict[JobId, int] = {}
         self.down: set[NodeId] = set()
         self.cuts: list[frozenset[NodeId]] = []
@@ -108,11 +108,11 @@ class World:
     def reserve(self, jobs: tuple[JobId, ...]) -> None:
         """Make the reservations equal to the origin's jobs."""
         logged = {job: place for job, place in self.places.items() if place.is_in_log}
-        self.places = dict.fromkeys(jobs, Place.HAS_TURN) | logged
+        self.places = dict.fromkeys(jobs, LogPlace.HAS_TURN) | logged
 
     def start(self, spec: JobSpec) -> None:
         """Add a job to the log, unless it is there."""
         if spec.id not in self.first_steps:
             self.oracle.on_start(spec)
             self.first_steps[spec.id] = spec.first_round
-            self.places[spec.id] = Place.ACTIVE
+            self.places[spec.id] = LogPlace.ACTIVE

@@ -57,7 +57,7 @@ class JobActions:
             case fx.KeepImports():
                 if self.imports is not None:
                     self._services.jobs.load_own_announcement(self.imports)
-            case fx.LoadProgram() | fx.Probe() | fx.OpenJob():
+            case fx.RunSetUp() | fx.ProbeJob() | fx.OpenPendingJob():
                 self.imports = None
                 self._worker_task = self._spawn(partial(self._loader.perform, effect))
             case fx.StopWorker():
@@ -68,7 +68,7 @@ class JobActions:
                 self._spawn(partial(self._fetch, effect))
             case fx.StartJob():
                 self._spawn(partial(self._start_without_script, effect))
-            case fx.Release(run):
+            case fx.ReleaseJob(run):
                 self._release(run)
 
     async def start(self, effect: fx.StartJob) -> None:

@@ -22,10 +22,10 @@ from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.log.job_queue import has_turn, turn_id
 from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
-from greedw_p2p.pending.facts import Place
+from greedw_p2p.pending.facts import LogPlace
 from greedw_p2p.pending.forecast import JobPlan
 from greedw_p2p.pending.node import JobEffects, PendingNode
-from greedw_p2p.pending.origin import Origin, OriginPhase, OriginStatus
+from greedw_p2p.pending.origin import OriginJob, OriginPhase, OriginStatus
 from greedw_p2p.wire.pending_messages import JobOffer, JobPending, PendingJobLoaded
 
 
@@ -113,7 +113,7 @@ class PendingJobs:
     async def withdraw(self, job: JobId) -> None:
         """End a pending job, also if the members have started it."""
         self._post(job, ev.Withdrawn())
-        if self._services.place_of(job) is Place.ACTIVE:
+        if self._services.place_of(job) is LogPlace.ACTIVE:
             await self._stop(job)
 
     def first_step_of(self, job: JobId) -> int | None:
@@ -133,7 +133,7 @@ class PendingJobs:
         return ledger is not None and 2 * len(ledger.entry.queue) <= QUEUE_LENGTH_MAX
 
     def _offer_of(
-        self, update: PendingUpdate, origin: Origin | None, excluded: tuple[NodeId, ...]
+        self, update: PendingUpdate, origin: OriginJob | None, excluded: tuple[NodeId, ...]
     ) -> JobOffer | None:
         """Return the script's offer, and pin the files of a new one."""
         known = None if origin is None else origin.offer
@@ -187,7 +187,7 @@ class PendingJobs:
             may_gain=status.may_gain,
         )
 
-    def _hand_over_error(self, job: JobId, origin: Origin | None) -> DaemonError:
+    def _hand_over_error(self, job: JobId, origin: OriginJob | None) -> DaemonError:
         if self._services.place_of(job).is_in_log:
             return DaemonError("the members have started it while this machine was unreachable")
         if origin is not None and origin.status.refusal:
@@ -201,13 +201,13 @@ class PendingJobs:
 
     def _perform(self, effects: JobEffects) -> None:
         for job, effect in effects:
-            if isinstance(effect, fx.Send):
+            if isinstance(effect, fx.SendPending):
                 self._services.send(effect.to, effect.message)
-            elif isinstance(effect, fx.StopJob):
+            elif isinstance(effect, fx.StopWithdrawnJob):
                 self._tasks.start(self._stop(job), f"stop {job}")
             else:
                 self._actions_of(job).perform(effect)
-                if isinstance(effect, fx.Release):
+                if isinstance(effect, fx.ReleaseJob):
                     del self._actions[job]
 
     def _actions_of(self, job: JobId) -> JobActions:

@@ -31,17 +31,17 @@ class PendingLoader:
         """Perform a request, and return its result."""
         try:
             match request:
-                case fx.LoadProgram(assignment):
+                case fx.RunSetUp(assignment):
                     return await self._load(assignment)
-                case fx.Probe():
+                case fx.ProbeJob():
                     return await self._probe(request)
-                case fx.OpenJob():
+                case fx.OpenPendingJob():
                     return await self._open()
         except DaemonError as error:
             self._services.jobs.discard_pending(self._job)
             return ev.WorkerRefused(f"{error}. {error.hint}" if error.hint else str(error))
 
-    async def _load(self, assignment: fx.Assignment) -> ev.ProgramLoaded:
+    async def _load(self, assignment: fx.Assignment) -> ev.SetUpFinished:
         request, options = self._read(assignment)
         if not self._main:
             await self._services.jobs.add_pending(self._job)
@@ -52,9 +52,9 @@ class PendingLoader:
                 programs = self._services.context.programs
                 self._main = await programs.prepare_announced(message, assignment.origin)
             await active_job.load_program(self._main, options)
-        return ev.ProgramLoaded()
+        return ev.SetUpFinished()
 
-    async def _probe(self, probe: fx.Probe) -> ev.Probed:
+    async def _probe(self, probe: fx.ProbeJob) -> ev.Probed:
         request, options = self._read(probe.assignment)
         options = replace(options, analysis=probe.findings)
         async with self._services.jobs.loading_pending(self._job) as active_job:
@@ -65,13 +65,15 @@ class PendingLoader:
             self._spec = replace(request.spec(self._job, info), continued_run=run)
         return ev.Probed(Analysis(info.findings, info.description, info.warnings))
 
-    async def _open(self) -> ev.Opened:
+    async def _open(self) -> ev.WorkerOpened:
         assert self._spec is not None, "the job has been probed"
         async with self._services.jobs.loading_pending(self._job) as active_job:
             await active_job.initialise(self._spec)
         step_time = self._services.jobs.step_time_of(self._job)
         warning = active_job.machine_warning[:TEXT_CHARS_MAX]
-        return ev.Opened(LoadedJob(self._spec, step_time, active_job.rounding_signature, warning))
+        return ev.WorkerOpened(
+            LoadedJob(self._spec, step_time, active_job.rounding_signature, warning)
+        )
 
     def _read(self, assignment: fx.Assignment) -> tuple[JobRequest, ProgramOptions]:
         try:

@@ -13,7 +13,7 @@ from greedw_p2p.config import Member
 from greedw_p2p.ids import JobId, MemberId
 from greedw_p2p.log.job_queue import has_turn
 from greedw_p2p.node.core import Node
-from greedw_p2p.pending.facts import Facts, Place
+from greedw_p2p.pending.facts import Facts, LogPlace
 from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
 
@@ -51,17 +51,17 @@ class PendingServices:
             has_spare_core=self.has_spare_core,
         )
 
-    def place_of(self, job: JobId) -> Place:
+    def place_of(self, job: JobId) -> LogPlace:
         """Return a job's place in the log."""
         ledger = self.node.ledger
         active = () if ledger is None else (ledger.running_job, *ledger.waiting_jobs)
         if any(one is not None and one.spec.id == job for one in active):
-            return Place.ACTIVE
+            return LogPlace.ACTIVE
         states = *self.history.states(), *(() if ledger is None else ledger.jobs())
         if any(state.spec.id == job for state in states):
-            return Place.ENDED
+            return LogPlace.ENDED
         is_head = ledger is not None and has_turn(ledger.entry.queue, job)
-        return Place.HAS_TURN if is_head else Place.WAITING
+        return LogPlace.HAS_TURN if is_head else LogPlace.WAITING
 
     def first_step_of(self, job: JobId) -> int | None:
         """Return the step after which a job has started, if it has."""
