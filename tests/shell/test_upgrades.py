@@ -302,11 +302,12 @@ def pair_of_0_5_0(prepare, greedw, pytestconfig, tmp_path):
     cluster = prepare("a", "b")
     run_from(cluster, installed, release / "kernels")
     cluster.start()
-    cluster.form()
     a, b = cluster.daemons.values()
     at_a = ("--state-dir", a.state_dir)
-    # The first command waits for the fork server. On a busy host, a job would end meanwhile.
-    assert greedw("upgrade", "--check", *at_a, limit_s=UPGRADE_S).code == 0
+    assert greedw("init", *at_a, limit_s=UPGRADE_S).code == 0
+    token = greedw("invite", "--json", *at_a).json()["token"]
+    assert greedw("join", "--programs", token, "--state-dir", b.state_dir).code == 0
+    cluster.wait_for_members("ab", UPGRADE_S)
 
     def upgrade():
         old_build = a.status()["build"]
@@ -394,6 +395,9 @@ def test_upgrade_from_0_5_0_keeps_a_script_before_and_after_its_hand_over(
             if case == "before":
                 what = "a published state"
                 cluster.wait_for(lambda: list(b.state_dir.glob("scripts/*/own-*")), TRAIN_S, what)
+                # 0.5.0 refuses the job if a worker starts between the installation and the upgrade.
+                overlays = partial(a.state_dir.glob, "programs/*/overlays/lock")
+                cluster.wait_for(lambda: list(overlays()), TRAIN_S, "the local worker's set-up")
                 assert not a.call("jobs")["jobs"]
                 upgrade()
             (pauses / a.name).unlink()
