@@ -316,7 +316,9 @@ def run_jobs(release):
     """Run a finished and a stopped job of each kind on two members, and record their exports."""
     write_digits(release.sample / "digits")
     first, _ = release.form_pair()
-    arrays, layers = (HERE / "programs" / name for name in ("arrays.py", "layers.py"))
+    # A job records its program's path, which must not name the maintainer's directories.
+    arrays = shutil.copy(HERE / "programs" / "arrays.py", release.sample)
+    layers = shutil.copy(HERE / "programs" / "layers.py", release.sample)
     adamw = ("--optimizer", "adamw", "--lr", 0.01)
     # This weight decay zeroes the parameters that have no gradient, so they compress well.
     digits = ("mnist-2nn", "--data", f"{DATA}/digits", *adamw, "--weight-decay", 99)
