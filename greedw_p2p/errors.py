@@ -138,13 +138,13 @@ class GreedwError(Exception):
 
 def cause_and_subject(error: BaseException | None) -> tuple[Cause, str]:
     """Return the first cause in an exception's chain, with its subject."""
-    seen: set[int] = set()
-    while error is not None and id(error) not in seen:
+    seen: list[BaseException] = []
+    while error is not None and error not in seen:
         if isinstance(error, GreedwError) and error.own_cause:
             return error.own_cause, error.own_subject
         if isinstance(error, OSError) and error.errno == errno.ENOSPC:
             return Cause.NO_ROOM, ""
-        seen.add(id(error))
+        seen.append(error)
         error = error.__cause__
     return Cause.UNSPECIFIED, ""
 

@@ -88,7 +88,7 @@ def test_file_that_only_the_first_step_reads_is_sent(pair, events, start_greedw)
     _, output = run_with_hand_over(start_greedw, pair, *words, limit_s=WAIT_S)
 
     assert "warning" not in output
-    assert "factor.bin" in output
+    assert output.count("Files sent with the job") == 2
     events.assert_result_of_python("loop", "late-file")
 
 
