@@ -22,8 +22,14 @@ from greedw_p2p.description.program_settings import (
     ProgramOptions,
 )
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.program_errors import LossError, ProgramError, format_names, is_out_of_memory
-from greedw_p2p.programs.admitted_program import AdmittedProgram, lacks_memory
+from greedw_p2p.program_errors import (
+    AdmissionError,
+    LossError,
+    ProgramError,
+    format_names,
+    is_out_of_memory,
+)
+from greedw_p2p.programs.admitted_program import AdmittedProgram
 from greedw_p2p.programs.batches import BatchSlice, SlicingError
 from greedw_p2p.programs.factor_layout import compressed_sizes
 from greedw_p2p.programs.flat_layout import FlatLayout
@@ -56,9 +62,7 @@ def inspect_program(
         ProgramError: the program cannot be trained with these options.
     """
     program, notes = load(path), list[str]()
-    is_partial = not options.is_submitter and lacks_memory(program)
-    if not is_partial:
-        program.verify()
+    is_partial = not _verify(program, options)
     # Only the samples of one batch can interact.
     options = msgspec.structs.replace(options, batch=program.batch_size or options.batch)
     batch = min(options.batch, program.epoch_samples)
@@ -148,6 +152,40 @@ def inspect_program(
     description = tuple(f"note: {note}" for note in notes)
     info, warnings = program_info(program, backend), tuple(program.warnings)
     return replace(info, findings=findings, description=description, warnings=warnings)
+
+
+def _verify(program: Program, options: ProgramOptions) -> bool:
+    """Run the program's own checks, and return whether the memory has allowed all of them."""
+    if isinstance(program, AdmittedProgram) and not (
+        options.is_submitter or program.fits_whole_batches()
+    ):
+        program.verify_partly()
+        return False
+    program.verify()
+    return True
+
+
+def splits_alike(one: ProgramFindings, other: ProgramFindings) -> bool:
+    """Return whether two analyses have found the same way to split batches."""
+    fields = "loss", "is_splittable", "has_flexible_micro_batch", "slicing"
+    return all(getattr(one, name) == getattr(other, name) for name in fields)
+
+
+def check_splitting(
+    program: Program, backend: ModelBackend, seed: int, findings: ProgramFindings
+) -> None:
+    """Raise AdmissionError if a job's way of splitting a script's batches is wrong here."""
+    is_exact = (backend.declared_kind is LossKind.WEIGHTED) == (findings.loss is LossKind.WEIGHTED)
+    if is_exact and findings.has_flexible_micro_batch and program.batch_size > 1:
+        is_exact = False
+        with backend.observing() as observer, suppress(SlicingError):
+            own = _analyze(program, backend, observer, seed, program.batch_size, findings.slicing)
+            is_exact = own.kind is findings.loss and not (own.obstacle or own.uncertainty)
+    if not is_exact:
+        raise AdmissionError(
+            "the loss of a batch depends differently on its parts on this machine",
+            hint="install the same package versions on all machines, and use the same dtypes",
+        )
 
 
 def find_working_recipe(

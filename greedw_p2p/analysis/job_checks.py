@@ -7,7 +7,6 @@ from functools import partial
 from greedw_p2p.analysis import fingerprint
 from greedw_p2p.description.program_settings import (
     DIGEST_LAYOUT,
-    ProgramFindings,
     ProgramSettings,
 )
 from greedw_p2p.description.spec import JobSpec
@@ -39,17 +38,6 @@ def sample_readers(program: Program) -> Iterator[tuple[fingerprint.ReadSamples, 
     """Yield a reader and the sample count of the training and of the held-out data."""
     for data, split in ((program.train, "training"), (program.held_out, "held-out")):
         yield partial(program.samples, data, seed=0, epoch=0, split=split), len(data)
-
-
-def check_findings(expected: ProgramFindings, own: ProgramFindings) -> None:
-    """Raise AdmissionError if the job's way of splitting batches is wrong on this platform."""
-    if own.is_partial:  # such an analysis has not looked for labels, and may reject valid slices
-        return
-    if own.loss is not expected.loss or (expected.is_splittable and not own.is_splittable):
-        raise AdmissionError(
-            "the loss of a batch depends differently on its parts on this machine",
-            hint="install the same package versions on all machines, and use the same dtypes",
-        )
 
 
 def check_model(spec: JobSpec, program: Program, backend: ModelBackend) -> None:

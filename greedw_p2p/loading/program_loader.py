@@ -8,8 +8,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_p2p.analysis.inspection import find_working_recipe, inspect_program
-from greedw_p2p.analysis.job_checks import check_data, check_findings, check_model, program_info
+from greedw_p2p.analysis.inspection import (
+    check_splitting,
+    find_working_recipe,
+    inspect_program,
+    splits_alike,
+)
+from greedw_p2p.analysis.job_checks import check_data, check_model, program_info
 from greedw_p2p.description.program_settings import (
     ProgramFindings,
     ProgramOptions,
@@ -23,7 +28,7 @@ from greedw_p2p.program_errors import (
     explain_device_assertion,
     format_names,
 )
-from greedw_p2p.programs.admitted_program import AdmittedProgram
+from greedw_p2p.programs.admitted_program import AdmittedProgram, leaving_member_out
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.model_recipe import ModelRecipe, dry_run_samples
@@ -65,8 +70,10 @@ class ProgramLoader:
                 if program.awaits_reference and not options.reference:
                     return
                 program.admit(options.reference, self.host)
-                # An analysis lets the framework take a step, which needs the untouched model.
-                if not (options.is_submitter and program.resembles_submitter):
+                # An analysis lets the framework take a step, which needs the untouched model. Any
+                # worker of a pending job may have to make it.
+                is_pending = not (options.is_submitter and options.is_timed)
+                if is_pending or not program.resembles_submitter:
                     return
             find_working_recipe(program, path, options, self.build)
 
@@ -102,21 +109,23 @@ class ProgramLoader:
             return
         program.admit(findings.reference, self.host)
         if findings.platform not in {0, program.platform}:
-            if self._own_findings is None:
-                recipe = ModelRecipe.from_spec(spec)
-                options = ProgramOptions(
-                    recipe.seed,
-                    spec.batch,
-                    precision=recipe.precision,
-                    steps=spec.steps,
-                    is_submitter=False,
-                )
-                info = inspect_program(spec.data_dir, options, self.load, self.build)
-                self._own_findings = info.findings
-                self._reset()
-            check_findings(findings, self._own_findings or findings)
+            with leaving_member_out():
+                self._check_platform(spec, findings, program)
         for warning in () if self._is_inspected else program.warnings:
             self.host.warn(f"has failed a check: {warning}")
+
+    def _check_platform(
+        self, spec: JobSpec, findings: ProgramFindings, program: AdmittedProgram
+    ) -> None:
+        """Repeat the analysis with the job's way of splitting, unless it was found here."""
+        if self._own_findings is not None and splits_alike(self._own_findings, findings):
+            return
+        if program.fits_whole_batches():
+            program.verify()
+        _, backend = self.build(ModelRecipe.from_spec(spec))
+        check_splitting(program, backend, spec.seed, findings)
+        self._own_findings = findings
+        self._reset()
 
     def open(self, spec: JobSpec) -> tuple[Program, ModelBackend]:
         """Return a job's program, and its model in the initial state.

@@ -1,7 +1,10 @@
 """The interface of a program that each worker compares with a script's own process."""
 
 from abc import abstractmethod
+from collections.abc import Generator
+from contextlib import contextmanager
 
+from greedw_p2p.program_errors import AdmissionError, ProgramError
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.program import Program
 
@@ -29,7 +32,17 @@ class AdmittedProgram(Program):
     def fits_whole_batches(self) -> bool:
         """Return whether this machine has the memory for ``verify``."""
 
+    @abstractmethod
+    def verify_partly(self) -> None:
+        """Find the ways to split batches from a few samples, in place of ``verify``."""
 
-def lacks_memory(program: Program) -> bool:
-    """Return whether another machine must complete a program's analysis."""
-    return isinstance(program, AdmittedProgram) and not program.fits_whole_batches()
+
+@contextmanager
+def leaving_member_out() -> Generator[None]:
+    """Convert the failure of a check that the script's own process or another worker has passed."""
+    try:
+        yield
+    except ProgramError as error:
+        if error.cause.is_unsuitable:
+            raise
+        raise AdmissionError(str(error), hint=error.hint) from error

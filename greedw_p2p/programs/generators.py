@@ -40,13 +40,14 @@ class ProgramGenerators:
     def search(self, roots: Iterable[object], excluded: "ProgramGenerators | None" = None) -> None:
         """Add the generators that can be reached from these objects, in a reproducible order."""
         pending, seen = deque(roots), set(map(id, excluded._generators if excluded else ()))  # noqa: SLF001
+        of_classes: dict[type, list[object]] = {}
         while pending and len(seen) < _OBJECTS_MAX:
             value = pending.popleft()
             if id(value) in seen:
                 continue
             seen.add(id(value))
             if not _is_generator(value):
-                pending.extend(_referents_of(value))
+                pending.extend(_referents_of(value, of_classes))
             elif not any(value is known for known in self._generators):
                 self._generators.append(value)
 
@@ -82,12 +83,13 @@ def _is_generator(value: object) -> bool:
     return issubclass(type(value), kinds if torch is None else (*kinds, torch.Generator))
 
 
-def _referents_of(value: Any) -> Iterator[object]:  # noqa: ANN401
+def _referents_of(value: Any, of_classes: dict[type, list[object]]) -> Iterator[object]:  # noqa: ANN401
     """Yield the objects that a value refers to, without running any of the program's code."""
     kind: type[object] = type(value)  # pyright: ignore[reportUnknownVariableType]
     if issubclass(kind, ModuleType | type | str | bytes | int | float):
         return
-    shared = [part for part in vars(kind).values() if _is_generator(part)]
+    if kind not in of_classes:
+        of_classes[kind] = list(filter(_is_generator, vars(kind).values()))
     if kind is FunctionType:
         yield from value.__defaults__ or ()
         cells: Any = value.__closure__ or ()
@@ -103,4 +105,4 @@ def _referents_of(value: Any) -> Iterator[object]:  # noqa: ANN401
     elif kind in {list, tuple} and is_list_or_tuple(value):
         yield from value[:_ITEMS_MAX]
     yield from attributes_of(value).values()  # pyright: ignore[reportUnknownArgumentType]
-    yield from shared
+    yield from of_classes[kind]

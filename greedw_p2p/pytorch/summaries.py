@@ -16,6 +16,9 @@ from greedw_p2p.pytorch.tensors import Tensor, torch, widest_float
 _PIECE_ELEMENTS: Final = 2**19
 """Elements that are reduced at once, because a 64-bit copy of a tensor may not fit on a device."""
 
+_CACHED_ELEMENTS: Final = 2**16
+"""A 64-bit copy of this many elements stays in the cache of a CPU."""
+
 _MAGNITUDE_MIN: Final = 2.0**-14
 """Below this magnitude, the rounding error of float16 no longer shrinks with the value."""
 
@@ -74,7 +77,8 @@ def _sums_and_norm(tensor: Tensor) -> tuple[NDArray[np.float64], float]:
     width = 2 * WEIGHT_SUMS
     has_float64 = widest_float(tensor.device) is torch.float64
     rows: list[Tensor] = []
-    for piece in torch.split(tensor.detach().reshape(-1), _PIECE_ELEMENTS // width * width):
+    elements = _CACHED_ELEMENTS if tensor.is_cpu else _PIECE_ELEMENTS
+    for piece in torch.split(tensor.detach().reshape(-1), elements // width * width):
         values = (piece if has_float64 else piece.cpu()).double()
         whole_rows, rest = divmod(len(values), width)
         columns = values[: whole_rows * width].reshape(whole_rows, width).sum(0)

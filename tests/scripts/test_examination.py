@@ -14,6 +14,7 @@ SCRIPT = """
 import copy, json, os, sys, types, greedw, numpy, torch
 from torch import nn
 torch.manual_seed(0)
+PROCESS = os.getpid()
 X, Y = torch.randn(32, 4), torch.randn(32, 1)
 LARGE, config = numpy.ones(200_000), types.SimpleNamespace(factor=1.0, terms=[1.0])
 
@@ -26,6 +27,13 @@ class Standardized(nn.Module):
             self.is_set = True
             self.shift.data.copy_(x.detach().mean(0))
         return x - self.shift
+
+class Scaled(nn.Module):
+    scale = None
+    def forward(self, x):
+        if self.scale is None:  # as with augmentation, a member's first batch differs
+            self.scale = x.detach().std() + (os.getpid() != PROCESS)
+        return x / self.scale
 
 class Counting(nn.Module):
     calls = 0
@@ -59,6 +67,7 @@ CASES = {
     "statistics": {"layer": "nn.BatchNorm1d(8)"},
     "lazy layer": {"layer": "nn.LazyLinear(8)"},
     "initialization from the batch": {"layer": "Standardized()"},
+    "variable from the batch": {"layer": "Scaled()"},
     "replaced tensor": {"layer": "nn.utils.spectral_norm(nn.Linear(8, 8))"},
     "learning rate in the loss": {"factor": "10 * optimizer.param_groups[0]['lr']"},
     "number": {"after": "config.factor = 0.5"},

@@ -28,6 +28,7 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.log.history import RunTimes, TimeParts
 from greedw_p2p.node.status import JobStatus, JobTiming, TimeComparison
 from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.programs.garbage import fewer_collections
 
 
 class ScriptClock:
@@ -87,7 +88,8 @@ class ScriptClock:
         self.pause()
         self._depth += 1
         try:
-            yield
+            with fewer_collections():
+                yield
         finally:
             self._depth -= 1
             self.resume()

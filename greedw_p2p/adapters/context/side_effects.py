@@ -26,7 +26,7 @@ _TENSOR_ELEMENTS_MAX: Final = 2**22
 """A larger tensor is assumed to be data or a cache, and its values are not restored."""
 
 _TABLES: Final[Any] = (dict, OrderedDict)
-_SCALARS: Final = (bool, int, float, str, type(None))
+_RESTORED: Final[Any] = (dict, list)
 
 
 def saved_generators() -> Callable[[], None]:
@@ -77,12 +77,15 @@ def set_generator_states(encoded: bytes) -> None:
 def preserved(module: Module, owners: Iterable[object] = ()) -> Generator[None]:
     """Restore the attributes and buffers of a model and of other objects, but not parameters."""
     objects = [*module.modules(), *owners]
-    actions = [action for one in objects for action in _undo_actions(attributes_of(one), 0)]
+    empty: list[Any] = []
+    actions = [action for one in objects for action in _undo_actions(attributes_of(one), 0, empty)]
     try:
         yield
     finally:
         for action in actions:
             action()
+        for table in filter(None, empty):
+            table.clear()
 
 
 @contextmanager
@@ -123,8 +126,11 @@ def followed_by(
     return assigned(owner, **{name: call})
 
 
-def _undo_actions(value: Any, depth: int) -> Iterator[Callable[[], object]]:  # noqa: ANN401
-    """Yield the actions that return a container or a tensor to its current content."""
+def _undo_actions(value: Any, depth: int, empty: list[Any]) -> Iterator[Callable[[], object]]:  # noqa: ANN401
+    """Yield the actions that return a container or a tensor to its current content.
+
+    The empty tables within it are added to ``empty`` instead.
+    """
     if is_a(value, torch.Tensor):
         is_plain = type(value) is torch.Tensor and not value.requires_grad
         if is_plain and not value.is_inference() and value.numel() <= _TENSOR_ELEMENTS_MAX:
@@ -136,9 +142,9 @@ def _undo_actions(value: Any, depth: int) -> Iterator[Callable[[], object]]:  # 
             # Most items are numbers, or the dozen empty tables of hooks that each module has.
             kind: Any = type(item)  # pyright: ignore[reportUnknownVariableType]
             if kind in _TABLES and not item and depth < _DEPTH_MAX:
-                yield item.clear
-            elif kind not in _SCALARS:
-                yield from _undo_actions(item, depth + 1)
+                empty.append(item)
+            elif kind is torch.Tensor or issubclass(kind, _RESTORED):
+                yield from _undo_actions(item, depth + 1, empty)
 
 
 def _restore_tensor(tensor: Any, values: Any) -> None:  # noqa: ANN401

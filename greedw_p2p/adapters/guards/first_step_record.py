@@ -9,11 +9,17 @@ change of it is reported instead of undone.
 """
 
 import os
+from collections import deque
 from collections.abc import Generator, Iterable, MutableMapping
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
+from queue import Queue
+from threading import Event
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.adapters.context.contents import is_a
+import numpy as np
+
+from greedw_p2p.adapters.context.contents import ARRAYS, digest_of, is_a
 from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign, undone
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
@@ -22,6 +28,8 @@ from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.weight_averages import tensors_of
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Tensor, torch
+
+_THREAD_STATE: Final[Any] = (deque, Queue, Event, Future)
 
 
 class _AfterCall(NamedTuple):
@@ -46,11 +54,12 @@ class FirstStepRecord:
         tables: Iterable[MutableMapping[str, Any]] = (*self._groups, *schedulers, os.environ)
         self._tables: Final = [(table, dict(table)) for table in tables]
         self._after: _AfterCall | None = None
-        self.has_initialized_weights = False
+        self.depends_on_first_batch = False
         """Whether the first batch has set weights or statistics, which workers may not repeat."""
 
-        self.irreversible: list[InputChange] = []
-        """The changes that ``rewound`` could not undo."""
+        self.initialized_variables: list[InputChange] = []
+        self._remaining: list[tuple[InputChange, int]] = []
+        """The changes that ``rewound`` could not undo, each with the digest of its data."""
 
         recipe.first_call.is_done = True
 
@@ -66,6 +75,9 @@ class FirstStepRecord:
 
     def complete(self, call: ObservedCall, earlier: list[InputChange]) -> None:
         """Record the values after the first call."""
+        if any(map(torch.nn.parameter.is_lazy, self._trained)):  # the script has skipped its batch
+            return
+        call.compare()
         trained = set(map(id, self._trained))
         changed_before = {one.input for one in earlier}
         written = {id(one.value) for one in call.in_place}
@@ -74,7 +86,7 @@ class FirstStepRecord:
             for one in self._at_call.data()
             if one not in changed_before and one.has_changed(is_thorough=id(one.value) in trained)
         )
-        self.has_initialized_weights = not trained.isdisjoint(written)
+        self.depends_on_first_batch = not trained.isdisjoint(written)
         unchanged = (one for one in self._at_call.data() if id(one.value) not in written)
         inputs = _recorded_inputs(self._recipe, unchanged)
         inputs.omit(self._trained)
@@ -82,28 +94,49 @@ class FirstStepRecord:
 
     @contextmanager
     def rewound(self) -> Generator[None]:
-        """Return a context in which the script's objects equal those of a new worker."""
+        """Return a context with the inputs, weights and optimizer settings of a new worker."""
         assert self._after is not None, "the first step has called the loss"
         recipe, after = self._recipe, self._after
         with ExitStack() as stack:
             # An outer autocast context keeps its casts of the weights.
             stack.callback(torch.clear_autocast_cache)
             torch.clear_autocast_cache()
-            changes = after.inputs.changes()
+            # Another thread may be working through a queue that the step does not name.
+            changes = [
+                one
+                for one in after.inputs.changes()
+                if one.is_direct or not is_a(one.input.value, _THREAD_STATE)
+            ]
             self._rewind_inputs(stack, after, changes)
             self._rewind_training(stack, after)
             data = (one for one in (*after.earlier, *changes) if one.input.parts is None)
-            remaining = [one for one in data if one.input.has_changed(is_thorough=True)]
+            remaining = (one for one in data if one.input.has_changed(is_thorough=True))
+            self._remaining = [(one, digest_of(one.input.value)) for one in remaining]
             written = {id(one.value) for one in after.call.in_place}
             known = (one for one in after.inputs.data() if id(one.value) not in written)
             recorded = {id(one.value): one for one in known}
             stack.enter_context(assigned(recipe.search, recorded_data=recorded))
-            recipe.initialize_after(after.call)
-            self.has_initialized_weights |= recipe.first_call.has_written_statistics
-            averages = recipe.weight_averages() if remaining else ()
-            unused = {id(one) for _, average, _ in averages for one in tensors_of(average)}
-            self.irreversible = [one for one in remaining if id(one.input.value) not in unused]
+            self.initialized_variables = [
+                one
+                for one in recipe.initialize_after(after.call)
+                if one.is_direct and is_a(one.value(), (float, np.floating, *ARRAYS))
+            ]
+            if self.initialized_variables or recipe.first_call.has_written_statistics:
+                self.depends_on_first_batch = True
             yield
+
+    def irreversible_changes(self) -> list[InputChange]:
+        """Return the script's changes that ``rewound`` could not undo, at the end of the checks.
+
+        Data that the checks have changed further is a cache, which workers fill themselves.
+        """
+        averages = self._recipe.weight_averages() if self._remaining else ()
+        unused = {id(one) for _, average, _ in averages for one in tensors_of(average)}
+        return [
+            change
+            for change, digest in self._remaining
+            if id(change.input.value) not in unused and digest_of(change.input.value) == digest
+        ]
 
     def _rewind_inputs(
         self, stack: ExitStack, after: _AfterCall, changes: list[InputChange]

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from greedw_p2p.adapters.context.noise import is_repeated
-from greedw_p2p.adapters.inputs.input_records import assign
+from greedw_p2p.adapters.inputs.input_records import InputChange, assign
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor
 from greedw_p2p.pytorch.devices import Device
@@ -39,14 +39,13 @@ class FirstCall:
 
     is_done: bool = False
     is_repeatable: bool = True
-    has_lazy_parameters: bool = False
     has_written_statistics: bool = False
     """Whether it has written a tensor that later batches may write too, such as a maximum."""
 
     def run(self, setting: FirstCallSetting) -> None:
         """Make the call, and undo what each step changes."""
         self.is_done = True
-        self.has_lazy_parameters = any(map(torch.nn.parameter.is_lazy, setting.optimized))
+        is_lazy = any(map(torch.nn.parameter.is_lazy, setting.optimized))
         with setting.preserving():
             first = ObservedCall(setting.search, setting.optimized)
             with first.observing():
@@ -66,20 +65,24 @@ class FirstCall:
 
         is_same = is_repeated(setting.device, repeat, loss)
         # An initialization that draws random numbers gives the later layers other ones.
-        has_drawn = self.has_lazy_parameters or not torch.equal(draws, torch.get_rng_state())
+        has_drawn = is_lazy or not torch.equal(draws, torch.get_rng_state())
         if is_same or (kept.variables and has_drawn):
             self.has_written_statistics = kept.has_statistics
         else:
             first.undo()
             self.is_repeatable = is_repeated(setting.device, repeat, loss)
 
-    def complete(self, first: ObservedCall, setting: FirstCallSetting) -> None:
-        """Undo what each step changes, in the state after the script's own first call."""
+    def complete(self, first: ObservedCall, setting: FirstCallSetting) -> list[InputChange]:
+        """Undo what each step changes, in the state after the script's own first call.
+
+        Return the variables that stay. Only the workers test whether the loss repeats.
+        """
         with setting.preserving():
             kept = _Initialization(first, setting)
         first.undo()
         kept.apply()
         self.has_written_statistics = kept.has_statistics
+        return [change for change, _ in kept.variables]
 
 
 class _Initialization:

@@ -179,12 +179,17 @@ class InputSearch:
                 else:
                     changed[node] = parts_of(found.value)
         gone = {id(node.input.value) for node in removed}
+        has_lost_class = any(is_a(node.input.value, type) for node in removed)
         for key in gone:
             del self._nodes[key]
         for node in self._nodes.values():  # another object may still refer to a removed one
             parts = node.input.parts
             if node in changed or (parts and not gone.isdisjoint(map(id, parts.values()))):
                 self._expand(node)
+            elif has_lost_class and not gone.isdisjoint(
+                map(id, class_of(node.input.value).__mro__)
+            ):
+                self._queue_code(node)
 
     def _apply_new_names(self) -> None:
         """Queue the parts that the step's code has turned out to read."""
@@ -253,7 +258,11 @@ class InputSearch:
                 child = Input((*found.path, key), part, is_direct, found.value, is_used, unnamed)
                 depth = 0 if is_central else node.depth + 1
                 self._pending.append(_Node(child, node, depth, node.is_sample))
-        self._pending.extend(_Node(one, node, 0, node.is_sample) for one in self._code_of(found))
+        self._queue_code(node)
+
+    def _queue_code(self, node: _Node) -> None:
+        code = self._code_of(node.input)
+        self._pending.extend(_Node(one, node, 0, node.is_sample) for one in code)
 
     def _has(self, table: object, owner: _Node) -> bool:
         """Return whether a further visit of an empty table could not change its node."""

@@ -81,6 +81,8 @@ def _unchanged_views(found: Input) -> list[tuple[Collection[Any], Collection[Any
     table, parts = _table_of(found), found.parts
     if table is None or parts is None or len(table) != len(parts):
         return None
+    if not parts:  # as most tables of a model's hooks are
+        return []
     pairs: list[tuple[Collection[Any], Collection[Any]]]
     if type(table) in {set, list, tuple}:
         pairs = [(table, parts.keys() if type(table) is set else parts.values())]

@@ -2,8 +2,16 @@
 
 import math
 import warnings
-from collections.abc import Callable, Generator, Iterator, Mapping, MutableMapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import (
+    Callable,
+    Container,
+    Generator,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    Sequence,
+)
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.contents import (
@@ -90,16 +98,14 @@ class ObservedCall:
                 warnings.filterwarnings("ignore", ".* when there are global hooks on modules")
                 yield
         finally:
-            self._compare({key for key, alias in aliases if alias is None or version_of(alias)})
+            self.compare({key for key, alias in aliases if alias is None or version_of(alias)})
 
-    @contextmanager
-    def observing_passively(self) -> Generator[None]:
-        """Return the context for a call of the script itself, which must run as under python."""
-        with self._names.tracing(stops_at_compiler=True):
-            yield
-        self._compare(set())
+    def observing_passively(self) -> AbstractContextManager[None]:
+        """Return the context for a call that must run as under python. ``compare`` follows it."""
+        return self._names.tracing(stops_at_compiler=True)
 
-    def _compare(self, aliased: set[int]) -> None:
+    def compare(self, aliased: Container[int] = ()) -> None:
+        """Find the call's writes. ``aliased`` has the ids of tensors written through ``data``."""
         self.in_place = [
             one
             for one, stamp in self._stamps.items()

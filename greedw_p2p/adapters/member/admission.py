@@ -16,6 +16,7 @@ from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.program_errors import is_out_of_memory
+from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.pytorch.devices import describe_device, wait_for_failed_backward
 from greedw_p2p.pytorch.tensors import torch
@@ -60,15 +61,16 @@ def resembles_script(recipe: Recipe, summary: RecipeSummary, directory: Path) ->
     return describe_device(recipe.device) == summary.device and not _mismatches(directory)
 
 
-def fits_whole_batches(recipe: Recipe, summary: RecipeSummary, admission: Admission) -> bool:
+def fits_whole_batches(recipe: Recipe, admission: Admission) -> bool:
     """Return whether the framework's own step fits into this machine's memory.
 
     That step cannot be tried, because its exception would end the suspended script. The kernel
     kills a process that exhausts the host's memory, so that need is extrapolated.
     """
     if recipe.device.type == "cpu":
-        return _OUTCOME_SAMPLES * admission.headroom >= recipe.orders.batch_size
-    if describe_device(recipe.device) == summary.device:
+        return _fits(recipe, admission.headroom)
+    memory = DEVICE_TURN.memory()
+    if memory is not None and _fits(recipe, memory.free_bytes / max(memory.needed_bytes, 1)):
         return True
     try:
         with recipe.dry_run():
@@ -82,6 +84,11 @@ def fits_whole_batches(recipe: Recipe, summary: RecipeSummary, admission: Admiss
         wait_for_failed_backward(recipe.device)
         return False
     return True
+
+
+def _fits(recipe: Recipe, headroom: float) -> bool:
+    """Return whether a batch fits, even if all memory of a small pass grows with its samples."""
+    return _OUTCOME_SAMPLES * headroom >= recipe.orders.batch_size
 
 
 def _mismatches(directory: Path) -> list[tuple[str, str]]:

@@ -62,8 +62,14 @@ from greedw_p2p.description.program_settings import (
 )
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.program_errors import ProgramError, format_names
-from greedw_p2p.programs.admitted_program import AdmittedProgram
-from greedw_p2p.programs.batches import BatchSlice, SlicingError, WeightedBatches, rows_of
+from greedw_p2p.programs.admitted_program import AdmittedProgram, leaving_member_out
+from greedw_p2p.programs.batches import (
+    BatchSlice,
+    SlicingError,
+    WeightedBatches,
+    copy_batch,
+    rows_of,
+)
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.observations import Inspection
 from greedw_p2p.programs.program import AccumulatedBatch, Batch, Functions, SampleOrders
@@ -244,14 +250,14 @@ class ScriptProgram(AdmittedProgram):
         self._recipe.average_rules[:] = summary.average_rules
         if summary.value_names:
             self._layout = RowLayout(summary.value_names, summary.settings.accumulate)
-        with self.wrap_errors("the first step"):
+        with leaving_member_out(), self.wrap_errors("the first step"):
             self._admission = admit(self._recipe, summary, host, self.warnings.append)
 
     def fits_whole_batches(self) -> bool:
         """Return whether this machine has the memory for ``verify``."""
         assert self._admission is not None, "the admission precedes the analysis"
         with self.wrap_errors("the first step"):
-            return fits_whole_batches(self._recipe, self._recipe_summary, self._admission)
+            return fits_whole_batches(self._recipe, self._admission)
 
     def verify(self) -> None:
         """Compare the recipe's gradient with the framework's, and find obstacles to splitting."""
@@ -270,6 +276,14 @@ class ScriptProgram(AdmittedProgram):
             if not self.obstacle and self._layout is not None:
                 self.obstacle = self._layout.obstacle
         self._is_verified = True
+
+    def verify_partly(self) -> None:
+        """Find the ways to split batches from two samples, in place of ``verify``."""
+        self.slicings = None, BatchSlicing()
+        with self._recipe.dry_run(), suppress(Exception):  # the loss may need more samples
+            batch, position = next(self._recipe.dry_run_batches(size=2))
+            if torch.is_tensor(loss := self._recipe.loss(copy_batch(batch), position)):
+                self._find_labels(batch, cast("Tensor", loss))
 
     def _find_labels(self, batch: Batch, loss: Tensor) -> None:
         """Prefer slices only if labels need them, because each machine then reads whole batches."""

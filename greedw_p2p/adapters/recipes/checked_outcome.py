@@ -54,8 +54,9 @@ def first_outcome_difference(recipe: Recipe, own: CheckedOutcome, expected: Chec
     rerounded = None
     for field, (name, factor) in enumerate((("loss", 1), ("gradient norm", NORM_FACTOR))):
         found, wanted = own[field], expected[field]
-        # A backward pass may overflow in float16, or lack memory on one machine.
-        if field and not math.isfinite(found + wanted):
+        # A backward pass may overflow in half precision, or lack memory in the script's process.
+        may_fail = not math.isfinite(wanted) or own.tolerance == _HALF_TOLERANCE
+        if field and may_fail and not math.isfinite(found + wanted):
             continue
         if (excess := abs(found - wanted) - factor * tolerance * abs(wanted)) <= 0:
             continue

@@ -18,6 +18,7 @@ from greedw_p2p.adapters.inputs.input_records import (
     DATA_ROOT,
     MODEL_ROOT,
     OPTIMIZER_ROOT,
+    InputChange,
 )
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.own_variables import OwnVariables
@@ -177,11 +178,12 @@ class Recipe:
             with self._seeded():
                 self.first_call.run(setting)
 
-    def initialize_after(self, first: ObservedCall) -> None:
-        """Reach the result of ``initialize`` from the state after the script's own first call."""
-        if first.variables or first.tensors:
-            with self._seeded():
-                self.first_call.complete(first, self._first_call_setting())
+    def initialize_after(self, first: ObservedCall) -> list[InputChange]:
+        """Reach the result of ``initialize`` through ``FirstCall.complete``."""
+        if not (first.variables or first.tensors):
+            return []
+        with self._seeded():
+            return self.first_call.complete(first, self._first_call_setting())
 
     def _first_call_setting(self) -> FirstCallSetting:
         return FirstCallSetting(

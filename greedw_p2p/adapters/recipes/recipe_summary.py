@@ -12,14 +12,14 @@ import msgspec
 
 from greedw_p2p.adapters.context.failed_checks import CheckError, overridable
 from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation
-from greedw_p2p.adapters.context.noise import is_repeated, is_same_loss
+from greedw_p2p.adapters.context.noise import ROUNDING, is_repeated, is_same_loss
 from greedw_p2p.adapters.context.side_effects import seeded
 from greedw_p2p.adapters.recipes.checked_outcome import (
     CheckedOutcome,
     compute_outcome,
     first_outcome_difference,
 )
-from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe
+from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe, class_names
 from greedw_p2p.adapters.recipes.step_values import OUTCOME
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.analysis import fingerprint
@@ -53,6 +53,7 @@ class StepReference(Record, frozen=True):
     average_rules: tuple[AverageRule, ...]
     parameters: WeightSummary | None
     outcome: CheckedOutcome | None
+    dropout: float
 
 
 class RecipeSummary(Record, frozen=True):
@@ -83,6 +84,9 @@ class RecipeSummary(Record, frozen=True):
     outcome: CheckedOutcome | None = None
     is_examined: bool = True
     """Whether it has the fields of ``StepReference``."""
+
+    dropout: float = math.nan
+    """The sum of the layers' dropout rates, which the outcome omits."""
 
     @classmethod
     def of(cls, recipe: Recipe, *, ignores_checks: bool = False) -> Self:
@@ -129,6 +133,7 @@ class RecipeSummary(Record, frozen=True):
             tuple(recipe.average_rules),
             parameters,
             compute_outcome(recipe, 0),
+            _dropout_of(recipe),
         )
         return self._with(reference)
 
@@ -190,6 +195,8 @@ class RecipeSummary(Record, frozen=True):
             raise _difference_error("its initial weights differ", _ValueDifferenceError)
         if self.outcome is None:  # earlier releases have seeded their probes in other ways
             return
+        if abs(_dropout_of(recipe) - self.dropout) > ROUNDING:
+            raise _difference_error("its dropout rates differ", _ValueDifferenceError)
         has_outcome = math.isfinite(self.outcome.loss)
         is_alike = not is_cast and describe_device(recipe.device) == self.device
         try:
@@ -330,6 +337,11 @@ def _read(recipe: Recipe, errors: list[Exception], numbers: Sequence[int]) -> li
             errors[:] = errors or [error]
             raise ProgramError(f"sample {number} cannot be read") from error
     return samples
+
+
+def _dropout_of(recipe: Recipe) -> float:
+    layers = (one for one in recipe.model.modules() if "_DropoutNd" in class_names(one))
+    return math.fsum(float(layer.p) for layer in layers if layer.training)
 
 
 def _names_checksum(recipe: Recipe) -> int:

@@ -6,12 +6,12 @@ training call. A new value is pickled, and refers to those objects by their path
 
 import io
 import pickle
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.contents import ARRAYS, CONTAINERS, SCALARS, is_a
-from greedw_p2p.adapters.inputs.input_records import DATA_ROOT, Path, assign, resolve
+from greedw_p2p.adapters.inputs.input_records import DATA_ROOT, InputChange, Path, assign, resolve
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.program_errors import ProgramError
 
@@ -28,6 +28,9 @@ class ScriptChanges:
         self.ignored: Final = set[Path]()
         """The paths of the inputs that a step changes itself."""
 
+        self.initialized: Sequence[InputChange] = ()
+        """The variables that the first batch has set. A member's first batch has other draws."""
+
     def encode(self, recipe: Recipe) -> bytes:
         """Return the differences of ``recipe``, a later form of the first one.
 
@@ -39,7 +42,9 @@ class ScriptChanges:
         """
         sent_apart = {id(tensor) for _, tensor in recipe.state_tensors()}
         changed = {one.path: one for one in self._inputs.changes()}
-        changes = {one.path: one for one in self._inputs.direct_numbers()} | changed
+        changes = {
+            one.path: one for one in (*self._inputs.direct_numbers(), *self.initialized)
+        } | changed
         paths = self._known_paths()
         edits: list[_Edit] = []
         for change in changes.values():

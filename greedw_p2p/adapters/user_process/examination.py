@@ -5,7 +5,7 @@ step first, and is examined in the recorded state of that call (``first_step_rec
 """
 
 from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final, NamedTuple
 
 from greedw_p2p.adapters.guards.first_step_record import FirstStepRecord
@@ -35,7 +35,6 @@ def check_steps(recipe: Recipe) -> None:
 class Examination(NamedTuple):
     """The result of the checks. Without a ``summary``, the workers need the script's state."""
 
-    changes: ScriptChanges
     guard: PendingGuard
     summary: RecipeSummary | None
 
@@ -55,35 +54,54 @@ class FirstStep:
         self._record: Final = FirstStepRecord(recipe)
         self.summary: Final = summary
         self.schedule: Final = ScheduleGuard(recipe)
+        self.changes: ScriptChanges | None = None
+        """The record of the set-up. A script that fails a later check needs it for restarts."""
+
+        self._error: Exception | None = None
         self.divergences: Final[list[Divergence]] = []
         """The changes that the adapter has reported. They take effect after the examination."""
 
     @property
     def is_observed(self) -> bool:
         """Whether the script has called its loss."""
-        return self._record.is_complete
+        return self._record.is_complete or self._error is not None
 
     @contextmanager
     def observing(self) -> Generator[None]:
         """Return the context for the script's first call of its loss."""
-        with self._excluding_time():
-            call, earlier = self._record.prepare_call()
-        with call.observing_passively():
+        prepared = None
+        with self._recording():
+            prepared = self._record.prepare_call()
+        with nullcontext() if prepared is None else prepared[0].observing_passively():
             yield
-        with self._excluding_time():
-            self._record.complete(call, earlier)
+        if prepared is not None:
+            with self._recording():
+                self._record.complete(*prepared)
+
+    @contextmanager
+    def _recording(self) -> Generator[None]:
+        """Keep a failure for the examination, because it must not interrupt the script's step."""
+        try:
+            with self._excluding_time():
+                yield
+        except Exception as error:  # noqa: BLE001 - the script's objects decide what is raised
+            self._error = error
 
     def examine(self) -> Examination:
         """Make the checks, and leave the script's objects as they are; raises ProgramError."""
         recipe, record = self._recipe, self._record
+        if self._error is not None:
+            raise self._error
         with record.rewound():
-            changes = record_set_up(recipe)
+            changes = self.changes = record_set_up(recipe)
             check_steps(recipe)
             inputs = InputGuard(recipe, recipe.settings.first_step, changes.ignored)
-            # The guard has taken these for effects of its own probe.
-            changes.ignored.difference_update(one.path for one in record.irreversible)
+            # The guard has also taken these for effects of its own probe.
+            irreversible = record.irreversible_changes()
+            changes.ignored.difference_update(one.path for one in irreversible)
+            changes.initialized = record.initialized_variables
             guard = PendingGuard(recipe, inputs, self.schedule)
-            if self.summary is None or record.irreversible or record.has_initialized_weights:
-                return Examination(changes, guard, None)
+            if self.summary is None or irreversible or record.depends_on_first_batch:
+                return Examination(guard, None)
             summary = self.summary.examined(recipe, has_repeated_loss=inputs.has_repeated_loss)
-            return Examination(changes, guard, summary)
+            return Examination(guard, summary)

@@ -1,7 +1,7 @@
 """Starts the jobs of one training call, along the paths of ``script_role.py``."""
 
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Final
 
@@ -43,7 +43,7 @@ class JobStarts:
         """The orders of a further job."""
 
         self.changes: ScriptChanges | None = None
-        """None until the script has passed its examination."""
+        """None until the script's set-up has been recorded."""
 
     @property
     def role(self) -> roles.Role:
@@ -94,10 +94,12 @@ class JobStarts:
     def restart(self, find_job: Callable[[], ScriptJob | None]) -> None:
         """Continue a run. ``find_job`` loads its resume point; raises GreedwError."""
         self.changes = record_set_up(self.recipe)
-        if (job := find_job()) is None:
-            self.watch()
-        else:
+        if (job := find_job()) is not None:
             self.follow(job)
+            return
+        with self._alone_after_failure():  # the earlier process may have failed these checks
+            check_steps(self.recipe)
+            self.watch()
 
     def _observe(self, pending: PendingJob, *, needs_state: bool) -> None:
         recipe, run = self.recipe, self._run
@@ -129,23 +131,34 @@ class JobStarts:
 
     def examine(self, role: roles.Observing, step: int) -> None:
         """Examine the script after its first step, and complete or replace the offer."""
-        try:
-            with self._run.excluding_time(), without_breakpoints():
-                self.changes, guard, summary = role.first.examine()
-                if summary is not None and self._run.complete_offer(role.pending, summary):
-                    self._note_offer(role.pending, guard, step)
-                    return
-        except GreedwError as error:
-            hint = getattr(error, "hint", "")
-            self.give_up(f"{error}. {hint}" if hint else str(error))
+        with self._alone_after_failure(), self._run.excluding_time(), without_breakpoints():
+            guard, summary = role.first.examine()
+            if summary is not None and self._run.complete_offer(role.pending, summary):
+                self._note_offer(role.pending, guard, step)
+        self.changes = role.first.changes
+        if self.changes is None and self._run.needs_own_states:
+            print_warning("the script's states cannot be saved, so a restart repeats its training")
+        if self.role is not role:
             return
-        except Exception as error:  # noqa: BLE001 - the script's code decides what is raised
-            self.give_up(f"greedw's checks fail with {type(error).__name__}: {error}")
+        if lasting := next((one for one in role.first.divergences if one.is_lasting), None):
+            self.handle(roles.GaveUp())
+            print_warning(lasting.describe(step))
             return
         if role.first.summary is not None or role.first.divergences:
             self.watch()
-        if not role.first.divergences and isinstance(self.role, roles.Observing | roles.Watching):
-            self.start_further(step, self.recipe.average_rules)
+        if not role.first.divergences:
+            with self._alone_after_failure():
+                self.start_further(step, self.recipe.average_rules)
+
+    @contextmanager
+    def _alone_after_failure(self) -> Generator[None]:
+        try:
+            yield
+        except GreedwError as error:
+            hint = getattr(error, "hint", "")
+            self.give_up(f"{error}. {hint}" if hint else str(error))
+        except Exception as error:  # noqa: BLE001 - the script's code decides what is raised
+            self.give_up(f"greedw's checks fail with {type(error).__name__}: {error}")
 
     def start_further(self, step: int, rules: list[AverageRule], kept_period: int = 0) -> None:
         """Offer or submit a job that starts from the script's current state."""

@@ -51,6 +51,10 @@ _PROGRESS_INTERVAL_S: Final = 10.0
 _RELOAD_AFTER_S: Final = 120.0
 """Time before this machine loads a job again, after its forecast has stopped promising a gain."""
 
+_LOADING_S_MIN: Final = 120.0
+_LOADING_FACTOR: Final = 5
+"""A script waits for its worker for this time plus this multiple of the forecast loading time."""
+
 _NO_ROOM: Final = (
     "warning: the script stays on this machine, because its steps leave too little memory on "
     "{machine} for a worker. Use a smaller batch with more gradient accumulation, or --together"
@@ -223,18 +227,29 @@ class RemotePendingJob:
         """Start the job from a saved state, or else from its own start; raises GreedwError."""
         DEVICE_TURN.release()
         try:
-            self._worker = _Worker.AWAITED
-            self._wait_until(lambda: self.status.has_worker)
-            with self._calling:
-                self._ended.set()
-            if self.failure:
-                raise DaemonError(self.failure, exit_code=Exit.INCOMPATIBLE)
+            self._await_worker()
             client = WaitingClient(self._directory.state_dir, SUBMIT_TIMEOUT_S)
             return client.send(job_calls.HandOver(self.id, state))
         except GreedwError:
             self.withdraw()  # the worker may have the device
             DEVICE_TURN.take()
             raise
+
+    def _await_worker(self) -> None:
+        """Let this machine's worker load in its turn, and end the calls; raises DaemonError."""
+        if self._update.takes_turns and (forecast := self.status.forecast) is not None:
+            limit_s = _LOADING_S_MIN + _LOADING_FACTOR * forecast.loading_loss_us / 1e6
+            deadline_s = time.monotonic() + limit_s
+            self._worker = _Worker.AWAITED
+            self._wait_until(lambda: self.status.has_worker or time.monotonic() > deadline_s)
+        with self._calling:
+            self._ended.set()
+        if self.failure:
+            raise DaemonError(self.failure, exit_code=Exit.INCOMPATIBLE)
+        if not self.status.has_worker:
+            raise DaemonError("this machine's worker has not loaded it in time")
+        if (forecast := self.status.forecast) is None or forecast.step_us >= forecast.alone_us:
+            raise DaemonError("the machines that are connected now would not be faster")
 
     def wait_for_upload(self) -> str:
         """Return the digest of the job's files; empty unless they are stored soon."""

@@ -152,7 +152,7 @@ class ScriptSubmission:
             # A restart repeats the command's own assignments.
             names = *program.launch.inherited_variables(os.environ), *program.launch.variables
             self._record_variables(filter(self._is_inherited, names))
-            if not is_further and (
+            if not self._record.program and (
                 note := program.shell_note(daemon_environment(self._directory.state_dir))
             ):
                 print_stderr(f"note: {note}")

@@ -68,6 +68,7 @@ from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.loading import registry
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.programs.garbage import fewer_collections
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.weight_file import USERS_FILE, WEIGHT_FILE
 
@@ -132,6 +133,7 @@ class JobLoader:
         self._free_bytes = 0
         """The free memory before this worker built a model, which the job's footprint includes."""
 
+    @fewer_collections()
     def preload(self, request: Preload) -> None:
         """Import a script's libraries, and the kernels that a job kind usually needs."""
         if request.modules:
@@ -142,6 +144,7 @@ class JobLoader:
             self._early_imports.add(request.modules, dict(request.variables))
         _preload_kernels(request.kind)
 
+    @fewer_collections()
     def load_program(self, request: LoadProgram) -> None:
         """Load a program. An error is kept, because a script cannot run a second time."""
         if self._load_error is not None:
@@ -158,6 +161,7 @@ class JobLoader:
             except DataSetError as error:
                 self._load_error = error
 
+    @fewer_collections()
     def open_data(self, request: ProbeData) -> DataSetInfo:
         """Read a job's data, or analyze its program.
 
@@ -178,6 +182,7 @@ class JobLoader:
         with self._timing_checks():
             return self._programs.inspect(request.data_dir, options)
 
+    @fewer_collections()
     def open_job(self, request: OpenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
         """Open and time a job in the empty shared memory of a descriptor.
 
@@ -213,6 +218,7 @@ class JobLoader:
         shares = cost.with_compression() if spec.mode.rank and cost.compression_ns else cost
         return opened, _opened_report(replica, self._host, digest, shares, warning, timing)
 
+    @fewer_collections()
     def reopen_job(self, request: ReopenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
         """Open a job in a dead worker's memory, without writing to that memory.
 
