@@ -20,8 +20,8 @@ from os.path import basename, dirname
 from pathlib import Path
 from typing import Final
 
-from greedw_daemon.rank_process.files.paths import SharedPaths, status_of
-from greedw_daemon.rank_process.files.records import PrivatePathError, SharedKind
+from greedw_daemon.rank_process.files.paths import PrivatePathError, SharedPaths, status_of
+from greedw_daemon.rank_process.files.records import SharedKind
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.command_data import holds_secret

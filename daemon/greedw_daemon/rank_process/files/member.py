@@ -26,9 +26,13 @@ from greedw_daemon.rank_process.files.locator import Locator
 from greedw_daemon.rank_process.files.member_command import MemberCommand
 from greedw_daemon.rank_process.files.mirror import Mirror
 from greedw_daemon.rank_process.files.mirror_locks import MirrorLocks
-from greedw_daemon.rank_process.files.paths import original, printable, socket_path
+from greedw_daemon.rank_process.files.paths import (
+    PrivatePathError,
+    original,
+    printable,
+    socket_path,
+)
 from greedw_daemon.rank_process.files.process_records import Location, receive_frame, send_frame
-from greedw_daemon.rank_process.files.records import PrivatePathError
 from greedw_daemon.rank_process.files.repeated_work import FILES_MIN
 from greedw_daemon.rank_process.files.transfers import Origin
 from greedw_daemon.ranks.connection import RankConnection

@@ -48,6 +48,10 @@ _SYSTEM: Final = (
 )  # fmt: skip
 
 
+class PrivatePathError(PermissionError):
+    """A path is not shared, because it is hidden or may hold credentials."""
+
+
 class SharedPaths:
     """Separates the user's files from a machine's system, packages, settings and caches."""
 

@@ -175,7 +175,6 @@ class DeliverFile(_Request, frozen=True):
         tail: the file's end. ``WriteChunk`` requests carry the bytes between ``kept`` and it.
         base: the version that the rank has modified; None if it has written the whole file.
         mtime_ns: the file's modification time, by the origin's clock.
-        is_private: the problem is that of a ``PrivatePathError``.
         identity: that of the origin's file, if the rank has changed its copy in place.
         is_append: the bytes after ``kept`` belong at the end of the origin's file, whatever it has.
     """
@@ -265,10 +264,6 @@ Request = (
     | Overwrite
     | Rename
 )
-
-
-class PrivatePathError(PermissionError):
-    """A path is not shared, because it is hidden or may hold credentials."""
 
 
 class OriginReply(Record, frozen=True):

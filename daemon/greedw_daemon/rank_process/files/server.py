@@ -24,6 +24,7 @@ from greedw_daemon.rank_process.files.origin_locks import OriginLocks
 from greedw_daemon.rank_process.files.outputs import Circumstances, Outputs
 from greedw_daemon.rank_process.files.paths import (
     TEMPORARY_DIRECTORIES,
+    PrivatePathError,
     digest_of,
     locked_journal,
     newest,
@@ -87,7 +88,7 @@ class OriginServer:
             return pack(self._serve(rank, _DECODER.decode(payload)))
         except OSError as error:
             code, text = error.errno or errno.EIO, error.strerror or str(error)
-            is_private = isinstance(error, records.PrivatePathError)
+            is_private = isinstance(error, PrivatePathError)
         except (ValueError, OverflowError, RuntimeError, msgspec.DecodeError) as error:
             code, text = errno.EINVAL, f"invalid file request: {error}"
         return pack(OriginReply(errno=code, problem=os.fsencode(text[:500]), is_private=is_private))
@@ -178,7 +179,7 @@ class OriginServer:
             is_pending=is_behind and is_running and not self._access.is_settled(path),
             is_withheld=bool(problem) and self._access.is_withheld(path),
             problem=os.fsencode(str(problem.strerror)) if problem else b"",
-            is_private=isinstance(problem, records.PrivatePathError),
+            is_private=isinstance(problem, PrivatePathError),
             time_ns=time.time_ns(),
         )
 

@@ -14,12 +14,11 @@ import msgspec
 
 from greedw_daemon.rank_process.files import records
 from greedw_daemon.rank_process.files.batches import POLL_S
-from greedw_daemon.rank_process.files.paths import digest_of
+from greedw_daemon.rank_process.files.paths import PrivatePathError, digest_of
 from greedw_daemon.rank_process.files.records import (
     CHUNK_BYTES,
     OriginEntry,
     OriginReply,
-    PrivatePathError,
     Request,
 )
 from greedw_daemon.ranks.protocol import FILE_REQUESTS_MAX
