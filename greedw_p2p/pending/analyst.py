@@ -6,6 +6,7 @@ Rules:
 2. The next one is chosen if the analyst refuses, disconnects, has partial findings or is overdue.
    An overdue analyst continues, and the first complete findings count.
 3. The origin's worker competes with the script, so it analyzes only if no member can in time.
+4. If the script has stopped for the hand-over, the origin's worker analyzes at once.
 """
 
 from collections.abc import Mapping
@@ -44,6 +45,12 @@ class AnalystChoice:
         """Note the times since which the connected workers could analyze."""
         able = (node for node, stage in stages.items() if stage in _ABLE)
         self._able_us = {node: self._able_us.get(node, now_us) for node in able}
+
+    def choose_origin(self, now_us: int) -> None:
+        """Make the origin's worker the analyst, unless complete findings exist."""
+        if self.analysis is None:
+            self.analyst = self._origin
+            self._chosen_us[self._origin] = now_us
 
     def choose(self, stages: Mapping[NodeId, WorkerStage], step_us: int, now_us: int) -> None:
         """Replace a missing or overdue analyst among the observed workers."""

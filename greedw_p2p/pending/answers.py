@@ -17,6 +17,7 @@ class Answers:
         stages: the stages of the connected members that have not refused the job.
         loaded: the results of those that are ready.
         loading: the others among them.
+        unsuitable: the refusers that have an unsuitable device or have failed admission.
         excluded: the nodes that the user has excluded, or that have refused the job.
     """
 
@@ -38,13 +39,17 @@ class Answers:
         self._others = {
             node: one for node, one in members.items() if node not in {*without, facts.me.node}
         }
+        unsuitable: list[NodeId] = []
         for node, member in self._others.items():
             report = reports.get(member.id)
             if report is not None and report.refusal:
                 self._refusals[node] = report.refusal
+                if report.refusal_cause.is_unsuitable:
+                    unsuitable.append(node)
             elif member in facts.peers:
                 self._add(member, report)
         self.refusers = tuple(sorted(self._refusals))
+        self.unsuitable = tuple(sorted(unsuitable))
         self.excluded = without + self.refusers
 
     def _add(self, member: Member, report: PendingJobLoaded | None) -> None:

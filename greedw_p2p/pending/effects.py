@@ -68,7 +68,7 @@ class StartJob(Record, frozen=True):
     """Submit the job from a script's file, from a fetched state, or else from its own start.
 
     Attributes:
-        refusers: the members that the job leaves out, because they have refused it.
+        left_out: the members that have refused the job, and may not join it later.
         late_nodes: the members that the start does not wait for.
         script_time: this machine's timing according to the script's steps, if they are measured.
     """
@@ -76,7 +76,7 @@ class StartJob(Record, frozen=True):
     run: JobId
     spec: JobSpec
     state: SavedState | ScriptState | None
-    refusers: tuple[NodeId, ...]
+    left_out: tuple[NodeId, ...]
     late_nodes: tuple[NodeId, ...] = ()
     script_time: StepTime | None = None
 

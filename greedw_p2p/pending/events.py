@@ -2,6 +2,7 @@
 
 import msgspec
 
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import Counter, JobId, MemberId, NodeId
 from greedw_p2p.record import Record
 from greedw_p2p.wire.pending_messages import (
@@ -80,6 +81,7 @@ class WorkerRefused(Record, frozen=True):
     """A request to the worker has failed, and the worker has exited."""
 
     reason: str
+    cause: Cause = Cause.UNSPECIFIED
 
 
 class StateStored(Record, frozen=True):

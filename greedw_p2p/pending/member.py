@@ -26,6 +26,7 @@ from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
 from greedw_p2p.pending.facts import Facts
 from greedw_p2p.pending.publication import LEASE_US
+from greedw_p2p.pending.refusers import split_refusers
 from greedw_p2p.pending.worker import PendingWorker
 from greedw_p2p.wire.pending_messages import JobOffer, JobPending, PendingJobLoaded, ScriptState
 
@@ -146,7 +147,9 @@ class MemberJob:
     def _report(self) -> list[fx.Effect]:
         worker = self._worker
         results = worker.stage, worker.refusal, worker.analysis, worker.loaded
-        report = PendingJobLoaded(self._message.job, *results, self._oldest_step)
+        report = PendingJobLoaded(
+            self._message.job, *results, self._oldest_step, worker.refusal_cause
+        )
         if report == self._reported:
             return []
         self._reported = report
@@ -206,4 +209,7 @@ class MemberJob:
         times = dict.fromkeys(nodes, loaded.step_time)
         spec, _ = planned_job(spec, facts.view, facts.config, times, {}, me)
         self.phase = MemberPhase.STARTING
-        return [fx.StartJob(self.run, spec, self._state, self._message.refusers)]
+        left_out, late_nodes = split_refusers(
+            facts.config, spec.excluded_nodes, self._message.refusers, self._message.unsuitable
+        )
+        return [fx.StartJob(self.run, spec, self._state, left_out, late_nodes)]

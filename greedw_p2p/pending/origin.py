@@ -10,8 +10,8 @@ Rules:
 1. The job has a reservation in the queue. Once that is the head, the other members load the job.
 2. This machine loads it only when the script asks, because an estimate promises a gain. The job
    starts with this worker's spec, because only it has the script's own device and packages.
-3. The job leaves out the members that refuse it. The hand-over waits only briefly for members that
-   load slowly, which join the job when they are ready.
+3. The job starts without the members that refuse it (see ``refusers.py``). The hand-over waits only
+   briefly for members that load slowly, which join the job when they are ready.
 4. If the script dies, a member starts the job from its newest state.
 5. A run that has to wait queues an ordinary job, which needs neither its script nor its machine.
    The reservation is behind that job, and becomes the head if the script stops the job.
@@ -41,6 +41,7 @@ from greedw_p2p.pending.forecast import (
     plan_job,
 )
 from greedw_p2p.pending.publication import Publication
+from greedw_p2p.pending.refusers import split_refusers
 from greedw_p2p.pending.worker import PendingWorker
 from greedw_p2p.wire.pending_messages import JobOffer, JobPending, PendingJobLoaded, WorkerStage
 
@@ -56,11 +57,6 @@ UNLISTED_US: Final = 5_000_000
 
 ABANDONED_US: Final = 300_000_000
 """Time that the members get to start the job of a dead script, while the queue waits."""
-
-_LACKS_MEMORY: Final = (
-    "its worker lacks the memory to check a whole batch. Use smaller batches with gradient "
-    "accumulation"
-)
 
 
 class OriginPhase(Enum):
@@ -166,9 +162,6 @@ class OriginJob:
             case ev.SetUpFinished() | ev.Probed() | ev.WorkerOpened() | ev.WorkerRefused():
                 self._worker.record(event)
                 self._choice.add(self._worker.analysis)
-                if self._worker.is_partial:
-                    self._worker.record(ev.WorkerRefused(_LACKS_MEMORY))
-                    return [fx.StopWorker()]
             case ev.StateStored() | ev.StateNotStored():
                 self._publication.record(event, facts.now_us)
             case _:
@@ -204,14 +197,15 @@ class OriginJob:
             return []
         step_us = self._call.step_us
         self.plan = plan_job(answers, None if state is None else state.step, step_us, facts)
-        if self.plan is None:
+        if self.plan is None or facts.config is None:
             return []
         self._enter(OriginPhase.STARTING, facts)
-        late_nodes = tuple(sorted(member.node for member in answers.loading))
+        left_out, late_refusers = split_refusers(
+            facts.config, self.without, answers.refusers, answers.unsuitable
+        )
+        late_nodes = tuple(sorted((*late_refusers, *(member.node for member in answers.loading))))
         script_time = self.plan.own_time if step_us else None
-        return [
-            fx.StartJob(self.run, self.plan.final, state, answers.refusers, late_nodes, script_time)
-        ]
+        return [fx.StartJob(self.run, self.plan.final, state, left_out, late_nodes, script_time)]
 
     def _end(self, facts: Facts) -> list[fx.Effect]:
         self._enter(OriginPhase.ENDED, facts)
@@ -239,20 +233,17 @@ class OriginJob:
     def _advance_workers(self, offer: JobOffer, answers: Answers, facts: Facts) -> list[fx.Effect]:
         call = self._call
         me = facts.me.node
-        # A training script stands still during its worker's turn, which must not include a wait.
-        is_deferred = (
-            call.takes_turns and call.step_us > 0 and self._worker.stage is WorkerStage.ABSENT
-        )
         stages = dict(answers.stages)
         if call.wants_worker:
-            is_available = is_deferred or self._choice.analyst == me
-            stages[me] = WorkerStage.WAITING if is_available else self._worker.stage
+            stages[me] = self._worker.stage
         self._choice.observe(stages, facts.now_us)
-        if not offer.is_observing:
+        has_script_stopped = call.takes_turns and call.wants_worker and call.step_us > 0
+        if has_script_stopped:
+            self._choice.choose_origin(facts.now_us)
+        elif not offer.is_observing:
             self._choice.choose(stages, call.step_us, facts.now_us)
         is_analyst = self._choice.analyst == me
-        must_wait = is_deferred and self._choice.analysis is None and not is_analyst
-        if must_wait or not call.wants_worker:
+        if not call.wants_worker:
             return []
         assignment = fx.Assignment(offer, me, is_timed=not call.step_us)
         return self._worker.advance(assignment, self._choice.analysis, is_analyst=is_analyst)
@@ -267,6 +258,7 @@ class OriginJob:
             refusers=answers.refusers[:MEMBERS_MAX],
             analyst=self._choice.analyst,
             analysis=self._choice.analysis,
+            unsuitable=answers.unsuitable[:MEMBERS_MAX],
         )
         if message == self._announcement and facts.now_us - self._announced_us < ANNOUNCEMENT_US:
             return []

@@ -11,6 +11,7 @@ A worker waits for the script's reference, and then for findings or for its turn
 uses the second wait for its admission, which is otherwise a part of the probe.
 """
 
+from greedw_p2p.errors import Cause
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
@@ -23,6 +24,7 @@ class PendingWorker:
     def __init__(self) -> None:
         self.stage = WorkerStage.ABSENT
         self.refusal = ""
+        self.refusal_cause = Cause.UNSPECIFIED
         self.analysis: Analysis | None = None
         self.loaded: LoadedJob | None = None
         self._assignment: fx.Assignment | None = None
@@ -43,9 +45,10 @@ class PendingWorker:
             case ev.WorkerOpened(loaded):
                 self.stage = WorkerStage.READY
                 self.loaded = loaded
-            case ev.WorkerRefused(reason):
+            case ev.WorkerRefused(reason, cause):
                 self.stage = WorkerStage.REFUSED
                 self.refusal = reason[:TEXT_CHARS_MAX] or "its worker has failed"
+                self.refusal_cause = cause
 
     def advance(
         self, assignment: fx.Assignment, shared: Analysis | None, *, is_analyst: bool

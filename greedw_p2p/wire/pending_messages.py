@@ -7,6 +7,7 @@ import msgspec
 
 from greedw_p2p.description.program_settings import ProgramFindings
 from greedw_p2p.description.spec import JobSpec, Text
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import ContentDigestField, Counter, JobIdField, NodeIdField
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.plan.mode_records import StepTime
@@ -80,6 +81,7 @@ class JobPending(Record, frozen=True):
         oldest_step: members must discard the states before this step.
         refusers: the nodes that have refused the job.
         analyst: the node that is to analyze the job. The others wait for ``analysis``.
+        unsuitable: the refusers that have an unsuitable device or have failed admission.
     """
 
     job: JobIdField
@@ -90,6 +92,7 @@ class JobPending(Record, frozen=True):
     refusers: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     analyst: NodeIdField | None = None
     analysis: Analysis | None = None
+    unsuitable: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
 
 class PendingJobLoaded(Record, frozen=True):
@@ -104,3 +107,4 @@ class PendingJobLoaded(Record, frozen=True):
     analysis: Analysis | None = None
     loaded: LoadedJob | None = None
     oldest_step: Counter = 0
+    refusal_cause: Cause = Cause.UNSPECIFIED

@@ -5,6 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import NO_CONTENT
 from greedw_p2p.log.history import RunState
 from greedw_p2p.pending import effects as fx
@@ -28,10 +29,10 @@ SPEC = spec_of("job", ANALYSIS.findings)
 
 
 class Desk:
-    """The script's machine, with the members node1 and node2."""
+    """The script's machine, with the members node1, node2 and so on."""
 
-    def __init__(self, **fields):
-        self.world = World(random.Random(0), 3, has_faults=False)  # noqa: S311
+    def __init__(self, machines=3, **fields):
+        self.world = World(random.Random(0), machines, has_faults=False)  # noqa: S311
         self.members = self.world.config.members
         self.node = PendingNode()
         self.seconds = 0
@@ -83,17 +84,41 @@ def test_first_member_with_a_set_up_analyzes_once_the_reference_exists():
     assert desk.last(fx.SendPending).message.analysis == ANALYSIS
 
 
-def test_worker_on_a_shared_gpu_starts_only_when_the_findings_exist():
-    desk = Desk(wants_worker=True, takes_turns=True)
+def test_origin_analyzes_at_once_when_its_script_has_stopped_for_the_hand_over():
+    desk = Desk(takes_turns=True)
     desk.answer(1, WorkerStage.PROBING)
-    assert desk.last(fx.RunSetUp) is None
-    desk.answer(1, WorkerStage.OPENING, analysis=ANALYSIS)
+    desk.call(wants_worker=True)
     assert desk.last(fx.RunSetUp) is not None
+    desk.post(ev.SetUpFinished())
+    assert desk.last(fx.ProbeJob).findings is None
 
 
-def test_job_starts_without_a_refusing_member_and_with_a_scaled_timing():
+def test_origin_of_a_stopped_script_adopts_findings_that_arrive_during_its_set_up():
+    desk = Desk(wants_worker=True, takes_turns=True)
+    desk.answer(1, WorkerStage.OPENING, analysis=ANALYSIS)
+    desk.post(ev.SetUpFinished())
+    assert desk.last(fx.ProbeJob).findings == ANALYSIS.findings
+
+
+@pytest.mark.parametrize(("machines", "may_join"), [(3, True), (4, True), (5, False)])
+def test_temporary_refusal_excludes_a_member_only_for_the_quorum(machines, may_join):
+    desk = Desk(machines)
+    desk.answer_ready(1)
+    for number in range(2, machines):
+        desk.answer(number, WorkerStage.REFUSED, refusal="its disk is full")
+    desk.load_here()
+    desk.post(ev.HandOverRequested(ev.SavedState(7, b"")))
+    start = desk.last(fx.StartJob)
+    refusers = tuple(sorted(member.node for member in desk.members[2:]))
+    assert start.late_nodes == (refusers if may_join else ())
+    assert start.left_out == (() if may_join else refusers)
+
+
+def test_job_starts_without_an_unsuitable_member_and_with_a_scaled_timing():
     desk = Desk()
-    desk.answer(1, WorkerStage.REFUSED, refusal="its loss differs")
+    desk.answer(
+        1, WorkerStage.REFUSED, refusal="its loss differs", refusal_cause=Cause.UNSUITABLE_DEVICE
+    )
     desk.answer_ready(2)
     desk.load_here()
     status = desk.call()
@@ -103,7 +128,7 @@ def test_job_starts_without_a_refusing_member_and_with_a_scaled_timing():
     assert not desk.last(fx.ProbeJob).assignment.is_timed
     desk.post(ev.HandOverRequested(ev.SavedState(7, b"")))
     start = desk.last(fx.StartJob)
-    assert start.refusers == (desk.members[1].node,)
+    assert start.left_out == (desk.members[1].node,)
     assert start.script_time == StepTime(SECOND_US, 100, SECOND_US)
 
 

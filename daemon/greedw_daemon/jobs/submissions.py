@@ -170,7 +170,7 @@ class JobSubmitter:
             may_queue=True,
             late_nodes=start.late_nodes,
             alone_us=0 if start.script_time is None else start.script_time.solo_us,
-            unsuitable_nodes=start.refusers,
+            unsuitable_nodes=start.left_out,
         )
 
     async def all_reduce(self, request: AllReduceRequest) -> tuple[JobId, list[str]]:

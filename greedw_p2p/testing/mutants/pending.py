@@ -65,6 +65,7 @@ def _includes_refusers(
     self: OriginJob, state: ev.SavedState | None, answers: Answers, facts: Facts
 ) -> list[fx.Effect]:
     answers.refusers = ()
+    answers.unsuitable = ()
     return _original_start(self, state, answers, facts)
 
 
@@ -128,7 +129,7 @@ PENDING: Final = (
     ),
     _mutant(
         "refusing-member-included",
-        "a hand-over does not exclude the members that have refused the job",
+        "a hand-over ignores the refusals of members",
         patch_attribute(OriginJob, "_start", _includes_refusers),
     ),
     _mutant(

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from greedw_p2p.config import Member
 from greedw_p2p.description.program_settings import ProgramFindings
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import NO_CONTENT, Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.log.history import RunState
 from greedw_p2p.pending import effects as fx
@@ -17,7 +18,7 @@ from greedw_p2p.pending import events as ev
 from greedw_p2p.pending.facts import Facts, LogPlace
 from greedw_p2p.pending.node import JobEffects, PendingNode
 from greedw_p2p.plan.mode_records import StepTime
-from greedw_p2p.testing.pending.oracle import require
+from greedw_p2p.testing.pending.oracle import check_refusers, require
 from greedw_p2p.testing.pending.world import SECOND_US, World, findings_of, spec_of
 from greedw_p2p.wire.pending_messages import Analysis, LoadedJob, PendingJobLoaded, ScriptState
 
@@ -195,7 +196,11 @@ class PendingHost:
         if isinstance(request, fx.StartJob):
             refusers = {one.node for one in job.refusers if one in self._world.config}
             place = self.places.get(name, LogPlace.WAITING)
-            self._world.oracle.on_submission(request, place, refusers)
+            unsuitable = {
+                node for node, host in self._hosts.items() if host.defect is Defect.FAILS_ADMISSION
+            }
+            self._world.oracle.on_submission(request, place)
+            check_refusers(request, self._world.config, refusers, unsuitable)
             is_own = self.me.node == self._world.origin
             require(is_own or request.spec.first_round == job.stored_step, "a state is missing")
         require(worker.request is None, "a worker gets a request before it has finished the last")
@@ -210,7 +215,8 @@ class PendingHost:
             case fx.RunSetUp() if self.defect is not Defect.FAILS_SET_UP:
                 return ev.SetUpFinished()
             case fx.ProbeJob(assignment, shared) if self.defect is not Defect.FAILS_ADMISSION:
-                is_partial = self.defect is Defect.LACKS_MEMORY
+                is_submitter = assignment.origin == self.me.node
+                is_partial = self.defect is Defect.LACKS_MEMORY and not is_submitter
                 worker.findings = shared or findings_of(is_partial=is_partial)
                 worker.is_timed = assignment.is_timed
                 return ev.Probed(Analysis(worker.findings, () if shared else (ANALYSIS_NOTE,)))
@@ -226,4 +232,6 @@ class PendingHost:
                 return ev.StartEnded()
             case _:
                 self.jobs[name].worker = None
-                return ev.WorkerRefused("its worker has failed")
+                is_unsuitable = self.defect is Defect.FAILS_ADMISSION
+                cause = Cause.UNSUITABLE_DEVICE if is_unsuitable else Cause.UNSPECIFIED
+                return ev.WorkerRefused("its worker has failed", cause)

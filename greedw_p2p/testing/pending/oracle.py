@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+from greedw_p2p.config import Config, config_for_job
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.pending import effects as fx
@@ -16,6 +17,21 @@ def require(condition: object, violation: str) -> None:
     """Raise PendingViolationError unless a condition holds."""
     if not condition:
         raise PendingViolationError(violation)
+
+
+def check_refusers(
+    start: fx.StartJob, config: Config, refusers: set[NodeId], unsuitable: set[NodeId]
+) -> None:
+    """Check a start against the refusals that its submitter has received."""
+    left_out = set(start.left_out)
+    require(refusers & unsuitable <= left_out, "a job includes an unsuitable member")
+    require(refusers - left_out <= set(start.late_nodes), "a start waits for a refusing member")
+    able = [member for member in config.ids if member.node not in refusers | left_out]
+    require(config_for_job(config, left_out).is_quorum(able), "a quorum needs a refusing member")
+    require(
+        left_out <= unsuitable or not config.is_quorum(able),
+        "a temporary refusal excludes a member although the others are a quorum",
+    )
 
 
 class PendingOracle:
@@ -38,12 +54,11 @@ class PendingOracle:
             require(self._analyses[job] == 1, "a job is analyzed twice without a fault")
             require(node != probe.assignment.origin, "the origin analyzes although a member can")
 
-    def on_submission(self, start: fx.StartJob, known: LogPlace, refusers: set[NodeId]) -> None:
-        """Check a start against the submitter's knowledge of the log and of refusals."""
+    def on_submission(self, start: fx.StartJob, known: LogPlace) -> None:
+        """Check a start against the submitter's knowledge of the log."""
         require(not known.is_in_log, "a job is started a second time")
         findings = None if start.spec.program is None else start.spec.program.findings
         require(findings and not findings.is_partial, "a job starts from partial findings")
-        require(refusers <= set(start.refusers), "a job includes a member that has refused it")
 
     def on_start(self, spec: JobSpec) -> None:
         """Check a job that enters the log."""

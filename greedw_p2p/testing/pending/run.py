@@ -87,7 +87,7 @@ class _Simulation:
     def _check_outcome(self) -> None:
         script = self.script
         if script.role is SimRole.REFUSED:
-            is_unable = self._origin.defect in {*_REFUSING, Defect.LACKS_MEMORY}
+            is_unable = self._origin.defect in _REFUSING
             is_alone = all(host.defect in _REFUSING for host in self._members)
             require(is_unable or is_alone, "a job is refused although a member can run it")
         elif script.role is SimRole.DEAD and not self._has_faults and script.has_offered:

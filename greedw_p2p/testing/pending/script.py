@@ -108,7 +108,8 @@ class SimScript:
             self.step += 1
             if is_ready or status.wants_state or self._world.rng.random() < 0.1:
                 self._save(is_published=status.wants_state and not is_ready)
-            has_hope = self._wants_worker or status.may_gain or status.forecast is not None
+            loads_early = status.may_gain and not self._takes_turns
+            has_hope = self._wants_worker or loads_early or status.forecast is not None
             self._wants_worker = has_hope and self.step >= self._gain_step
         if is_ready and status.forecast is not None:
             require(status.forecast.plan.notes == (ANALYSIS_NOTE,), "the analyst's notes are lost")

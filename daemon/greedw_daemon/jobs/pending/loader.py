@@ -39,7 +39,8 @@ class PendingLoader:
                     return await self._open()
         except DaemonError as error:
             self._services.jobs.discard_pending(self._job)
-            return ev.WorkerRefused(f"{error}. {error.hint}" if error.hint else str(error))
+            reason = f"{error}. {error.hint}" if error.hint else str(error)
+            return ev.WorkerRefused(reason, error.cause)
 
     async def _load(self, assignment: fx.Assignment) -> ev.SetUpFinished:
         request, options = self._read(assignment)
