@@ -61,7 +61,7 @@ def follow_job(module, loader):
 
     values, orders = LightningValues(module, step_at), SamplerOrders(loader, len(loader))
     parts = module, loader, orders, module.trainer.optimizers[0], [], settings
-    values.discover(Recipe(*parts, loss, lambda _: 1, values=values), next(iter(loader)))
+    values.discover(Recipe(*parts, loss, lambda _: 1, values=values))
     layout, module.training_step = RowLayout(values.names, ACCUMULATE), replay
     return layout.obstacle
 
