@@ -32,7 +32,7 @@ def loss(model, batch):
 
 
 torch.manual_seed(0)
-points = torch.randn(4800, 4)
+points = torch.randn(2400, 4)
 data = torch.utils.data.TensorDataset(points, (points[:, 0] > 0).long())
 model = torch.nn.Linear(4, 2)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)

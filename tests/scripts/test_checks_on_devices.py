@@ -9,6 +9,7 @@ from greedw_p2p.programs.host import ProgramHost
 
 torch = pytest.importorskip("torch")
 
+from greedw_p2p.adapters.context.contents import digest_of
 from greedw_p2p.adapters.context.failed_checks import CheckError
 from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.loading.program_loader import ProgramLoader
@@ -95,8 +96,19 @@ def compare_gpus(directory):
     assert in_new_process(verify_on, path, "other model") == ""
     assert "the loss of a batch is" in in_new_process(verify_on, path, "test device")
     script.write_text(SCRIPT.format(rows=32, width=8, layer=layer, factor=1.02))
-    assert "the loss of a batch is" in in_new_process(verify_on, path, "other model")
+    assert "the loss of the same samples is" in in_new_process(verify_on, path, "other model")
+    script.write_text(SCRIPT.format(rows=32, width=8, layer=layer.replace("0.5", "0.4"), factor=1))
+    assert "its dropout rates differ" in in_new_process(verify_on, path, "other model")
 
 
 def test_other_gpu_model_may_have_other_dropout_masks_but_no_other_loss(tmp_path):
     run_on_device(compare_gpus, tmp_path)
+
+
+def compare_permutations():
+    one, other = (torch.tensor(row).to("strict:0") for row in ([1.0, 1, 0], [0.0, 1, 1]))
+    assert digest_of(one) == digest_of(one.clone()) != digest_of(other)
+
+
+def test_guards_notice_a_permutation_on_a_device():
+    run_on_device(compare_permutations)

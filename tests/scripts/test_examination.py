@@ -11,7 +11,7 @@ from tests.scripts.forked_jobs import printed_in_fork
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 SCRIPT = """
-import copy, json, os, sys, types, greedw, numpy, torch
+import json, os, types, greedw, numpy, torch
 from torch import nn
 torch.manual_seed(0)
 PROCESS = os.getpid()

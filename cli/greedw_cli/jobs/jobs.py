@@ -310,8 +310,10 @@ def _report_submission(
     if not isinstance(call, SubmitPageRank) and (note := steps_note(job, call.request.steps)):
         print_stderr(f"note: {note}")
     skip_warnings = {skip.text for skip in job.skips}  # printed while the job is followed
-    for warning in (text for text in job.warnings if text not in skip_warnings):
-        print_submission_warning(warning)
+    has_script = isinstance(call, SubmitResume) and call.request.run is not None
+    for warning in () if has_script else job.warnings:  # a restarted script prints them itself
+        if warning not in skip_warnings:
+            print_submission_warning(warning)
     return replace(reply, position=job.position)
 
 
