@@ -336,12 +336,14 @@ class TorchBackend:
             slot.tensor.dtype not in {torch.float16, torch.bfloat16} for slot in self._dry_run.slots
         ):
             self._loss.precision = Precision.FLOAT32
+        self.sums.gradients.reset_scale(INITIAL_SCALE)  # a checkpoint's scale may underflow here
         try:
             with uncompiled():
                 yield partial(self._observe, DrawRecording())
         finally:
             self._loss.precision = precision
             self._observed_variant = None
+            self.sums.gradients.reset_scale(self._initial_scale)
             self.sums.clear()
             self.state.restore_initial()
 

@@ -335,6 +335,7 @@ class _FitAdapter:
         if remote_training.is_skipped:
             is_last = index % settings.accumulate == settings.batches_in(step) - 1
             if is_last and getattr(trainer.precision_plugin, "scaler", None) is not None:
+                recipe.optimizer.zero_grad()
                 recipe.optimizer.step()  # with a scaler, Lightning omits this empty step
             return None
 
