@@ -18,7 +18,7 @@ import time
 import traceback
 import warnings
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 import msgspec
@@ -218,7 +218,10 @@ class ForkedRun:
     def __init__(self, own_steps=0):
         self.jobs, self.own_steps = [], own_steps
         self.prefers_own_steps = bool(own_steps)
-        self.directory = tempfile.TemporaryDirectory()
+
+    @cached_property
+    def directory(self):
+        return tempfile.TemporaryDirectory()
 
     def begin(self, recipe):
         training = RemoteTraining(recipe, self)
