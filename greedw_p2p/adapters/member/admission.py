@@ -74,7 +74,8 @@ def fits_whole_batches(recipe: Recipe, admission: Admission) -> bool:
         return True
     try:
         with recipe.dry_run():
-            gradients = list(map(torch.empty_like, recipe.trained))  # ``gradient_norm`` keeps none
+            # A step also needs room for its gradients, which ``gradient_norm`` frees at once.
+            gradients = [torch.empty_like(one) for one in recipe.trained]
             loss = recipe.substitute_loss()
             recipe.gradient_norm(loss[0] if isinstance(loss, tuple) else loss)
             del gradients

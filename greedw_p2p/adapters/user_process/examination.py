@@ -5,8 +5,8 @@ step first, and is examined in the recorded state of that call (``first_step_rec
 """
 
 from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Final, NamedTuple
+from contextlib import AbstractContextManager, contextmanager
+from typing import Final, NamedTuple, TypeVar
 
 from greedw_p2p.adapters.guards.first_step_record import FirstStepRecord
 from greedw_p2p.adapters.guards.step_guards import InputGuard, ScheduleGuard
@@ -16,6 +16,8 @@ from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.restart.script_changes import ScriptChanges
 from greedw_p2p.adapters.user_process.divergence import Divergence
 from greedw_p2p.adapters.user_process.pending_guard import PendingGuard
+
+ResultT = TypeVar("ResultT")
 
 
 def record_set_up(recipe: Recipe) -> ScriptChanges:
@@ -69,23 +71,22 @@ class FirstStep:
     @contextmanager
     def observing(self) -> Generator[None]:
         """Return the context for the script's first call of its loss."""
-        prepared = None
-        with self._recording():
-            prepared = self._record.prepare_call()
-        with nullcontext() if prepared is None else prepared[0].observing_passively():
+        if (prepared := self._try(self._record.prepare_call)) is None:
             yield
-        if prepared is not None:
-            with self._recording():
-                self._record.complete(*prepared)
+            return
+        call, earlier = prepared
+        with call.observing_passively():
+            yield
+        self._try(lambda: self._record.complete(call, earlier))
 
-    @contextmanager
-    def _recording(self) -> Generator[None]:
+    def _try(self, record: Callable[[], ResultT]) -> ResultT | None:
         """Keep a failure for the examination, because it must not interrupt the script's step."""
         try:
             with self._excluding_time():
-                yield
+                return record()
         except Exception as error:  # noqa: BLE001 - the script's objects decide what is raised
             self._error = error
+            return None
 
     def examine(self) -> Examination:
         """Make the checks, and leave the script's objects as they are; raises ProgramError."""
