@@ -19,7 +19,7 @@ from greedw_p2p.adapters.recipes.checked_outcome import (
     compute_outcome,
     first_outcome_difference,
 )
-from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe, class_names
+from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe
 from greedw_p2p.adapters.recipes.step_values import OUTCOME
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.analysis import fingerprint
@@ -30,6 +30,7 @@ from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 from greedw_p2p.pytorch.devices import describe_device
 from greedw_p2p.pytorch.summaries import summarize
+from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.record import Record, pack, unpack
 
 _HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
@@ -340,7 +341,8 @@ def _read(recipe: Recipe, errors: list[Exception], numbers: Sequence[int]) -> li
 
 
 def _dropout_of(recipe: Recipe) -> float:
-    layers = (one for one in recipe.model.modules() if "_DropoutNd" in class_names(one))
+    kinds = torch.nn.Dropout, torch.nn.Dropout1d, torch.nn.Dropout2d, torch.nn.Dropout3d
+    layers: list[Any] = [one for one in recipe.model.modules() if isinstance(one, kinds)]
     return math.fsum(float(layer.p) for layer in layers if layer.training)
 
 
