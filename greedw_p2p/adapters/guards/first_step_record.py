@@ -9,12 +9,8 @@ change of it is reported instead of undone.
 """
 
 import os
-from collections import deque
 from collections.abc import Generator, Iterable, MutableMapping
-from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
-from queue import Queue
-from threading import Event
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -22,6 +18,7 @@ import numpy as np
 from greedw_p2p.adapters.context.contents import ARRAYS, digest_of, is_a
 from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign, undone
+from greedw_p2p.adapters.inputs.input_rules import class_of, library_classes
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor
 from greedw_p2p.adapters.recipes.recipe import Recipe
@@ -29,7 +26,9 @@ from greedw_p2p.adapters.recipes.weight_averages import tensors_of
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
-_THREAD_STATE: Final[Any] = (deque, Queue, Event, Future)
+_THREAD_STATE: Final = frozenset(
+    {"collections.deque", "concurrent.Future", "queue.Queue", "threading.Event"}
+)
 
 
 class _AfterCall(NamedTuple):
@@ -105,7 +104,7 @@ class FirstStepRecord:
             changes = [
                 one
                 for one in after.inputs.changes()
-                if one.is_direct or not is_a(one.input.value, _THREAD_STATE)
+                if one.is_direct or not _THREAD_STATE & library_classes(class_of(one.input.value))
             ]
             self._rewind_inputs(stack, after, changes)
             self._rewind_training(stack, after)
