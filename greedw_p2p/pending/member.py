@@ -13,7 +13,8 @@ Rules:
 3. The job is orphaned if the script has died, or if the origin has been disconnected for
    ``SILENCE_US``. The members with complete findings then try to start it, in the config's order.
 4. The member gives up a job that is withdrawn or no longer announced. When the log has the job, the
-   worker continues as that of an ordinary job, from any stage.
+   worker continues as that of an ordinary job, from any stage. Without a quorum, it waits for that
+   until the lease ends.
 """
 
 from enum import Enum, auto
@@ -120,7 +121,9 @@ class MemberJob:
 
     def _next_phase(self, facts: Facts) -> MemberPhase:
         if facts.place.is_in_log:
-            return MemberPhase.JOINING if facts.keeps_worker else MemberPhase.ENDED
+            is_stranded = not facts.can_submit and facts.now_us - self._heard_us > LEASE_US
+            is_joining = facts.keeps_worker and not is_stranded
+            return MemberPhase.JOINING if is_joining else MemberPhase.ENDED
         has_died = self._has_script_died(facts)
         limit_us = LEASE_US if has_died and self._may_start() else 2 * SILENCE_US
         if facts.now_us - self._heard_us > limit_us:
