@@ -7,6 +7,7 @@ Uncommitted and untracked files count as changed. The tests of ``.ci/run`` are l
 
 import argparse
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -94,17 +95,28 @@ def patterns_for(path: PurePosixPath) -> list[str]:
     match path.parts:
         case ("tests", *_, name) if name.startswith("test_"):
             return [str(path.relative_to("tests"))]
+        case ("tests", "support", package, _, *_):
+            return users_of(f"support.{package}")
         case ("tests", directory, _, *_) if directory != "support":
             return [directory, *users_of(directory)]
     rules = (RULES[prefix] for prefix in (path, *path.parents) if prefix in RULES)
     return next(rules, [EVERYTHING])
 
 
-def users_of(directory: str) -> list[str]:
-    """Return the test directories that import fixtures or helpers from a test directory."""
-    files = (ROOT / "tests").glob("*/**/*.py")
-    users = (file for file in files if f"tests.{directory}." in file.read_text(encoding="utf-8"))
-    return sorted({file.relative_to(ROOT / "tests").parts[0] for file in users})
+def users_of(package: str) -> list[str]:
+    """Return the entries of ``tests/`` that import a package, directly or through ``support``."""
+    tests = ROOT / "tests"
+    sources = {file.relative_to(tests): file.read_bytes() for file in tests.rglob("*.py")}
+    users = set()
+    modules = [package]
+    for module in modules:  # grows while it is read
+        name = re.compile(re.escape(f"tests.{module}").encode() + rb"\b")
+        for file in (file for file, source in sources.items() if name.search(source)):
+            if file.parts[0] != "support":
+                users.add(file.parts[0])
+            elif (importer := ".".join(file.with_suffix("").parts)) not in modules:
+                modules.append(importer)
+    return sorted(users)
 
 
 def affected_files(changed: Iterable[str]) -> list[str]:

@@ -21,6 +21,8 @@ from greedw_p2p.plan.compiled_loops import LOOPS
 from tests.support.forked_process import SCRIPTS_VARIABLE, ForkedPopen, ForkServer, fork_server
 
 pytest_plugins = ["pytester", "tests.support.file_times", "tests.support.skipped_before"]
+for package in Path(__file__).parent.glob("support/*/__init__.py"):
+    pytest.register_assert_rewrite(f"tests.support.{package.parent.name}")
 
 # No deadline: a first call may compile a kernel, and test machines are often busy. Fifty examples
 # instead of the default 100 suffice, because each run draws different ones.

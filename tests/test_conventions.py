@@ -3,12 +3,12 @@
 import ast
 import re
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parent.parent
+from tests.support.conventions.source_rules import ROOT, Finding, check, parsed
+
 FUNCTION_LINES_MAX = 100
 LONG_FILE = 300
 SUBJECT_LINES = 60
@@ -97,8 +97,6 @@ SYSTEM_PACKAGE = ROOT / "daemon/greedw_daemon/system"
 LINUX_IN_LIBRARY = {"greedw_p2p/kernels/cache.py", "greedw_p2p/pytorch/devices.py"}
 """The library cannot import the daemon. Each of these files works without its one Linux path."""
 
-Finding = tuple[int, str]
-
 
 def python_files(*directories: str) -> list[Path]:
     return sorted(path for directory in directories for path in (ROOT / directory).rglob("*.py"))
@@ -110,19 +108,6 @@ def core_files() -> list[Path]:
         path
         for path in python_files("greedw_p2p")
         if path.relative_to(library).parts[0] not in IMPURE
-    ]
-
-
-@cache
-def parsed(path: Path) -> ast.Module:
-    return ast.parse(path.read_text(encoding="utf-8"))
-
-
-def check(files: Iterable[Path], rule: Callable[[ast.Module], Iterator[Finding]]) -> list[str]:
-    return [
-        f"{path.relative_to(ROOT)}:{line}: {what}"
-        for path in files
-        for line, what in rule(parsed(path))
     ]
 
 
@@ -314,6 +299,15 @@ def linux_only(tree: ast.Module) -> Iterator[Finding]:
             case _:
                 continue
         yield from ((node.lineno, f"uses {name}") for name in names if LINUX_NAME.fullmatch(name))
+
+
+def imports_a_test_file(tree: ast.Module) -> Iterator[Finding]:
+    """Find imports of test files, which would also run their skips and module-level set-up."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            statement = ast.unparse(node)
+            if re.search(r"\btest_", statement):
+                yield node.lineno, f"{statement}; move the shared code to tests/support"
 
 
 def long_functions(tree: ast.Module) -> Iterator[Finding]:
@@ -522,6 +516,15 @@ def test_agreed_values_are_computed_in_integers() -> None:
 
 @pytest.mark.boundary
 @pytest.mark.slow
+def test_no_file_imports_from_a_test_file() -> None:
+    # Parsing all files would take seconds.
+    mention = re.compile(rb"(?<!def )\btest_")
+    files = [p for p in python_files("tests", "benchmarks") if mention.search(p.read_bytes())]
+    assert check(files, imports_a_test_file) == []
+
+
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_code_has_no_todo_markers() -> None:
     marks = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
     found = [
@@ -569,6 +572,9 @@ def test_short_file_with_one_user_is_a_fragment() -> None:
         (executes_data, "pandas.read_pickle(path)"),
         (executes_data, "numpy.load(path, allow_pickle=is_trusted)"),
         (executes_data, "numpy.load(path, allow_pickle=True)"),
+        (imports_a_test_file, "from tests.plan.test_mode import NODES"),
+        (imports_a_test_file, "from . import test_mode"),
+        (imports_a_test_file, "def late(): import tests.plan.test_mode"),
         (linux_only, "cpus = os.sched_getaffinity(0)"),
         (linux_only, "from socket import SO_PEERCRED"),
         (linux_only, "flag = getattr(mmap, 'MAP_POPULATE', 0)"),
@@ -603,6 +609,7 @@ def test_rule_violation_is_found(
     ("rule", "source"),
     [
         (executes_data, "evaluate(text)\nimport codecs"),
+        (imports_a_test_file, "from tests.support.views import latest_view"),
         (linux_only, "system_calls.memfd_create(name, system_calls.MFD_CLOEXEC)"),
         (unseeded_randomness, "def node(rng: random.Random): return rng.random()"),
         (unseeded_randomness, "rng = random.Random(seed)"),

@@ -32,6 +32,9 @@ def test_every_file_with_slow_tests_is_selected_by_some_rule():
         ("docs/tutorial.md", "shell/test_ssh_setup.py", "shell/test_up.py"),
         ("tests/shell/test_up.py", "shell/test_up.py", "shell/test_lab.py"),
         ("tests/shell/conftest.py", "ranks/test_runs.py", "simulation/test_mutants.py"),
+        ("tests/support/ranks/shared_disk.py", "ranks/test_files.py", "shell/test_up.py"),
+        ("tests/support/conventions/source_rules.py", "test_conventions.py", "shell/test_up.py"),
+        ("tests/jobs/conftest.py", "store/test_inventory.py", "simulation/test_mutants.py"),
     ],
 )
 def test_changed_path_selects_the_tests_that_concern_it(changed, included, excluded):

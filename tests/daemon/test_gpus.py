@@ -5,8 +5,6 @@ import json
 import os
 import shutil
 import signal
-import subprocess
-import sys
 
 import psutil
 import pytest
@@ -14,16 +12,14 @@ import pytest
 from greedw_cli.scripts.command.background import with_one_gpu
 from greedw_daemon.cluster.state_dir import secondary_directory
 from greedw_daemon.configuration.secondary_role import SINGLE_NODE
-from greedw_daemon.configuration.sources import ROLE_VARIABLE
-from greedw_daemon.control.offline import prepare_init
 from greedw_daemon.harness.process import RawClient
-from greedw_daemon.system.gpus import GPUS_VARIABLE, installed_gpus, isolate_gpu, visible_gpus
-from tests.support.forked_process import ForkedPopen
+from greedw_daemon.system.gpus import GPUS_VARIABLE, isolate_gpu, visible_gpus
+from tests.support.daemon.gpu_host import WAIT_S, call, greedw, has_members, start_greedw
+from tests.support.daemon.gpu_host import _four_gpus as _four_gpus
+from tests.support.daemon.gpu_host import desk as desk
 
-from . import processes
 from .processes import starting, wait_for
 
-WAIT_S = 180.0
 SCRIPT = """
 import os, torch, greedw
 print("sees", os.environ["CUDA_VISIBLE_DEVICES"])
@@ -33,46 +29,6 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 for step in greedw.train(model, loader, optimizer, lambda m, x: m(x).square().mean(), epochs=2):
     pass
 """
-
-
-@pytest.fixture(autouse=True)
-def _four_gpus(tmp_path, monkeypatch):
-    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\nprintf 'GPU-%s\\n' a b c d")
-    (tmp_path / "nvidia-smi").chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    monkeypatch.delenv(GPUS_VARIABLE, raising=False)
-    monkeypatch.delenv(ROLE_VARIABLE)
-    monkeypatch.setattr(processes, "WAIT_S", WAIT_S)
-    installed_gpus.cache_clear()
-    yield
-    installed_gpus.cache_clear()
-
-
-@pytest.fixture
-def desk(tmp_path):
-    prepare_init(tmp_path / "desk", "lab", name="desk")
-    return tmp_path / "desk"
-
-
-def call(directory, name):
-    return RawClient(directory, WAIT_S).call(name)
-
-
-def has_members(directory, *names):
-    members = call(directory, "status")["members"]
-    return {m["name"]: m["state"] for m in members} == dict.fromkeys(names, "alive")
-
-
-def start_greedw(directory, *words):
-    command = [sys.executable, "-P", "-m", "greedw_cli", "--state-dir", str(directory), *words]
-    return ForkedPopen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-
-
-def greedw(directory, *words):
-    process = start_greedw(directory, *words)
-    output = process.communicate(timeout=WAIT_S)[0]
-    assert process.returncode == 0, output
-    return output
 
 
 def gpus_and_threads(daemon):

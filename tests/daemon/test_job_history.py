@@ -11,32 +11,11 @@ from greedw_daemon.cluster.state_dir import HISTORY, StateDir
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.ids import EntryIndex, Incarnation, JobId, MemberId, NodeId, StateDigest
-from greedw_p2p.log.audit import AuditTrail, count_rounds
+from greedw_p2p.ids import JobId, StateDigest
+from greedw_p2p.log.audit import AuditTrail
 from greedw_p2p.log.audit_report import NodeShare, RoundSpan
 from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, Rounds
-from greedw_p2p.reduction.parts import Contribution
-
-from .checkpoint_victim import checkpoint_at
-
-NODE = NodeId("1" * 32)
-
-
-def record(
-    job: str = "job-1",
-    *,
-    rounds: Iterable[int] = range(4),
-    phase: JobPhase = JobPhase.STOPPED,
-    has_trail: bool = True,
-) -> JobRecord:
-    """Return a job after four rounds, of which ``rounds`` are in the audit trail."""
-    state = checkpoint_at(4, job=JobId(job)).entry.job
-    assert state is not None
-    trail = AuditTrail(JobId(job))
-    for number in rounds:
-        part = (Contribution(MemberId(NODE, Incarnation(1)), 0, 10),)
-        trail = count_rounds(trail, state.spec, number, EntryIndex(number + 1), 10, part)
-    return JobRecord(msgspec.structs.replace(state, phase=phase), trail if has_trail else None)
+from tests.support.daemon.history_records import NODE, record
 
 
 def history_with(directory: StateDir, *records: JobRecord) -> JobHistoryStore:

@@ -1,12 +1,9 @@
 """The metrics log has one line per round and evaluation, and bounded disk usage."""
 
 import asyncio
-import json
 import os
 import struct
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -15,47 +12,12 @@ from greedw_daemon.history import metrics_log
 from greedw_daemon.history.curves import JobCurves
 from greedw_daemon.history.metrics_log import DIRECTORY, JOBS_KEPT, MetricsLog
 from greedw_daemon.history.totals import RoundTotals, SmoothedLoss
-from greedw_p2p.description.optimizer_settings import ScheduleKind, ScheduleSettings
-from greedw_p2p.ids import Incarnation, JobId, MemberId, NodeId
-from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.plan.followers import SEGMENT_US_MAX
-from greedw_p2p.reduction.parts import Contribution, MetricSums
+from greedw_p2p.reduction.parts import MetricSums
+from tests.support.daemon.metrics_log import entry, lines, write
 from tests.support.specs import changed_spec
-
-from .checkpoint_victim import checkpoint_at
-
-SCHEDULE = ScheduleSettings(ScheduleKind.STEP, step_rounds=10, step_factor=0.5)
-
-
-def entry(done: int, kind: EntryKind = EntryKind.ROUND, job: str = "job-1") -> Entry:
-    """Return the entry after ``done`` rounds of ten samples, computed by two nodes."""
-    found = checkpoint_at(done, job=JobId(job)).entry
-    assert found.job is not None
-    spec = changed_spec(found.job.spec, schedule=SCHEDULE)
-    members = [MemberId(NodeId(digit * 32), Incarnation(1)) for digit in "123"]
-    units = zip(members, (6, 4, 0), strict=True)
-    return msgspec.structs.replace(
-        found,
-        kind=kind,
-        job=msgspec.structs.replace(found.job, spec=spec, accuracy=0.7),
-        outcome=MetricSums(10, 5.0, 7),
-        contributions=tuple(Contribution(member, 0, count) for member, count in units),
-    )
-
-
-def write(state_dir: Path, *entries: Entry, wall_s: Callable[[], float] = lambda: 12.5) -> None:
-    async def main() -> None:
-        log = MetricsLog(state_dir, wall_s=wall_s)
-        for one in entries:
-            log.on_commit(one)
-        async with asyncio.timeout(30):
-            await log.flush()
-
-    asyncio.run(main())
-
-
-def lines(path: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in path.read_text().splitlines()]
 
 
 def test_totals_keep_the_loss_of_a_job_that_was_never_queried_while_running() -> None:

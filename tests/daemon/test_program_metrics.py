@@ -14,11 +14,11 @@ from greedw_p2p.description.program_settings import ProgramFindings, ProgramSett
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.node.reporting.report import job_status
 from greedw_p2p.reduction.parts import Evaluation, MetricSums
+from tests.support.daemon.metrics_log import entry, lines, write
+from tests.support.daemon.scraping import STATUS, scrape, values_of
 from tests.support.specs import changed_spec
 
 from .checkpoint_victim import checkpoint_at
-from .test_metrics import entry, lines, write
-from .test_monitoring import STATUS, scrape, values_of
 
 SUMS = MetricSums(10, 5.0, 7, named=((3.0, 4.0), (0.0, 0.0)))
 VALUES = {"recall": 0.75, "bleu": None}

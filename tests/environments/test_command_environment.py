@@ -20,8 +20,8 @@ from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import Cause, DataSetError
 from greedw_p2p.shipping.bundle import digest_of
 from tests.environments.conftest import WAIT_S, install
-from tests.jobs.test_programs import ProgramNode, packed_of
 from tests.programs.tiny import TINY
+from tests.support.jobs.program_node import ProgramNode, packed_of
 
 PACKED = packed_of(TINY)
 DIGEST = digest_of(PACKED)

@@ -18,7 +18,7 @@ from greedw_daemon.pending_requests import Requests
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.executor.reports import Stage
 from greedw_p2p.node.events import InstallProgress, Leave
-from tests.node.scheduling.test_slow_loading import SECOND_US, formed
+from tests.support.node.clusters import SECOND_US, formed
 from tests.support.statuses import job_with
 
 

@@ -11,7 +11,7 @@ from threadpoolctl import threadpool_limits
 from greedw_daemon.jobs.attempts import contributions_of
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor.events import AddOwnMetrics
-from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, StateDigest
+from greedw_p2p.ids import ContentDigest, EntryIndex, StateDigest
 from greedw_p2p.jobs.job import Job
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.loading.registry import open_job
@@ -27,6 +27,7 @@ from greedw_p2p.node.events import (
 from greedw_p2p.reduction.content import content_digest
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from tests.daemon.snapshots import filled_state, flat_state
+from tests.support.jobs.job_states import entry
 
 from .conftest import BATCH, HOLDER, ME, digest_of, loaded_job, run
 
@@ -50,10 +51,6 @@ def gradient(job: Job, state: bytes, start: int, count: int, round_number: int =
     found = aligned_floats(job.layout.gradient.elements)
     job.compute(whole, round_number, start, count, gradient=found, ready=lambda _: None)
     return found
-
-
-def entry(number: int) -> EntryId:
-    return EntryId(number.to_bytes(16, "big"))
 
 
 def test_single_node_round_gives_the_mean_gradient_and_its_state_is_served(

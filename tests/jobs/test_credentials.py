@@ -10,9 +10,9 @@ from greedw_daemon.worker.messages import DataProbed, encode
 from greedw_p2p.errors import DaemonError, DataSetError
 from greedw_p2p.shipping.bundle import Bundle, digest_of, pack
 from greedw_p2p.shipping.launch import LaunchSettings, is_secret_variable
+from tests.support.jobs.program_node import ProgramNode
 
 from .conftest import run
-from .test_programs import ProgramNode
 
 VALUES = {"HF_TOKEN": b"private-value"}
 

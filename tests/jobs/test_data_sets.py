@@ -27,7 +27,7 @@ from greedw_p2p.jobs.job import DataSetInfo, check_data
 from greedw_p2p.loading.registry import open_data
 from greedw_p2p.node.effects import FetchData
 from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataWaitEnded
-from tests.store.test_file_store import Machine
+from tests.support.jobs.file_stores import Machine
 from tests.support.specs import make_spec
 
 from .conftest import HOLDER, OTHER, FakeNode, run

@@ -25,6 +25,7 @@ from greedw_p2p.node.events import (
     WorkerFailed,
     WorkerLost,
 )
+from tests.support.jobs.job_states import freeze
 
 from .conftest import BATCH, HOLDER, ME, JobHarness, digest_of, loaded_job, run
 
@@ -48,11 +49,6 @@ async def kill_replacement(harness: JobHarness, dead: int) -> None:
     while harness.active_job._worker is None or harness.pid == dead:  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(0)
     kill(harness)
-
-
-def freeze(harness: JobHarness) -> None:
-    os.kill(harness.pid, signal.SIGSTOP)
-    os.waitid(os.P_PID, harness.pid, os.WSTOPPED | os.WNOWAIT)
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.jobs.local_sgd.trajectory import Trajectory
 from greedw_p2p.limits import MATRIX_RANKS
-from greedw_p2p.log.job_mode import choose_job_mode, with_mode
+from greedw_p2p.log.job_mode import with_mode
 from greedw_p2p.log.workload import workload_after
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.mode_choice import first_reports
@@ -24,7 +24,7 @@ from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.plan.split_steps import ROUND_STEPS_MAX, ROUNDS_MIN
 from greedw_p2p.record import unpack
 from greedw_p2p.view import ViewDelta
-from tests.plan.test_mode_choice import HOME, cluster_of, times_of
+from tests.support.plan.mode_choice import HOME, choose, cluster_of, times_of
 
 PROGRAM = {"kind": "program", "program": "0" * 32}
 
@@ -51,11 +51,6 @@ def script_spec(steps=400, keep_every=(), *, fastest=True, batch=24, **found):
     info = DataSetInfo(NO_CONTENT, steps * batch, 0, payload_bytes=2**21, findings=findings)
     request = request_of(steps=steps, batch=batch, fastest=fastest, **PROGRAM)
     return request.spec(JobId("job-1"), info)
-
-
-def choose(spec, mbit, step_ms=HOME):
-    cluster = cluster_of([mbit] * len(step_ms))
-    return choose_job_mode(spec, *cluster, times_of(step_ms), None)
 
 
 def test_choice_has_the_released_json_keys():

@@ -18,8 +18,7 @@ from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.reduction.faults import Fault
-
-from .test_steps import stored_after
+from tests.support.jobs.job_states import stored_after
 
 WITH_OPTIMIZER = ProgramFindings(has_optimizer=True)
 

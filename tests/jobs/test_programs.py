@@ -13,7 +13,6 @@ import xxhash
 
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.jobs.programs import ProgramDistributor, UploadPart
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.store.entries import (
     PACKED,
@@ -28,54 +27,23 @@ from greedw_p2p.errors import DaemonError, DataSetError
 from greedw_p2p.ids import NO_STATE, ContentDigest, StateDigest
 from greedw_p2p.loading.registry import layout_of
 from greedw_p2p.node.effects import LoadJob
-from greedw_p2p.node.events import JobLoaded, JobMayLoad, JobRefused, WorkerFailed
+from greedw_p2p.node.events import JobLoaded, JobMayLoad, WorkerFailed
 from greedw_p2p.shipping.bundle import Bundle, digest_of, pack
 from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.daemon.snapshots import write_state
 from tests.programs.tiny import TINY
-from tests.store.test_file_store import Machine
+from tests.support.jobs.file_stores import Machine
+from tests.support.jobs.program_node import ProgramNode, packed_of, parts_of
 from tests.support.specs import changed_spec
 
-from .conftest import HOLDER, FakeNode, run
+from .conftest import HOLDER, run
 
 COMMAND = "greedw up --programs"
 
 
-def packed_of(source: str) -> bytes:
-    return pack(Bundle("tiny.py", {"tiny.py": source.encode()}))
-
-
 def key_of(program: bytes) -> bytes:
     return file_key(program_entry(program), PACKED)
-
-
-class ProgramNode(FakeNode):
-    """A node that distributes programs. ``has_permission`` is its program permission."""
-
-    def __init__(self, folder: Path, *, has_permission: bool = False) -> None:
-        super().__init__(folder)
-        self.has_permission, self.folder = has_permission, folder / "programs"
-        folder.mkdir(exist_ok=True)
-        self.files = ProgramFiles(folder, "lab-2", lambda: self.has_permission)
-        self.programs = ProgramDistributor(self.store, self.files, self.data_sets)
-
-    async def refusal(self, spec: JobSpec) -> str:
-        """Return the reason why this node refuses another member's job."""
-        self.jobs.load(LoadJob(spec, NO_STATE, HOLDER))
-        return (await self.next(JobRefused)).reason
-
-    async def close(self) -> None:
-        await self.jobs.close()
-        await self.data_plane.close()
-
-
-def parts_of(packed: bytes, size: int = 100) -> list[UploadPart]:
-    digest = digest_of(packed).hex()
-    return [
-        UploadPart(digest, len(packed), offset, packed[offset : offset + size])
-        for offset in range(0, len(packed), size)
-    ]  # fmt: skip
 
 
 async def submit_on(node: ProgramNode, packed: bytes, **settings: Any) -> JobSpec:

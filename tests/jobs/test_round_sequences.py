@@ -14,9 +14,9 @@ from greedw_p2p.loading.registry import open_job
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import InstallState
 from greedw_p2p.node.events import AttemptFinished, StateApplied, StateInstalled
+from tests.support.jobs.job_states import entry
 
 from .conftest import BATCH, HOLDER, JobHarness, digest_of, loaded_job, run
-from .test_active_job import entry
 
 
 @pytest.fixture(scope="module")

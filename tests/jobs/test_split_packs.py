@@ -16,9 +16,9 @@ from greedw_daemon.store import packs
 from greedw_daemon.store.entries import data_entry
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.shipping.manifest import DataManifest
+from tests.support.jobs.data_stores import Machine, damage, files_in
 
 from .conftest import run
-from .test_program_data import Machine, damage, files_in
 
 FILES: Final = {f"{n:02}.png": bytes([n]) * 20_000 for n in range(12)}
 STREAM: Final = b"".join(FILES.values())

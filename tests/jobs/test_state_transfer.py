@@ -24,9 +24,9 @@ from greedw_p2p.node.events import (
     WorkerLost,
 )
 from tests.daemon.snapshots import filled_state, flat_state, snapshot_of
+from tests.support.jobs.job_states import freeze
 
 from .conftest import BATCH, HOLDER, ME, FakeNode, JobHarness, digest_of, loaded_job, run
-from .test_lost_workers import freeze
 
 ENTRY = EntryId(b"1" * 16)
 

@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greedw_daemon.checkpoints import manifest
-from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.resumption import ResumeRequest, resumed_spec
@@ -21,9 +20,8 @@ from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.loading.registry import open_data
-from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.optim.schedule import learning_rate_of
-from tests.daemon.checkpoint_victim import checkpoint_at
+from tests.support.jobs.job_states import stored_after
 
 JOB = JobId("job-1")
 
@@ -31,17 +29,6 @@ JOB = JobId("job-1")
 def spec_of(samples: int = 95, **options: Any) -> JobSpec:
     request = JobRequest.parse({"kind": "mnist-2nn", "batch": 10} | options)
     return request.spec(JOB, DataSetInfo(NO_CONTENT, samples, 10))
-
-
-def stored_after(spec: JobSpec, rounds: int) -> StoredCheckpoint:
-    """Return the checkpoint of a job that was evaluated after ``rounds`` rounds."""
-    job = JobState.started(spec, NO_STATE).after_round(1.0, rounds).after_evaluation(0.5)
-    base = checkpoint_at(1)
-    entry = msgspec.structs.replace(base.entry, job=job)
-    checkpoint = Checkpoint(entry, base.view, base.state, base.trail)
-    hashes = manifest.FileHashes("state", 0, "", 0, base.state.hex())
-    described = manifest.describe(checkpoint, hashes, number=1, written_s=1)
-    return StoredCheckpoint(path=Path("checkpoint"), manifest=described, checkpoint=checkpoint)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from greedw_p2p.log.ledger import Ledger, genesis
 from greedw_p2p.log.workload import is_disturbed
 from greedw_p2p.testing.steady.conditions import draw_conditions
 from greedw_p2p.view import RoundReport, ViewDelta
-from tests.plan.test_mode import NODES, config_of, view_of
+from tests.support.plan.mode_views import NODES, config_of, view_of
 
 
 def job_after(rounds: int, keep_every: int) -> JobState:

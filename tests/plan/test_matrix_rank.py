@@ -6,7 +6,7 @@ from greedw_p2p.limits import MATRIX_RANKS, TIMED_MATRIX_RANK
 from greedw_p2p.plan.matrix_rank import at_timed_rank, with_compression
 from greedw_p2p.plan.mode_choice import choose_mode, first_reports
 from greedw_p2p.plan.mode_records import StepTime
-from tests.plan.test_mode_choice import EXACT, HOME, SOLO, WORKLOAD, cluster_of, times_of
+from tests.support.plan.mode_choice import EXACT, HOME, SOLO, WORKLOAD, cluster_of, times_of
 
 OPTIONS = replace(
     EXACT,

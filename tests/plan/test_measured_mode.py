@@ -11,7 +11,7 @@ from greedw_p2p.plan.fold import next_view, preferred_root
 from greedw_p2p.plan.followers import segment_us
 from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.view import RoundReport, ViewDelta, Workload
-from tests.plan.test_mode import NODES, config_of, view_of
+from tests.support.plan.mode_views import NODES, config_of, view_of
 
 WORKLOAD, CONFIG, ORIGIN = Workload(nbytes=200_000, solo_units=30), config_of(3), NODES[1]
 

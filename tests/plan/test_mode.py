@@ -7,18 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.description.mode import PlanStyle
-from greedw_p2p.ids import Incarnation, NodeId
-from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.links.scale import code_of_cost
+from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.active_set import active_view
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
 from greedw_p2p.plan.measured_steps import ROUNDS_MIN
 from greedw_p2p.plan.mode import (
     SWITCH_NS,
     Mode,
-    ModeEstimates,
     RemainingWork,
     estimate_modes,
     mode_costs,
@@ -27,11 +23,21 @@ from greedw_p2p.plan.mode import (
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.solo_times import solo_times
 from greedw_p2p.view import MeasuredSteps, RoundReport, Speed, View, ViewDelta, Workload
+from tests.support.plan.mode_views import (
+    NODES,
+    STANDBY_TRAFFIC,
+    TRAFFIC_OF_VIEWS,
+    cells,
+    config_of,
+    estimates_of,
+    report,
+    reports_of,
+    view_of,
+    view_on,
+)
 
-NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 9))
 MS = 1_000_000
 TRAFFIC = Workload(nbytes=800_000, solo_units=100)
-TRAFFIC_OF_VIEWS = Workload(nbytes=800_000, solo_units=150)
 
 
 def speeds(*unit_us: int) -> tuple[Speed, ...]:
@@ -194,30 +200,6 @@ def test_single_member_trains_solo_unless_the_job_disables_it() -> None:
         assert next_view(view, config, ViewDelta(), traffic).solo_trainer is None
 
 
-def report(node: NodeId, *, round_us: int = 0, compute_us: int = 5_000) -> RoundReport:
-    return RoundReport(node, 50, compute_us, 0, 0, 0, 0, round_us)
-
-
-def config_of(count: int) -> Config:
-    nodes = NODES[:count]
-    return Config(tuple(Member(n, Incarnation(1), n[-1], Address("host", 1)) for n in nodes))
-
-
-def view_of(mbit: float, count: int = 3) -> View:
-    """Return the view after one round of equal nodes on ``mbit`` Mbit/s links."""
-    config = config_of(count)
-    cost = code_of_cost(round(2**20 * 8 * 1000 / mbit))
-    links = tuple(
-        LinkCell(one, other, Incarnation(1), 1, 0, cost, cost if one == other else -1)
-        for one in NODES[:count]
-        for other in NODES[:count]
-    )
-    traffic = TRAFFIC_OF_VIEWS
-    view = next_view(genesis_view(config), config, ViewDelta(links), traffic)
-    reports = tuple(report(node) for node in NODES[:count])
-    return next_view(view, config, ViewDelta((), reports), traffic)
-
-
 @pytest.mark.parametrize(("mbit", "chosen"), [(4_000, None), (20, NODES[2])])
 def test_final_state_transfer_is_free_on_the_node_that_submitted_the_job(
     mbit: float, chosen: NodeId | None
@@ -333,48 +315,6 @@ def test_baseline_plan_styles_disable_single_node_mode() -> None:
 
 
 # -- active sets ----------------------------------------------------------------------------------
-
-STANDBY_TRAFFIC = Workload(nbytes=800_000, solo_units=400, standby_units=400)
-UNIT_US = 1_000
-
-
-def cells(mbits: Sequence[float], latencies: Sequence[int] = ()) -> tuple[LinkCell, ...]:
-    """Return the measured cells of nodes with the given bandwidths in Mbit/s."""
-    costs = [code_of_cost(round(2**20 * 8 * 1000 / mbit)) for mbit in mbits]
-    far = latencies or [0] * len(costs)
-    return tuple(
-        LinkCell(
-            NODES[one],
-            NODES[other],
-            Incarnation(1),
-            1,
-            max(far[one], far[other]),
-            max(costs[one], costs[other]),
-            costs[one] if one == other else -1,
-        )
-        for one in range(len(costs))
-        for other in range(len(costs))
-    )
-
-
-def view_on(
-    mbits: Sequence[float], latencies: Sequence[int] = (), traffic: Workload = STANDBY_TRAFFIC
-) -> View:
-    """Return the view of a job's second round: links and speeds are known."""
-    config = config_of(len(mbits))
-    view = next_view(genesis_view(config), config, ViewDelta(cells(mbits, latencies)), traffic)
-    return next_view(view, config, reports_of(config.nodes), traffic)
-
-
-def reports_of(nodes: Sequence[NodeId], round_ms: int = 0) -> ViewDelta:
-    reports = (RoundReport(n, 10, 10 * UNIT_US, 0, 0, 0, 0, round_ms * 1000) for n in nodes)
-    return ViewDelta((), tuple(reports))
-
-
-def estimates_of(view: View) -> ModeEstimates:
-    found = estimate_modes(view)
-    assert found is not None
-    return found
 
 
 def test_node_with_a_slow_link_is_on_standby_while_the_others_train() -> None:

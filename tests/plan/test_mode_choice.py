@@ -5,45 +5,33 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from greedw_p2p.config import Address, Config, Member
-from greedw_p2p.ids import Incarnation
 from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.mode_choice import choose_mode, first_reports
-from greedw_p2p.plan.mode_records import ModeName, ModeOptions, StepTime
+from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.view import ViewDelta, Workload
-from tests.support.views import node_id, view_of
+from tests.support.plan.mode_choice import (
+    EXACT,
+    HOME,
+    LOCAL,
+    MS,
+    PARALLEL,
+    SOLO,
+    WORKLOAD,
+    candidates_of,
+    cluster_of,
+    times_of,
+)
+from tests.support.views import node_id
 
-MS = 1_000_000
-HOME = (300, 300, 600, 600)
-"""Step times in milliseconds. Together, the machines have three times the best throughput."""
-
-WORKLOAD = Workload(2_000_000, solo_units=32, standby_units=32)
-EXACT = ModeOptions(batch=32, steps=10_000, state_bytes=6_000_000, rounds_min=10)
 FASTEST = replace(EXACT, int8_bytes=500_000, round_steps_max=2_000)
-LOCAL, PARALLEL, SOLO = ModeName.LOCAL_SGD, ModeName.DATA_PARALLEL, ModeName.SOLO
-
-
-def cluster_of(mbits):
-    view = view_of([(mbit, mbit) for mbit in mbits], traffic=Workload())
-    members = (Member(node, Incarnation(1), node[-1], Address("host", 1)) for node in view.members)
-    return view, Config(tuple(members))
-
-
-def times_of(step_ms):
-    """A tenth of each step is fixed."""
-    return {node_id(n): StepTime(1_000 * ms, 100 * ms) for n, ms in enumerate(step_ms)}
 
 
 def choice_of(mbit, step_ms=HOME, workload=WORKLOAD, options=FASTEST, **changes):
     mbits = mbit if isinstance(mbit, tuple) else [mbit] * len(step_ms)
     return choose_mode(*cluster_of(mbits), workload, replace(options, **changes), times_of(step_ms))
-
-
-def candidates_of(chosen):
-    return {found.name: found for found in (chosen.mode, *chosen.alternatives)}
 
 
 @pytest.mark.parametrize(

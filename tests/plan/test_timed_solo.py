@@ -8,7 +8,7 @@ import pytest
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.mode import RemainingWork, estimate_modes
 from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
-from tests.plan.test_mode import NODES, config_of, view_of
+from tests.support.plan.mode_views import NODES, config_of, view_of
 
 WORKLOAD, CONFIG, ORIGIN = Workload(nbytes=800_000, solo_units=30), config_of(3), NODES[1]
 STEPS, SEGMENT, STATE_BYTES, SOLO_US = 300, 30, 2**28, 1_000_000

@@ -8,8 +8,14 @@ from greedw_p2p.plan.costs.broadcast import broadcast_ns
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.fold import next_view, preferred_root
 from greedw_p2p.view import RoundingSignatures, Signature, View, ViewDelta, Workload
-
-from .test_mode import NODES, STANDBY_TRAFFIC, config_of, estimates_of, reports_of, view_on
+from tests.support.plan.mode_views import (
+    NODES,
+    STANDBY_TRAFFIC,
+    config_of,
+    estimates_of,
+    reports_of,
+    view_on,
+)
 
 MS = 1_000_000
 PARAMETER_BYTES = 50_000_000

@@ -1,4 +1,4 @@
-"""PyTorch program sources that several tests extend."""
+"""Program sources that several tests extend."""
 
 HEAD = """
 import random
@@ -38,3 +38,24 @@ def correct(model, batch):
     return model(batch[0]).argmax(1) == batch[1]
 """
 )
+
+LINE = """
+import numpy as np
+
+def model():
+    return {"slopes": np.random.randn(3), "offset": np.zeros(())}
+
+def data():
+    rows = np.random.randn(30, 3)
+    samples = [(row, row @ [1, 2, 3] + 4) for row in rows]
+    return samples[:22], samples[22:]
+
+def loss(model, batch):
+    rows, wanted = batch
+    return ((rows @ model["slopes"] + model["offset"] - wanted) ** 2).mean()
+
+def gradient(model, batch):
+    rows, wanted = batch
+    errors = 2 * (rows @ model["slopes"] + model["offset"] - wanted)
+    return {"offset": errors.sum(), "slopes": errors @ rows}
+"""

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.programs.sources import LINE
+
 from .conftest import MakeProgram, RunCommand, StartCommand
-from .test_numpy_programs import LINE
 
 READS = LINE.replace("def data():", "def data():\n    print('hello', open('table.tsv').read())")
 

@@ -13,11 +13,11 @@ from greedw_p2p.loading.program_loader import ProgramLoader
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.host import ProgramHost
 from tests.support.device_runs import run_on_device
+from tests.support.programs.takeovers import train_with_takeovers
 
 from .conftest import MakeProgram
 from .optimizers import OPTIMIZERS, assert_same_bits, plain_loop, source_of
 from .rounds import Rounds, examine_program, no_step
-from .test_own_optimizer import train_with_takeovers
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_pytorch", "fork_scripts")]

@@ -9,7 +9,7 @@ from greedw_p2p.log.job_mode import choose_job_mode
 from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
 from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.reduction.sparse_chunks import encode_sparse
-from tests.plan.test_mode_choice import MS, candidates_of, cluster_of, times_of
+from tests.support.plan.mode_choice import MS, candidates_of, cluster_of, times_of
 
 from .rounds import Rounds, examine_program
 

@@ -18,12 +18,12 @@ from greedw_p2p.description.kinds import MNIST_2NN, PROGRAM
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.snapshot import Snapshot, SnapshotContent, write_snapshot
+from tests.support.programs.trained import Train, json_output
+from tests.support.programs.trained import state_dir as state_dir
+from tests.support.programs.trained import train as train
 
 from .conftest import RunCommand
 from .sources import CNN, HEAD
-from .test_predict import Train, json_output
-from .test_predict import state_dir as state_dir
-from .test_predict import train as train
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.usefixtures("fork_pytorch", "fork_scripts")

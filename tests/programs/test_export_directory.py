@@ -11,12 +11,12 @@ import pytest
 from greedw_cli.models.export_directory import _staged
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.inference.trained import TrainedProgram
+from tests.support.programs.trained import Train, json_output
+from tests.support.programs.trained import state_dir as state_dir
+from tests.support.programs.trained import train as train
 
 from .conftest import MakeProgram, RunCommand
 from .rounds import Rounds, spec_of
-from .test_predict import Train, json_output
-from .test_predict import state_dir as state_dir
-from .test_predict import train as train
 from .tiny import TINY
 
 torch = pytest.importorskip("torch")

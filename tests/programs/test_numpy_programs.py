@@ -10,30 +10,10 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.loading.main_file import load
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.reduction.content import state_digest
+from tests.programs.sources import LINE
 
 from .conftest import MakeProgram, unload_program
 from .rounds import Rounds, notes_of, spec_of
-
-LINE = """
-import numpy as np
-
-def model():
-    return {"slopes": np.random.randn(3), "offset": np.zeros(())}
-
-def data():
-    rows = np.random.randn(30, 3)
-    samples = [(row, row @ [1, 2, 3] + 4) for row in rows]
-    return samples[:22], samples[22:]
-
-def loss(model, batch):
-    rows, wanted = batch
-    return ((rows @ model["slopes"] + model["offset"] - wanted) ** 2).mean()
-
-def gradient(model, batch):
-    rows, wanted = batch
-    errors = 2 * (rows @ model["slopes"] + model["offset"] - wanted)
-    return {"offset": errors.sum(), "slopes": errors @ rows}
-"""
 
 
 @pytest.mark.slow_variants

@@ -8,12 +8,13 @@ from greedw_p2p.description.mode import OpenChoice
 from greedw_p2p.description.progress import named_metrics
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.loading.main_file import load
-from greedw_p2p.loading.registry import layout_of, open_replica
+from greedw_p2p.loading.registry import layout_of
 from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.reduction.parts import HeldOutLoss
 from greedw_p2p.snapshot import no_progress
-from tests.jobs.test_mode_choice import choose
+from tests.support.plan.mode_choice import choose
+from tests.support.programs.takeovers import train_with_takeovers
 from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram
@@ -25,26 +26,6 @@ torch.set_num_threads(1)
 
 WHOLE_BATCHES = {"batch": 24, "micro_batch": 24}
 SGD = "return optim.SGD(parameters, 0.1)"
-
-
-def replace_replica(rounds: Rounds) -> None:
-    """Continue on a new replica from a snapshot, as a restarted worker does."""
-    snapshot, replica = snapshot_of(rounds.replica), open_replica(rounds.spec)
-    replica.warm()
-    replica.load(snapshot, no_progress)
-    assert replica.digest() == snapshot.state
-    rounds.replica, rounds.replicas = replica, [replica]
-
-
-def train_with_takeovers(rounds: Rounds, step: str = "train") -> None:
-    spec, evaluation = rounds.spec, None
-    for number in range(spec.rounds):
-        if number in {0, 5, 7}:  # before the first step, right after an evaluation, and mid-epoch
-            replace_replica(rounds)
-        rounds.replica.observe(evaluation)
-        getattr(rounds, step)()
-        if spec.is_evaluated_after(number + 1):
-            evaluation = HeldOutLoss(number + 1, rounds.evaluate().mean_loss)
 
 
 @pytest.mark.slow_variants

@@ -1,33 +1,26 @@
 """``greedw predict`` runs the trained program locally, without a daemon."""
 
 import functools
-import json
-import subprocess
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 
-from greedw_daemon.checkpoints.store import CheckpointStore
-from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.description.kinds import PROGRAM
-from greedw_p2p.description.program_settings import ProgramSettings
-from greedw_p2p.description.progress import JobState
 from greedw_p2p.inference import program_prediction, trained
 from greedw_p2p.inference.outputs import to_json_value
 from greedw_p2p.inference.trained import TrainedProgram
 from greedw_p2p.loading.main_file import load
 from greedw_p2p.loading.registry import open_data
 from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping.bundle import collect, digest_of, pack
-from tests.daemon.checkpoint_victim import checkpoint_at
+from tests.support.programs.trained import Train, json_output
+from tests.support.programs.trained import state_dir as state_dir
+from tests.support.programs.trained import train as train
 from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram, RunCommand, unload_program
-from .rounds import Rounds, snapshot_of, spec_of
+from .rounds import Rounds, spec_of
 from .sources import CNN, HEAD
 from .tiny import TINY
 
@@ -39,42 +32,10 @@ def read(path):
     return list(np.loadtxt(path, ndmin=2))
 """
 
-Train = Callable[[str], Rounds]
-
-
-@pytest.fixture
-def state_dir(tmp_path: Path) -> Path:
-    return tmp_path / "state"
-
 
 @pytest.fixture
 def predict(state_dir: Path, run_greedw: RunCommand) -> RunCommand:
     return functools.partial(run_greedw, "predict", "--state-dir", state_dir)
-
-
-@pytest.fixture
-def train(make_program: MakeProgram, state_dir: Path) -> Train:
-    """Return a function that trains a program for two rounds and fills the state directory."""
-
-    def train_program(source: str) -> Rounds:
-        path = make_program(source)
-        packed = pack(collect(path))
-        digest = digest_of(packed)
-        ProgramFiles(state_dir, "here", lambda: False).write_packed(digest, packed, is_local=True)
-        settings = ProgramSettings(digest=digest, nbytes=len(packed))
-        rounds = Rounds(spec_of(path, program=settings))
-        rounds.step()
-        rounds.step()
-        spec = msgspec.structs.replace(rounds.spec, data_dir="")
-        state = rounds.replica.digest()
-        job = msgspec.structs.replace(JobState.started(spec, state), next_round=2)
-        checkpoint = checkpoint_at(2)
-        entry = msgspec.structs.replace(checkpoint.entry, job=job)
-        checkpoint = msgspec.structs.replace(checkpoint, entry=entry, state=state)
-        CheckpointStore(state_dir).write(checkpoint, snapshot_of(rounds.replica))
-        return rounds
-
-    return train_program
 
 
 def predictions_of(rounds: Rounds, *files: str) -> list[Any]:
@@ -82,12 +43,6 @@ def predictions_of(rounds: Rounds, *files: str) -> list[Any]:
         TrainedProgram(rounds.spec, rounds.state, rounds.number), files
     )
     return [to_json_value(entry) for part in found for entry in part]
-
-
-def json_output(done: "subprocess.CompletedProcess[str]") -> dict[str, Any]:
-    assert done.returncode == 0, done.stderr
-    answer: dict[str, Any] = json.loads(done.stdout)
-    return answer
 
 
 @pytest.mark.slow

@@ -9,9 +9,9 @@ import pytest
 from greedw_daemon.rank_process.files.access import Access
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.shipping.file_layout import FileLayout
-from tests.ranks.test_files import packed, run, user, write  # noqa: F401
-
-# ruff: noqa: F811
+from tests.support.ranks.shared_disk import packed, write
+from tests.support.ranks.shared_disk import run as run
+from tests.support.ranks.shared_disk import user as user
 
 
 class Recorder:

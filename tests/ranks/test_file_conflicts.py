@@ -7,9 +7,9 @@ import pytest
 
 from greedw_daemon.rank_process.files.open_files import update_in_place
 from greedw_daemon.ranks import protocol
-from tests.ranks.test_files import run, user, write  # noqa: F401
-
-# ruff: noqa: F811
+from tests.support.ranks.shared_disk import run as run
+from tests.support.ranks.shared_disk import user as user
+from tests.support.ranks.shared_disk import write
 
 APPENDING = """
     import csv, logging

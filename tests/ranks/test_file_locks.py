@@ -10,9 +10,9 @@ import pytest
 
 from greedw_daemon.rank_process.files.origin_locks import OriginLocks
 from greedw_daemon.system.file_locks import FileLock, LockMode, held_mode, set_lock
-from tests.ranks.test_files import HIDING, run, user, write  # noqa: F401
-
-# ruff: noqa: F811
+from tests.support.ranks.shared_disk import HIDING, write
+from tests.support.ranks.shared_disk import run as run
+from tests.support.ranks.shared_disk import user as user
 
 NONE, SHARED, EXCLUSIVE = LockMode
 

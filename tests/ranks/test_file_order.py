@@ -11,9 +11,9 @@ from greedw_daemon.rank_process.files.paths import is_marked
 from greedw_daemon.rank_process.files.server import OriginServer
 from greedw_daemon.rank_process.files.transfers import Origin
 from greedw_p2p.shipping.file_layout import FileLayout
-from tests.ranks.test_files import run, user, write  # noqa: F401
-
-# ruff: noqa: F811
+from tests.support.ranks.shared_disk import run as run
+from tests.support.ranks.shared_disk import user as user
+from tests.support.ranks.shared_disk import write
 
 WRITING_IN_TURN = """
     names = []

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.ranks.test_files import run, user, write  # noqa: F401
-
-# ruff: noqa: F811
+from tests.support.ranks.shared_disk import run as run
+from tests.support.ranks.shared_disk import user as user
+from tests.support.ranks.shared_disk import write
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,12 @@ from importlib.util import find_spec
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.ranks.test_files import HIDING, run, user, write  # noqa: F401
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
+from tests.support.ranks.shared_disk import HIDING, write
+from tests.support.ranks.shared_disk import run as run
+from tests.support.ranks.shared_disk import user as user
 
 LIBRARIES = ("torch", "safetensors", "pyarrow")
 SCRIPT = """
@@ -131,7 +133,7 @@ NATIVE = """
 
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-def test_native_data_sets_are_shared_at_any_path(run, user):  # noqa: F811
+def test_native_data_sets_are_shared_at_any_path(run, user):
     import lmdb  # noqa: PLC0415
 
     with lmdb.open("sent", map_size=2**20) as store, store.begin(write=True) as writer:

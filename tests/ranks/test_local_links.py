@@ -7,10 +7,10 @@ import pytest
 
 from greedw_daemon.runs.directory import RunDirectory
 from tests.daemon.processes import starting, wait_for
-from tests.daemon.test_gpus import _four_gpus, desk, greedw, has_members  # noqa: F401
 from tests.ranks.comparison import SAMPLES
-
-# ruff: noqa: F811 - imported fixtures
+from tests.support.daemon.gpu_host import _four_gpus as _four_gpus
+from tests.support.daemon.gpu_host import desk as desk
+from tests.support.daemon.gpu_host import greedw, has_members
 
 
 @pytest.mark.slow

@@ -12,8 +12,8 @@ from greedw_cli.web.command import DashboardPage
 from greedw_cli.web.view import DashboardView
 from greedw_daemon.control.client import ControlClient
 from tests.ranks.comparison import SAMPLES
-from tests.ranks.test_runs import SCRIPT, EndlessRun, wait_until
 from tests.scripts.conftest import WAIT_S
+from tests.support.ranks.endless_run import SCRIPT, EndlessRun, wait_until
 
 
 @pytest.mark.slow

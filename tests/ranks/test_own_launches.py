@@ -13,9 +13,9 @@ import pytest
 from greedw_daemon.harness.cluster import LocalCluster
 from tests.ranks.comparison import SAMPLES, WAIT_S, needs
 from tests.scripts.conftest import ENVIRONMENT
-from tests.scripts.test_interrupts import Terminal
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
+from tests.support.scripts.terminal import Terminal
 
 pytestmark = needs("torch")
 

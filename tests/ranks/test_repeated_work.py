@@ -9,9 +9,9 @@ from greedw_daemon.rank_process.files.repeated_work import (
     find_mixed_directory,
 )
 from greedw_daemon.system import gpus
-from tests.ranks.test_files import run, user, write  # noqa: F401
-
-# ruff: noqa: F811
+from tests.support.ranks.shared_disk import run as run
+from tests.support.ranks.shared_disk import user as user
+from tests.support.ranks.shared_disk import write
 
 
 def names(numbers):

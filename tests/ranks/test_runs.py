@@ -15,9 +15,8 @@ from greedw_daemon.runs.directory import RunDirectory
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
+from tests.support.ranks.endless_run import SCRIPT, EndlessRun, wait_until
 from tests.support.relay_network import RelayNetwork
-
-SCRIPT = "plain_sums.py"
 
 
 @pytest.fixture(autouse=True)
@@ -35,35 +34,6 @@ def run(greedw):
     return run_on
 
 
-class EndlessRun:
-    """A run that sums until ``finish``."""
-
-    def __init__(self, start_greedw, cluster, *options, name="a", log=""):
-        self._cluster, self._path = cluster, Path(f"../{log or name}.log")
-        with self._path.open("w") as file:
-            words = "--state-dir", cluster.daemons[name].state_dir, "--ranks", "all", *options
-            self.process = start_greedw("run", *words, SCRIPT, 0, stdout=file, stderr=file)
-
-    @property
-    def output(self):
-        return self._path.read_text()
-
-    def wait_for(self, text, count=1):
-        deadline_s = time.monotonic() + WAIT_S
-        while self.output.count(text) < count:
-            assert self.process.poll() is None, self.output[-3000:]
-            assert time.monotonic() < deadline_s, self.output[-3000:]
-            time.sleep(0.05)
-
-    def proceed(self):
-        self.wait_for("step ", self.output.count("step ") + 10)
-
-    def finish(self):
-        Path("enough").touch()
-        assert self.process.wait(WAIT_S) == 0, self.output[-3000:]
-        return re.findall("step .*", self.output)
-
-
 def rank_processes(cluster):
     found = []
     for process in psutil.process_iter(["cmdline", "cwd"]):
@@ -72,13 +42,6 @@ def rank_processes(cluster):
         if is_ours and (process.info["cmdline"] or [])[1:2] == [SCRIPT]:
             found.append(process)
     return found
-
-
-def wait_until(condition):
-    deadline_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.1)
 
 
 @pytest.mark.slow

@@ -17,8 +17,8 @@ from greedw_daemon.worker import snapshot_files
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, publish_limit, set_aside, wait_for_room
 from greedw_p2p.kernels import cache_dirs
 from tests.daemon.checkpoint_victim import snapshot_at
-from tests.runs.test_script_results import Member, checkpoint_after
-from tests.store.test_file_store import Machine
+from tests.support.jobs.file_stores import Machine
+from tests.support.jobs.script_results import Member, checkpoint_after
 
 FULL = DataLimits(0, 2**60, 100)
 

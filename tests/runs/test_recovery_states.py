@@ -17,7 +17,7 @@ from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_p2p import disk_limit
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.node.status import NodeState
-from tests.runs.test_script_results import SPEC, Member
+from tests.support.jobs.script_results import SPEC, Member
 
 
 def test_checkpoint_stays_on_the_scripts_machine_until_the_script_has_passed_it(tmp_path):

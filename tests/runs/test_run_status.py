@@ -9,7 +9,7 @@ from greedw_cli.jobs.run_text import queue_note, run_lines
 from greedw_cli.status_details import NodeDetails
 from greedw_daemon.runs.status import run_statuses
 from greedw_p2p.log.history import OwnSteps, RunState
-from tests.runs.test_shared_history import NODE, RUN
+from tests.support.daemon.history_records import NODE, RUN
 from tests.support.statuses import job_with, status_with
 
 

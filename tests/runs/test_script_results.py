@@ -10,52 +10,21 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from greedw_cli.models.checkpoint_choice import uncommitted_warnings
-from greedw_daemon.checkpoints.store import CheckpointStore
-from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.configuration.data_limits import DataLimits
-from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.runs.continuation import find_continuation
 from greedw_daemon.runs.reservations import Reservations, checkpoint_bytes
 from greedw_daemon.runs.script_files import ScriptFiles
-from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.store.entries import ALL_STEPS
 from greedw_daemon.store.local import NoRoomError
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.errors import CheckpointError, PeerError
-from tests.daemon.checkpoint_victim import LAYOUT_HOOKS, checkpoint_at, snapshot_at
-from tests.scripts.test_script_rounds import spec_of
-from tests.store.test_file_store import Machine
+from tests.daemon.checkpoint_victim import snapshot_at
+from tests.support.jobs.script_results import SPEC, Member, checkpoint_after
+from tests.support.jobs.script_specs import spec_of
 from tests.support.specs import changed_spec
 
-SPEC = changed_spec(spec_of(ScriptSettings(200, 200, keep_every=(2,)), round_steps=1), local=None)
-SPEC = changed_spec(SPEC, payload_bytes=1024)
 GB = 10**9
-
-
-def checkpoint_after(step, phase=JobPhase.RUNNING):
-    checkpoint = checkpoint_at(step)
-    job = replace(checkpoint.entry.job, spec=SPEC, phase=phase)
-    return replace(checkpoint, entry=replace(checkpoint.entry, job=job))
-
-
-class Member(Machine):
-    def __init__(self, path, *peers):
-        with StateDir.open(path) as directory:
-            history = self.history = JobHistoryStore(directory)
-        super().__init__(path, *peers)
-        self.files, self.reports = ScriptFiles(path, SPEC.id), []
-        self.checkpoints = CheckpointStore(path, **LAYOUT_HOOKS)
-        self.results = ScriptResults(self.store, self.checkpoints, history, self.reports.append)
-
-    def write(self, step, phase=JobPhase.RUNNING):
-        self.results.write_checkpoint(checkpoint_after(step, phase), snapshot_at(step), 1)
-
-    async def limit_after(self, step):
-        await self.results.flush()
-        self.results.update(checkpoint_after(step).entry.job)
-        await self.results.flush()
-        return self.reports[-1].rounds_max
 
 
 def test_step_that_the_node_missed_has_no_loss(tmp_path):

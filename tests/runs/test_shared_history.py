@@ -9,13 +9,11 @@ from greedw_cli.models.checkpoint_choice import outdated_warnings
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.history.job_history import JobHistoryStore, stored_status_entries
 from greedw_p2p.description.progress import JobPhase
-from greedw_p2p.log.history import JOB_HISTORY_MAX, RunState, RunSummary
+from greedw_p2p.log.history import JOB_HISTORY_MAX, RunState
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.wire.messages import HistoryUpdate
-from tests.daemon.test_job_history import NODE, record
+from tests.support.daemon.history_records import RUN, record
 from tests.support.statuses import job_with
-
-RUN = RunSummary("a", NODE, "laptop", "train.py", 0, RunState.RUNNING, version=2)
 
 
 def learn(path, own, others, runs=()):

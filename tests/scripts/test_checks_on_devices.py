@@ -19,8 +19,8 @@ from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.loading.program_loader import ProgramLoader
 from greedw_p2p.programs.stored_model import model_file_of
 from tests.programs.rounds import examine_program
-from tests.scripts.test_reopening import in_new_process, submit
 from tests.support.device_runs import run_on_device
+from tests.support.scripts.submission import in_new_process, submit
 
 # ruff: noqa: E402
 

@@ -19,7 +19,7 @@ from greedw_daemon.runs.directory import RunDirectory
 from tests.scripts.compositions import seeds
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S, Reference, waiting_options
 from tests.scripts.faulty_runs import STEPS, Fault, Scenario
-from tests.scripts.test_start_failures import CHANGE, SCENARIOS, all_transitions
+from tests.support.scripts.role_scenarios import CHANGE, SCENARIOS, all_transitions
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_scripts")]
 

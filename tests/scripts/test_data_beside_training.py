@@ -7,9 +7,8 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from tests.scripts.test_own_loop import home  # noqa: F401
+from tests.support.scripts.home_cluster import home as home
 
-# ruff: noqa: F811 - the imported fixture
 pytestmark = pytest.mark.slow
 
 FILES = 200

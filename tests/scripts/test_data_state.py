@@ -20,8 +20,7 @@ from greedw_p2p.description.program_settings import OWN_STATE
 from tests.scripts import forked_jobs
 from tests.scripts.conftest import SAMPLES
 from tests.scripts.forked_jobs import ForkedRun, run_in_fork
-from tests.scripts.test_differential import PACKAGES
-from tests.scripts.test_sample_order import NEVER, run_and_restart
+from tests.support.scripts.restarts import NEVER, PACKAGES, run_and_restart
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 

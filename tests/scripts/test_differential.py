@@ -14,14 +14,9 @@ from tests.scripts.conftest import assert_same_files
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from tests.scripts.forked_jobs import printed_in_fork, run_in_fork  # noqa: E402
+from tests.support.scripts.restarts import PACKAGES  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
-
-PACKAGES = {
-    "loop": "torch._dynamo",
-    "lightning": "lightning.pytorch",
-    "trainer": "transformers.trainer",
-}
 
 
 @pytest.fixture(params=PACKAGES)

@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+
 from tests.scripts.conftest import WAIT_S
-from tests.scripts.test_sample_order import totals_of
 from tests.support.hand_over import run_with_hand_over
+from tests.support.scripts.restarts import totals_of
 
 pytestmark = [
     pytest.mark.slow,

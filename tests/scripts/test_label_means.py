@@ -22,7 +22,7 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 from greedw_p2p.pytorch.model import label_means
 from greedw_p2p.pytorch.tensors import torch
-from tests.scripts.test_reopening import in_new_process, submit
+from tests.support.scripts.submission import in_new_process, submit
 
 SPLIT = "smoothed class weights", "shifted in the loss", "own division", "selection"
 WHOLE = "two means", "in-batch negatives", "sequence first"

@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 
 from greedw_p2p import GreedwError
-from tests.scripts.test_reopening import in_new_process
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from greedw_p2p.adapters.context.side_effects import seeded
 from greedw_p2p.adapters.loaders import reading as loaders
 from greedw_p2p.pytorch.tensors import torch
+from tests.support.scripts.submission import in_new_process
 
 data = torch.utils.data
 

@@ -13,7 +13,7 @@ from greedw_p2p.description.program_settings import (
     ProgramSettings,
     ScriptSettings,
 )
-from tests.scripts.test_script_rounds import BATCH, spec_of
+from tests.support.jobs.script_specs import BATCH, spec_of
 from tests.support.specs import changed_spec
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")

@@ -25,9 +25,7 @@ from greedw_p2p.adapters.restart.checkpoint import (  # noqa: E402
 from greedw_p2p.adapters.restart.loop_variables import LoopVariables  # noqa: E402
 from greedw_p2p.description.program_settings import OWN_STATE  # noqa: E402
 from greedw_p2p.errors import CheckpointError  # noqa: E402
-
-from .test_saved_states import set_up  # noqa: E402
-from .test_stored_variables import restored  # noqa: E402
+from tests.support.scripts.saved_states import restored, set_up  # noqa: E402
 
 HISTORIES = {
     "losses": lambda count: [n / 7 for n in range(count)],

@@ -14,9 +14,9 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.runs.directory import RunDirectory
 from tests.runs.conftest import small_disk
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S
-from tests.scripts.test_own_loop import HANDED_OVER, Home
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
+from tests.support.scripts.home_cluster import HANDED_OVER, Home
 
 pytestmark = pytest.mark.slow
 

@@ -1,41 +1,23 @@
 """A worker runs a script once, and opens its job in one mode after another."""
 
-import gc
 import importlib
-import multiprocessing
 import subprocess
 import sys
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.loading.program_loader import ProgramLoader
-from greedw_p2p.record import pack
-from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
 from tests.programs.reopening import modes_of, result_of
 from tests.programs.rounds import examine_program
 from tests.scripts.conftest import WAIT_S
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.member.script_thread import ScriptThread
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, ScriptLaunch
+from tests.support.scripts.submission import in_new_process, submit
 
 pytestmark = pytest.mark.slow
-
-
-def submit(path, script, options):
-    """Write the files that describe a script, and return the options of its job."""
-    settings = LaunchSettings(tuple(map(str.encode, ["out", *options])))
-    path.with_name(LAUNCH_FILE).write_bytes(pack(settings))
-    settings.enter(path)
-    launch = ScriptLaunch(script.encode(), b".", 1, None)
-    recipe = ScriptThread(launch, path.parent).start()
-    path.write_bytes(pack(msgspec.structs.replace(launch, recipe_summary=RecipeSummary.of(recipe))))
-    batch = recipe.orders.batch_size * recipe.settings.accumulate
-    return {"steps": recipe.settings.steps, "batch": batch, "micro_batch": 8}
 
 
 def reopen(path, request):
@@ -45,12 +27,6 @@ def reopen(path, request):
     results = {index: result_of(one, programs) for index, one in enumerate(modes_of(spec))}
     assert examine_program(path, programs, **request)[0].program == spec.program
     return spec, results
-
-
-def in_new_process(function, *arguments):
-    gc.freeze()  # or each collection in the fork would scan and copy the libraries
-    with multiprocessing.get_context("fork").Pool(1) as pool:
-        return pool.apply_async(function, arguments).get(WAIT_S)
 
 
 def compare_with_fresh_workers(directory, script, *options):

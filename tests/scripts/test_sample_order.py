@@ -1,7 +1,6 @@
 """A script keeps its own sample order, and a job continues it. Forks stand in for the cluster."""
 
 import json
-from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -9,20 +8,12 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.loaders.order_files import read_order
-from greedw_p2p.adapters.restart.start_state import load_start
-from greedw_p2p.adapters.session import ResumePoint, ScriptSession
-from greedw_p2p.adapters.user_process.order_guard import SCRIPT_ORDER
-from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
-from greedw_p2p.description.program_settings import OWN_STATE
-from tests.scripts import forked_jobs
-from tests.scripts.forked_jobs import ForkedJob, ForkedRun, in_fork, run_in_fork, train
-from tests.scripts.test_differential import PACKAGES
+from tests.scripts.forked_jobs import run_in_fork
+from tests.support.scripts.restarts import NEVER, PACKAGES, run_and_restart, totals_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 SAMPLED = Path(__file__).with_name("samples") / "sampled.py"
-NEVER = 1000
 SAMPLERS = [
     "shuffle", "shuffle workers", "shuffle persistent", "shuffle evaluation", "generator",
     "generator workers", "generator persistent", "lazy", "lazy workers accumulation", "chunks",
@@ -49,15 +40,6 @@ def run(call, tmp_path, framework):
         return json.loads(output.read_text()), warnings, jobs
 
     return run
-
-
-def totals_of(batches, accumulate=1):
-    """Return the weights that ``sampled.py`` has after these batches."""
-    totals = [0.0] * 30
-    for number, batch in enumerate(batches):
-        for sample in batch:
-            totals[sample] += (number // accumulate + 1) / accumulate
-    return totals
 
 
 @pytest.mark.parametrize(
@@ -113,42 +95,6 @@ def test_script_that_resumes_its_own_checkpoint_has_pythons_order(run, script):
 
     assert (result["totals"], min(jobs[0]), max(jobs[-1])) == (expected["totals"], 12, 40)
     assert run(f"{script} resume", NEVER)[0] == expected
-
-
-def run_and_restart(package, arguments, *, job, own_steps, **options):
-    """Run a script with a hand-over, and then restart it from the state of that hand-over."""
-    checkpoint = arguments[0].with_name("restart")
-    state = checkpoint / OWN_STATE
-
-    def continue_job(recipe):
-        recipe.orders.adopt(b"" if job == "of version 0.5" else read_order(state))
-        return train(recipe)
-
-    def find_job(run, recipe):
-        load_start(recipe, state)
-        if job is None:
-            return None
-        run.jobs.append(ForkedJob(recipe.settings, in_fork(partial(continue_job, recipe))))
-        return run.jobs[-1]
-
-    def restart(run, recipe):
-        training = RemoteTraining(recipe, run)
-        training.restart(partial(find_job, run, recipe))
-        return training
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ForkedRun, "own_restart_path", lambda *_: str(checkpoint))
-        if job != "handed over":  # the script has died before its loader's next draws
-            patch.setattr(
-                "greedw_p2p.adapters.user_process.order_guard.append_order", lambda *_: None
-            )
-        run_in_fork(package, arguments, own_steps=own_steps, **options)
-        if job == "of version 0.5":
-            (checkpoint / SCRIPT_ORDER).unlink()
-        point = ResumePoint(own_steps, str(checkpoint))
-        patch.setattr(forked_jobs, "ScriptSession", partial(ScriptSession, resume_point=point))
-        patch.setattr(ForkedRun, "begin", restart)
-        return run_in_fork(package, arguments, own_steps=NEVER, **options)
 
 
 RESTARTED = ["shuffle", "generator workers", "lazy", "in-place"]

@@ -14,42 +14,17 @@ import torch
 
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
 from greedw_p2p.adapters.guards.step_guards import InputGuard
-from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
-from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler, Recipe
 from greedw_p2p.adapters.restart import own_states
 from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
-from greedw_p2p.adapters.restart.script_changes import ScriptChanges
 from greedw_p2p.adapters.restart.second_models import SecondModels
 from greedw_p2p.adapters.restart.start_state import load_start, save_start, stored_parameters
 from greedw_p2p.adapters.user_process.pending_guard import PendingGuard
-from greedw_p2p.description.program_settings import OWN_STATE, ScriptSettings
+from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.errors import CheckpointError
-from tests.scripts.test_schedules import Delayed, Shaped, by_closure, rates_of
+from tests.support.scripts.saved_states import Model, set_up
+from tests.support.scripts.schedules import Delayed, Shaped, by_closure, rates_of
 
 pytestmark = pytest.mark.filterwarnings("ignore")
-
-
-class Model(torch.nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.net = torch.nn.Linear(1, 1)
-        self.average = copy.deepcopy(self.net).requires_grad_(False)
-        self.frozen = torch.nn.Parameter(torch.ones(300_000), requires_grad=False)
-        self.register_buffer("table", torch.ones(300_000))
-
-    def forward(self, batch):
-        return self.net(batch).mean() * self.frozen[0] * self.table[0]
-
-
-def set_up(create_scheduler=Delayed, data=None):
-    torch.manual_seed(0)
-    model = Model()
-    loader = torch.utils.data.DataLoader(data or torch.ones(4, 1), 2)
-    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
-    schedulers = [PeriodicScheduler(create_scheduler(optimizer))]
-    parts = model, loader, SamplerOrders(loader, len(loader)), optimizer, schedulers
-    recipe = Recipe(*parts, ScriptSettings(20, len(loader), 1), lambda b, _: model(b), lambda _: 1)
-    return recipe, ScriptChanges(recipe)
 
 
 def save(recipe, changes, path, **parts):

@@ -1,11 +1,6 @@
 """A guard leaves a script's schedule as it is, and a saved state continues that schedule."""
 
-import contextlib
-import enum
 import functools
-import itertools
-import logging
-import pprint
 import random
 import sys
 from types import ModuleType, SimpleNamespace
@@ -16,146 +11,21 @@ import pytest
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 import torch
-from torch.optim import lr_scheduler
 
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
 from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler
 from greedw_p2p.adapters.recipes.scheduler_state import load_scheduler_state, scheduler_state
 from greedw_p2p.pytorch.state.state_tree import decode_tree, encode_tree
 from tests.scripts.forked_jobs import printed_in_fork
+from tests.support.scripts.schedules import (
+    REPEATABLE,
+    UNREPEATABLE,
+    from_function,
+    logging_shape,
+    rates_of,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore")
-
-Phase = enum.Enum("Phase", ["FLAT", "FALLING"])
-calls = 0
-
-
-class Delayed(lr_scheduler.LRScheduler):
-    def __init__(self, optimizer):
-        self.phase = Phase.FLAT
-        self.stages = {"last": lr_scheduler.CosineAnnealingLR(optimizer, 20)}
-        super().__init__(optimizer)
-
-    def step(self):
-        self.last_epoch += 1
-        if self.phase is Phase.FALLING:
-            self.stages["last"].step()
-        elif self.last_epoch == 2:
-            self.phase = Phase.FALLING
-
-
-class Forgetful(Delayed):
-    def state_dict(self):
-        return {"last_epoch": self.last_epoch}
-
-
-class Shaped(lr_scheduler.LRScheduler):
-    def __init__(self, optimizer, shape):
-        self.shape = shape
-        super().__init__(optimizer)
-
-    def get_lr(self):
-        return [rate * self.shape(self.last_epoch) for rate in self.base_lrs]
-
-
-class Switching(Shaped):
-    def get_lr(self):
-        if self.last_epoch == 3:
-            self.shape = lambda _: 0.5
-        return super().get_lr()
-
-
-class Decay:
-    def __init__(self):
-        self.factor = torch.ones(())
-
-    def __call__(self, _step):
-        return float(self.factor.mul_(0.9))
-
-
-class Counting(torch.nn.Module):
-    total = 0
-
-    def __init__(self):
-        super().__init__()
-        Counting.total = self.count = 0
-
-    def by_attribute(self, _step):
-        self.count += 1
-        return 1 / self.count
-
-    def by_class(self, _step):
-        type(self).total += 1
-        return 1 / self.total
-
-
-def by_closure():
-    factor = 1.0
-
-    def shape(_step):
-        nonlocal factor
-        factor *= 0.9
-        return factor
-
-    return shape
-
-
-def by_global(step):
-    global calls  # noqa: PLW0603
-    calls = calls + 1 if step else 1
-    return 1 / calls
-
-
-def logging_shape(step):
-    logging.getLogger("rates").warning("step %d", step)
-    print(step, file=sys.stderr)  # noqa: T201
-    return 1.0
-
-
-def reporting_shape(step):
-    with contextlib.suppress(Exception):
-        pprint.pprint(step)  # noqa: T203
-    return 1.0
-
-
-def from_function(create):
-    return lambda optimizer: lr_scheduler.LambdaLR(optimizer, create())
-
-
-def sequence(optimizer):
-    parts = [lr_scheduler.MultiStepLR(optimizer, [1]), lr_scheduler.LambdaLR(optimizer, Decay())]
-    return lr_scheduler.SequentialLR(optimizer, parts, [3])
-
-
-REPEATABLE = {
-    "nested": Delayed,
-    "nested without a state_dict": Forgetful,
-    "function": lambda optimizer: Shaped(optimizer, lambda step: 1 / (step + 1)),
-    "callable": lambda optimizer: Shaped(optimizer, Decay()),
-    "callable in LambdaLR": from_function(Decay),
-    "sequence": sequence,
-    "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 1.0, 20),
-    "cyclic": lambda optimizer: lr_scheduler.CyclicLR(optimizer, 0.1, 1.0, 3, mode="exp_range"),
-    "optimizer in a closure": lambda one: Shaped(one, lambda _: one.param_groups[0]["lr"] / 2),
-    "logging": from_function(lambda: logging_shape),
-    "library": from_function(lambda: lambda step: np.interp(step, [0, 9], [1, 0]).item()),
-    "printing": from_function(lambda: lambda step: print(step) or 1.0),  # noqa: T201
-}
-UNREPEATABLE = {
-    "factor": from_function(by_closure),
-    "calls": from_function(lambda: by_global),
-    "count": from_function(lambda: Counting().by_attribute),
-    "total": from_function(lambda: Counting().by_class),
-    "args": from_function(lambda: functools.partial(lambda rest, _: rest.pop(), [*range(999)])),
-    "reads": from_function(lambda: lambda _, steps=itertools.count(1): 1 / next(steps)),  # noqa: B008
-    "writes": from_function(lambda: lambda _, own=np.random.default_rng(0): own.random()),  # noqa: B008
-    "draws": from_function(lambda: lambda _: random.random()),  # noqa: S311
-    "random": from_function(lambda: lambda _: np.random.rand()),  # noqa: NPY002
-    "numbers": from_function(lambda: lambda _: float(torch.rand(()))),
-    "calls pprint": from_function(lambda: reporting_shape),
-    "replaces shape": lambda optimizer: Switching(optimizer, lambda _: 1.0),
-}
-"""Schedules by a word of their obstacle."""
 
 
 def recipe_with(create):
@@ -165,16 +35,6 @@ def recipe_with(create):
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     schedulers = [PeriodicScheduler(create(optimizer))]
     return SimpleNamespace(model=model, optimizer=optimizer, optimized=[], schedulers=schedulers)
-
-
-def rates_of(recipe, guard=None):
-    rates = []
-    for step in range(1, 7):
-        if guard is not None:
-            guard.end_own_step(step)
-        recipe.schedulers[0].scheduler.step()
-        rates.append(recipe.optimizer.param_groups[0]["lr"])
-    return rates
 
 
 @pytest.mark.parametrize("name", [*REPEATABLE, *UNREPEATABLE])
@@ -314,7 +174,7 @@ def test_stored_state_continues_a_schedule_in_another_process(name):
 
 SCRIPT = """
 import greedw, torch
-from tests.scripts.test_schedules import REPEATABLE, UNREPEATABLE
+from tests.support.scripts.schedules import REPEATABLE, UNREPEATABLE
 torch.manual_seed(0)
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)

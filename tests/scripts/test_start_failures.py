@@ -3,59 +3,26 @@
 Forks stand in for the cluster. ``GREEDW_SCRIPT_SEEDS=0:10`` tries more failures.
 """
 
-import contextlib
-import dataclasses
-import itertools
 import random
-from typing import get_args
 
 import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.user_process import script_role as roles
 from tests.scripts.compositions import seeds
 from tests.scripts.faulty_runs import STEPS, Fault, Scenario, run_scenario
+from tests.support.scripts.role_scenarios import (
+    SCENARIOS,
+    all_transitions,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
-OPERATION_IN_ROLE = {
-    "Starting": ("default", "reserve"),
-    "Observing": ("default", "complete_offer"),
-    "Submitting": ("queued", "submit"),
-    "Queued": ("queued", "replace_queued"),
-    "Offered": ("default", "JobReady"),
-    "HandingOver": ("default", "hand_over"),
-    "Following": ("default", "loss_of"),
-}
 OPTIONAL = "stored_steps", "warn_unless_undone"
 """Catching up continues without these, and prints nothing."""
 
 ESSENTIAL = "forget_gradients"
 """Without this part of catching up, the script has no weights to continue from."""
-
-CHANGE = ((4, "change"),)
-SCENARIOS = [
-    *map(Scenario, ("default", "waiting", "queued", "replaced", "restart")),
-    Scenario("submitted", CHANGE),
-    Scenario(actions=((2, "diverge"), (3, "diverge")), faults=(Fault("note_own_steps", "bug", 5),)),
-    Scenario(actions=((6, "break"),)),
-    Scenario(faults=(Fault("forget_gradients", "bug"),)),
-    Scenario(actions=CHANGE, faults=(Fault("end", "interrupt"),)),
-]
-for error in ("bug", "refusal", "interrupt"):
-    SCENARIOS.append(Scenario(actions=CHANGE, faults=(Fault("start_seconds", error),)))
-    for start, operation in OPERATION_IN_ROLE.values():
-        SCENARIOS.append(Scenario(start, faults=(Fault(operation, error),)))
-
-
-def all_transitions():
-    found = set()
-    for role, event in itertools.product(get_args(roles.Role), get_args(roles.Event)):
-        with contextlib.suppress(AssertionError):  # the event cannot occur in the role
-            roles.transition(role(*dataclasses.fields(role)), event(*event._fields))
-            found.add((role.__name__, event.__name__))
-    return found
 
 
 def operations_around(trace, transition):

@@ -1,22 +1,10 @@
 """A restart checkpoint is as small as the variables that it restores."""
 
-from types import SimpleNamespace
-
 import pytest
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.restart.checkpoint import ChangedAttributes, RestartCheckpoint  # noqa: E402
-
-
-def restored(value, directory):
-    """Return a new variable after a restart, and the size of its file."""
-    before, after = SimpleNamespace(), SimpleNamespace()
-    changes, checkpoint = ChangedAttributes([before]), RestartCheckpoint(directory / "restart")
-    before.value = value
-    checkpoint.write({"part": changes.state()})
-    ChangedAttributes([after]).restore(checkpoint.read("part"))
-    return after.value, (checkpoint.path / "part").stat().st_size
+from tests.support.scripts.saved_states import restored  # noqa: E402
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.jobs.test_programs import packed_of, parts_of
 from tests.programs.tiny import TINY
-from tests.shell.test_queue import WAIT_S, Run, command
+from tests.support.jobs.program_node import packed_of, parts_of
+from tests.support.shell.commands import WAIT_S, Run, command
 from tests.support.training import Training
 
 

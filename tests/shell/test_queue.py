@@ -3,30 +3,20 @@
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from tests.programs.tiny import TINY
+from tests.support.shell.commands import WAIT_S, Run, command
 from tests.support.training import Training
 
 DIGITS: Final = "/proc/self/cwd/digits"
 """A path that resolves to a different directory on each node."""
 
-WAIT_S: Final = 90.0
 ENDLESS: Final = 100_000
-
-Run = Callable[..., Any]
-
-
-def command(
-    greedw: Run, daemon: DaemonProcess, name: str, *arguments: object, code: int = 0
-) -> Any:
-    done = greedw(name, "--state-dir", daemon.state_dir, *arguments)
-    assert done.code == code, done
-    return done
 
 
 def has_state(job: Training, daemon: DaemonProcess, state: str) -> bool:

@@ -5,54 +5,26 @@ import json
 import re
 import shutil
 import sys
-import tomllib
 import zipfile
 from collections.abc import Iterator
-from importlib import metadata
 from pathlib import Path
 from typing import Final
 
 import pytest
-from packaging.requirements import Requirement
 
-from greedw_cli.setup.build_wheel import Wheel, own_wheel
+from greedw_cli.setup.build_wheel import own_wheel
 from greedw_cli.setup.ssh_connection import check_hosts
 from greedw_p2p.errors import DaemonError, Exit
-from tests.support.ssh_hosts import ROOT, SYSTEM_PATH, Machine, documented_commands, ssh_machines
+from tests.support.shell.installation import ENVIRONMENT, HOSTILE_HOME, pack_dependencies
+from tests.support.ssh_hosts import SYSTEM_PATH, Machine, documented_commands, ssh_machines
 
 MBIT: Final = 100.0
 """A typical home network. On faster links the tutorial's job would saturate the CPUs throughout."""
 
-HOSTILE_HOME: Final = "/home/a b;$(touch injected)'q\"é#%41"
-ENVIRONMENT: Final = ".local/lib/greedw/environment"
 CONFIRM: Final = "[y/N]"
 LONG_JOB: Final = "greedw train mnist-2nn --together --epochs 1000 --detach"
 
 Machines = dict[str, Machine]
-
-
-def pack_dependencies(directory: Path) -> None:
-    """Pack the installed dependencies of greedw as wheels, so that the tests download nothing."""
-    project = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
-    pending = [Requirement(one) for one in tomllib.loads(project)["project"]["dependencies"]]
-    packed = set()
-    while pending:
-        requirement = pending.pop()
-        if requirement.marker and not requirement.marker.evaluate({"extra": ""}):
-            continue
-        distribution = metadata.distribution(requirement.name)
-        if distribution.name in packed:
-            continue
-        packed.add(distribution.name)
-        pending += map(Requirement, distribution.requires or ())
-        files = {".dist-info/METADATA": distribution.read_text("METADATA").encode()}
-        for file in distribution.files:
-            if file.name == "uv" and file.parent.name == "bin":
-                files[f"uv-{distribution.version}.data/scripts/uv"] = file.read_binary()
-            elif not re.search(r"^\.\.|\.dist-info/|\.pyc$|/tests/", str(file)):
-                files[str(file)] = file.read_binary()
-        wheel = Wheel(distribution.name, distribution.version, files)
-        (directory / wheel.file_name).write_bytes(wheel.archive())
 
 
 @pytest.fixture(scope="module")

@@ -17,24 +17,16 @@ from pathlib import Path
 
 import pytest
 
-import greedw_cli
-import greedw_daemon
-import greedw_p2p
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.runs.abandoned_jobs import is_job_abandoned
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_p2p.kernels.cache_dirs import cache_directories
-from greedw_p2p.wire.messages import PROTOCOL_VERSION
 from tests.stored import archives
 from tests.stored.make import HAND_OVER_EPOCHS, HANDED_OVER, RUN_EPOCHS
+from tests.support.shell.releases import KERNELS, PACKAGES, install_next, run_from
 
 STORED = Path(__file__).parents[1] / "stored"
 PROGRAM = STORED / "programs" / "arrays.py"
-PACKAGES = [
-    Path(str(package.__file__)).parent for package in (greedw_p2p, greedw_daemon, greedw_cli)
-]
-KERNELS = cache_directories()[0]
 SLOWDOWN = 300.0
 """Worker slowdown. A few rounds per second leave CPU time for daemons that are starting."""
 
@@ -107,13 +99,6 @@ def three(prepare):
             found.bind(("127.0.0.1", 0))
             daemon.listen = f"127.0.0.1:{found.getsockname()[1]}"
         yield cluster
-
-
-def run_from(cluster, code, kernels):
-    """Make daemons that start after this call run the code in a directory."""
-    environment = {"PYTHONPATH": str(code), "NUMBA_CACHE_DIR": str(kernels)}
-    for daemon in cluster.daemons.values():
-        daemon.environment.update(environment)
 
 
 def run_this_version(cluster):
@@ -509,15 +494,6 @@ def test_members_restart_together_and_an_excluded_member_rejoins_once_upgraded(
     cluster.wait_for_members("abc", UPGRADE_S)
     wait_for_round(cluster, c, job, round_at(a, job) + 5)
     assert stop_and_audit(greedw, cluster, job)
-
-
-def install_next(place):
-    """Simulate installing a newer version by incrementing the protocol version."""
-    file = place / "greedw_p2p" / "wire" / "messages.py"
-    now, then = (f"PROTOCOL_VERSION = {PROTOCOL_VERSION + more}" for more in (0, 1))
-    code = file.read_text()
-    assert now in code
-    file.write_text(code.replace(now, then))
 
 
 LATE_IMPORTS = """

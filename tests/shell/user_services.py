@@ -16,8 +16,8 @@ import pytest
 
 from greedw_cli.setup.build_wheel import own_wheel
 from greedw_p2p.errors import Exit
-from tests.shell.test_ssh_setup import ENVIRONMENT, HOSTILE_HOME, pack_dependencies
 from tests.slurm.slurm_cluster import wait_for
+from tests.support.shell.installation import ENVIRONMENT, HOSTILE_HOME, pack_dependencies
 from tests.support.ssh_hosts import SYSTEM_PATH, Machine, ssh_machines
 
 AWKWARD = "hunter2 '$HOME\" %h\\\n"

@@ -17,7 +17,7 @@ from greedw_daemon.store.entries import (
 )
 from greedw_daemon.store.local import LocalStore
 from greedw_p2p.errors import DaemonError
-from tests.store.test_file_store import PROGRAM, RESULTS, add_job, stored
+from tests.support.jobs.file_stores import PROGRAM, RESULTS, add_job, stored
 
 
 @pytest.fixture

@@ -1,4 +1,6 @@
-"""Tools for tests and benchmarks that run real daemons. The installed packages never import them.
+"""Code that tests and benchmarks share. The installed packages never import it.
+
+Each subpackage has the builders and fixtures of one subject. The modules are general tools:
 
 - ``forked_process``, ``fork_server``, ``forked_script``: Start processes by forking a preloaded
   interpreter.

@@ -17,9 +17,9 @@ from greedw_daemon.worker.messages import (
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryIndex
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
+from tests.support.worker.steps import LONG_US, train
 
 from .conftest import BALLOT, InProcessJob, buckets_of, only, share
-from .test_solo_trainer import LONG_US, train
 
 FAULT = "RuntimeError: device-side assert triggered"
 

@@ -12,9 +12,9 @@ from greedw_p2p.kernels import quantization
 from greedw_p2p.kernels.arrays import Floats
 from tests.support.replica_job import ReplicaJob
 from tests.support.specs import changed_spec
+from tests.support.worker.steps import gradient_of, new_state
 
 from .conftest import InProcessJob, only, share
-from .test_worker import gradient_of, new_state
 
 
 def dequantized(quantized: Floats) -> Floats:

@@ -16,7 +16,6 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.worker.messages import (
     CancelComputation,
     FinishSegment,
-    Report,
     SaveSnapshot,
     SegmentTrained,
     SoloJobFinished,
@@ -37,10 +36,9 @@ from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
 from tests.daemon.snapshots import filled_state, flat_state, snapshot_of
 from tests.support.replica_job import ReplicaJob
+from tests.support.worker.steps import LONG_US, train
 
 from .conftest import InProcessJob, only, saved_snapshot, share
-
-LONG_US = 3_600_000_000
 
 
 @pytest.fixture(scope="module")
@@ -50,14 +48,6 @@ def solo(spec: JobSpec) -> Iterator[InProcessJob]:
         in_process = InProcessJob(msgspec.structs.replace(spec, batch=1400, evaluate_rounds=4))
         yield in_process
         in_process.close()
-
-
-def train(opened: InProcessJob, request: TrainSegment | None = None) -> list[Report]:
-    """Request the segment, if one is given, and step the worker until it is idle."""
-    reports = opened.send(request) if request is not None else []
-    while opened.runner.has_background_work:
-        opened.runner.step_background()
-    return reports + opened.send()
 
 
 def state_after(spec: JobSpec, state: StateBytes, first: int, stop: int) -> StateBytes:

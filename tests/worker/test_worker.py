@@ -31,12 +31,12 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, short
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
-from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.loading.registry import layout_of, open_data, open_job
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 from tests.daemon.snapshots import flat_state, snapshot_of
 from tests.support.replica_job import ReplicaJob
 from tests.support.specs import changed_spec
+from tests.support.worker.steps import gradient_of, new_state
 
 from .conftest import BALLOT, InProcessJob, buckets_of, only, saved_snapshot, share
 
@@ -51,19 +51,6 @@ def job(spec: JobSpec) -> Iterator[Job]:
     # A multithreaded BLAS sums in a different order than the worker's single-threaded one.
     with threadpool_limits(1):
         yield open_job(spec)
-
-
-def new_state(job: Job) -> StateBytes:
-    return aligned_floats(job.layout.state_bytes // 4).view(np.uint8)
-
-
-def gradient_of(job: Job, state: StateBytes, *share: int) -> tuple[Gradient, MetricSums]:
-    gradient = aligned_floats(job.layout.gradient.elements)
-    round_number, start, count = share
-    partial = job.compute(
-        state, round_number, start, count, gradient=gradient, ready=lambda _: None
-    )
-    return gradient, partial
 
 
 def digest_of(state: StateBytes | memoryview) -> bytes:

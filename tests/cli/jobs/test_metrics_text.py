@@ -21,7 +21,7 @@ from greedw_cli.status_details import JobDetails
 from greedw_cli.web.status_text import headline_of
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.curves import DIRECTORY, JobCurves
-from tests.cli.web.test_web import answers_of, daemon, node, page_of
+from tests.support.cli.dashboard import answers_of, daemon, node, page_of
 
 MakeJob = Callable[..., JobDetails]
 

@@ -15,7 +15,7 @@ from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.history.totals import SmoothedLoss
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import ModeStatus
-from tests.cli.web.test_web import member
+from tests.support.cli.dashboard import member
 from tests.support.statuses import status_with
 
 Make = Callable[..., JobDetails]

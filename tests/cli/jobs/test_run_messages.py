@@ -23,9 +23,9 @@ from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import Cause, DaemonError, JobRefusedError, with_hint
 from greedw_p2p.node.status import JobStage
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError, StreamingError
-from tests.cli.jobs.test_time_report import TIMING
+from tests.support.cli.node_details import TIMING
+from tests.support.conventions.source_rules import ROOT, check
 from tests.support.statuses import job_with
-from tests.test_conventions import ROOT, check
 
 RECORD = RunRecord(b"/p", (b"train.py", b"a b"), 0)
 

@@ -11,10 +11,9 @@ from greedw_daemon.history.job_timer import JobTimer, timing_of
 from greedw_daemon.runs.run_times import read_times, write_times
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_p2p.description.mode import Reduction
-from greedw_p2p.node.status import JobTiming, TimeBudget
-from tests.node.consensus.test_solo_trainer_selection import SECOND_US, training
-
-TIMING = JobTiming(60, 100, 30, "desk", False, 10, 1_000, ("desk", "shed"), False, 7)
+from greedw_p2p.node.status import TimeBudget
+from tests.support.cli.node_details import TIMING
+from tests.support.node.solo_training import SECOND_US, training
 
 
 @pytest.fixture(autouse=True)

@@ -1,86 +1,34 @@
 """The dashboard page and its texts, without a browser; tests/shell uses one."""
 
-import asyncio
 import re
-import threading
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-import uvloop
 
 from greedw_cli.scale import Scale
-from greedw_cli.status_details import JobDetails, NodeDetails
+from greedw_cli.status_details import JobDetails
 from greedw_cli.web import network, status_text
 from greedw_cli.web.axis import Axis, TimelineEvent
 from greedw_cli.web.charts import format_accuracy, line_chart, throughput_chart
-from greedw_cli.web.command import DashboardPage
 from greedw_cli.web.view import DashboardView
-from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.control.server import ControlServer
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.curves import JobCurves
-from greedw_daemon.rpc.events import handle_events_call
-from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.node.status import (
     AdviceStatus,
     JobStage,
-    MemberStatus,
     ModeStatus,
     NodeState,
     SkipStatus,
-    TopologyStatus,
 )
+from tests.support.cli.dashboard import LIMIT_S, answers_of, daemon, member, node, page_of
 
-LIMIT_S = 20.0
 MakeJob = Callable[..., JobDetails]
-
-
-def member(name: str, **changes: Any) -> MemberStatus:
-    default = MemberStatus(
-        id=name,  # type: ignore[arg-type]
-        name=name,
-        incarnation=1,
-        address="192.0.2.1:7946",
-        state="alive",
-        heard_ms=100,
-        is_leader=False,
-        is_self=name == "desk",
-        committed=8,
-        share=64,
-        compute_ms=10.0,
-        wait_ms=1.0,
-        transfer_ms=3.0,
-        sent_bytes=1000,
-    )
-    return msgspec.structs.replace(default, **changes)
-
-
-def node(*jobs: JobDetails, **changes: Any) -> NodeDetails:
-    default = NodeDetails(
-        node="desk",  # type: ignore[arg-type]
-        name="desk",
-        incarnation=1,
-        address="192.0.2.1:7946",
-        cluster="home",
-        lineage="0" * 32,
-        state=NodeState.MEMBER,
-        committed=8,
-        leader="desk",
-        quorum=2,
-        hears_quorum=True,
-        pause="",
-        members=(member("desk"), member("attic"), member("pi", share=9)),
-        jobs=jobs,
-        topology=TopologyStatus(0, None, (), {}, None, None, 0, 0),
-    )
-    return msgspec.structs.replace(default, **changes)
 
 
 # -- status texts ----------------------------------------------------------------------------------
@@ -352,43 +300,6 @@ HOSTILE = "<img src=x onerror=alert(1)>\"'&"
 
 
 @contextmanager
-def daemon(directory: Path, answers: Mapping[str, Any], feed: EventFeed) -> Generator[None]:
-    """Serve fixed responses and the feed on a control socket; all other calls fail."""
-
-    async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
-        if name == "events":
-            return await calls.GetEvents.handled_by(partial(handle_events_call, feed)).answer(
-                arguments
-            )
-        if name not in answers:
-            raise DaemonError("no plan")
-        return dict(answers[name])
-
-    async def serve() -> None:
-        server = ControlServer(directory, answer)
-        await server.open()
-        is_open.set()
-        await stop.wait()
-        await server.close()
-
-    loop, stop, is_open = uvloop.new_event_loop(), asyncio.Event(), threading.Event()
-    thread = threading.Thread(target=loop.run_until_complete, args=(serve(),))
-    thread.start()
-    assert is_open.wait(LIMIT_S)
-    try:
-        yield
-    finally:
-        loop.call_soon_threadsafe(stop.set)
-        thread.join(LIMIT_S)
-        loop.close()
-
-
-def answers_of(seen: NodeDetails, version: str = "1") -> dict[str, dict[str, Any]]:
-    status = msgspec.to_builtins(seen) | {"version": version, "build": ""}
-    return {"status": status, "burden": {"burden": None}}
-
-
-@contextmanager
 def hostile_daemon(directory: Path) -> Generator[None]:
     """Serve a status in which every peer-supplied string contains HTML markup."""
     job = JobDetails(
@@ -402,12 +313,6 @@ def hostile_daemon(directory: Path) -> Generator[None]:
     feed.record(Severity.WARNING, "peer lost", peer=HOSTILE, reason=HOSTILE)
     with daemon(directory, answers_of(seen, HOSTILE), feed):
         yield
-
-
-def page_of(directory: Path) -> str:
-    return DashboardPage(
-        DashboardView(directory, ControlClient(directory, LIMIT_S, starting_s=0))
-    )().decode()
 
 
 def test_names_and_reasons_from_peers_are_escaped(tmp_path: Path) -> None:

@@ -11,9 +11,8 @@ from greedw_p2p.record import pack, unpack
 from greedw_p2p.reduction.parts import NoiseSums
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.view import RoundReport, ViewDelta, Workload
-from tests.plan.test_mode_choice import cluster_of
-
-from .test_skipped_work import audit_of
+from tests.support.node.clusters import audit_of
+from tests.support.plan.mode_choice import cluster_of
 
 FALLEN_BACK = LocalSgdProgress(NoiseSums(9, 900), NoiseSums(1, 100), 96, 300, is_fallen_back=True)
 

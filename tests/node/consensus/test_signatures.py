@@ -2,7 +2,7 @@
 
 import pytest
 
-from .test_parameter_repair import training
+from tests.support.node.rounding import training
 
 SECOND_US = 1_000_000
 

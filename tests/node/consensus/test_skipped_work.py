@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.log.audit import FAULTS_MAX, FaultKind
-from greedw_p2p.log.audit_report import AuditReport, audit
 from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.testing.cluster import SimCluster
+from tests.support.node.clusters import audit_of
 
 Amend = Callable[[int | None, MetricSums], MetricSums]
 HOSTS = range(3)
@@ -27,13 +27,6 @@ def ended(amends: Mapping[int, Amend], faulty: range = range(0), epochs: int = 2
     states = "finished", "paused", "failed"
     cluster.run_until(lambda: all(cluster.job_state(n) in states for n in HOSTS), within_us=10**8)
     return cluster
-
-
-def audit_of(cluster: SimCluster) -> AuditReport:
-    node = cluster.hosts[0].node
-    assert node is not None
-    *_, record = node.records()
-    return audit(record, str)
 
 
 def test_loss_is_total_loss_sum_divided_by_total_weight() -> None:

@@ -12,24 +12,11 @@ from greedw_p2p.testing.faults import KINDS
 from greedw_p2p.testing.profiles import GPUS, SECOND
 from greedw_p2p.testing.run_plan import plan_seed
 from greedw_p2p.testing.runner import run
+from tests.support.node.clusters import cluster_of
 
 
 def member(number: int, name: str, host: str = "10.0.0.1") -> Member:
     return Member(f"{number:032x}", 1, name, Address(host, 1 + number))
-
-
-def cluster_of(machines: int, secondaries: int) -> SimCluster:
-    """Return a cluster whose last hosts are the founder's secondary nodes."""
-    cluster = SimCluster(machines + secondaries, seed=1)
-    founder = cluster.found()
-    for gpu, host in enumerate(cluster.hosts[machines:], start=1):
-        host.name = secondary_name(founder.name, gpu)
-        host.address = Address(founder.address.host, gpu)
-    numbers = range(len(cluster.hosts))
-    for number in numbers[1:]:
-        cluster.join(number)
-    cluster.run_until(lambda: cluster.are_members(*numbers), within_us=30 * SECOND)
-    return cluster
 
 
 def train(cluster: SimCluster) -> None:

@@ -9,8 +9,8 @@ from greedw_p2p.node.events import JobStored, SubmitJob
 from greedw_p2p.node.scheduling.queue_storage import REFUSED_RETRY_US
 from greedw_p2p.node.scheduling.refusals import ADMISSION_HINT
 from greedw_p2p.testing.cluster import SimCluster
-from tests.node.scheduling.test_mixed_members import wait_for_progress
-from tests.node.scheduling.test_queue import (
+from tests.support.node.excluded_members import wait_for_progress
+from tests.support.node.job_queue import (
     LONG,
     SECOND_US,
     busy,

@@ -5,7 +5,7 @@ import pytest
 from greedw_p2p.errors import NO_ROOM, Cause
 from greedw_p2p.node.events import StorageReported
 from greedw_p2p.testing.cluster import SimCluster
-from tests.node.scheduling.test_queue import SECOND_US, busy, reply_to, status_of, wait_for_state
+from tests.support.node.job_queue import SECOND_US, busy, reply_to, status_of, wait_for_state
 
 
 @pytest.mark.slow_variants

@@ -7,7 +7,7 @@ from greedw_p2p.ids import NO_STATE
 from greedw_p2p.node.effects import LoadJob
 from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.wire.messages import JobPrepared
-from tests.node.scheduling.test_slow_loading import SECOND_US, formed
+from tests.support.node.clusters import SECOND_US, formed
 
 
 def submit(cluster, origin, **options):

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from greedw_p2p.log.job_queue import has_turn
 from greedw_p2p.node import events
 from greedw_p2p.testing.cluster import SimCluster
-from tests.node.scheduling.test_queue import SECOND_US, busy, queue, status_of, wait_for_state
+from tests.support.node.job_queue import SECOND_US, busy, queue, status_of, wait_for_state
 
 
 def reserve(cluster, number, monkeypatch):

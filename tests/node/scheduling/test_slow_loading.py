@@ -4,24 +4,7 @@ import pytest
 
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.node.scheduling.job_data import DATA_WAIT_US
-from greedw_p2p.testing.cluster import SimCluster
-
-SECOND_US = 1_000_000
-
-
-def formed(*unit_us, load_s=0):
-    """Return a cluster whose last member needs ``load_s`` extra seconds to load a job."""
-    cluster, numbers = SimCluster(len(unit_us), 2), range(len(unit_us))
-    for host, us in zip(cluster.hosts, unit_us, strict=True):
-        host.unit_us = us
-    cluster.hosts[-1].load_us += load_s * SECOND_US
-    cluster.found()
-    cluster.run_for(SECOND_US)
-    for number in numbers[1:]:
-        cluster.join(number)
-    cluster.run_until(lambda: cluster.are_members(*numbers), within_us=30 * SECOND_US)
-    cluster.run_for(3 * SECOND_US)
-    return cluster
+from tests.support.node.clusters import SECOND_US, formed
 
 
 def submit(cluster, origin=0, epochs=15):

@@ -6,7 +6,7 @@ import pytest
 
 from greedw_p2p.node.events import Recover
 from greedw_p2p.testing.cluster import SimCluster
-from tests.node.scheduling.test_mixed_members import (
+from tests.support.node.excluded_members import (
     JOB,
     MODES,
     REFUSAL,
@@ -14,7 +14,7 @@ from tests.node.scheduling.test_mixed_members import (
     submit_without_first,
     wait_for_progress,
 )
-from tests.node.scheduling.test_queue import LONG, SECOND_US, busy, status_of, wait_for_state
+from tests.support.node.job_queue import LONG, SECOND_US, busy, status_of, wait_for_state
 
 
 def voters(cluster):

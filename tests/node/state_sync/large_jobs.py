@@ -8,9 +8,8 @@ from greedw_p2p.node import events
 from greedw_p2p.testing.cluster import INITIAL_STATE, SimCluster
 from greedw_p2p.testing.worker import measured_step_time
 from greedw_p2p.wire.messages import Gossip
+from tests.support.node.catching_up import SECOND_US
 from tests.support.specs import make_spec
-
-from .test_catching_up import SECOND_US
 
 STATE_BYTES = 300_000_000
 INTERVAL_US = 60 * SECOND_US

@@ -10,10 +10,10 @@ from greedw_p2p.node import effects, events
 from greedw_p2p.testing.cluster import INITIAL_STATE, FaultHooks, SimCluster
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.worker import measured_step_time
+from tests.support.node.catching_up import SECOND_US, slow_down
 from tests.support.specs import make_spec
 
 from .large_jobs import report_slow_links
-from .test_catching_up import SECOND_US, slow_down
 
 JOB = JobId("script")
 STEPS = 60

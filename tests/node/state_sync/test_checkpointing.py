@@ -5,40 +5,15 @@ import itertools
 import pytest
 
 from greedw_p2p.description.progress import JobPhase
-from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node import effects, events
 from greedw_p2p.node.state_sync.checkpointing import CHECKPOINT_INTERVAL_US
-from greedw_p2p.testing.cluster import FaultHooks, SimCluster
+from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.host import SimHost
+from tests.support.node.checkpoint_requests import CheckpointRequests, rounds_of
 
 SECOND_US = 1_000_000
 JOB_US = 60 * SECOND_US
-
-
-class CheckpointRequests(FaultHooks):
-    """Recorder of the checkpoints that each host requests, with their times."""
-
-    def __init__(self, cluster: SimCluster) -> None:
-        self._cluster = cluster
-        self._all: list[tuple[str, int, Checkpoint]] = []
-        cluster.fault_hooks = self
-
-    def after(self, host: SimHost, effect: effects.Effect) -> None:
-        if isinstance(effect, effects.WriteCheckpoint):
-            self._all.append((host.name, self._cluster.agenda.now_us, effect.checkpoint))
-
-    def of(self, number: int) -> list[Checkpoint]:
-        name = self._cluster.hosts[number].name
-        return [checkpoint for by, _, checkpoint in self._all if by == name]
-
-    def times_us(self, number: int) -> list[int]:
-        name = self._cluster.hosts[number].name
-        return [at for by, at, _ in self._all if by == name]
-
-
-def rounds_of(checkpoints: list[Checkpoint]) -> list[int]:
-    return [c.entry.job.next_round for c in checkpoints if c.entry.job is not None]
 
 
 def trained(hosts: int, *, epochs: int = 3) -> tuple[SimCluster, CheckpointRequests]:

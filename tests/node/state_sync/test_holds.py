@@ -10,9 +10,7 @@ from greedw_p2p.node.consensus.holds import LIMIT_US_MIN, SEGMENTS_ENDED_MAX, ST
 from greedw_p2p.testing.cluster import FaultHooks, SimCluster
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.wire.messages import GetSnapshot, Heartbeat, Prepare, SnapshotOffer
-
-from .large_jobs import large_job, report_slow_links
-from .test_catching_up import (
+from tests.support.node.catching_up import (
     SECOND_US,
     MessageRecorder,
     events_of,
@@ -23,6 +21,8 @@ from .test_catching_up import (
     training,
     wait_until_it_computes,
 )
+
+from .large_jobs import large_job, report_slow_links
 
 LONG_EPOCH = 64_000
 """Samples of a job that writes no checkpoint during a test."""

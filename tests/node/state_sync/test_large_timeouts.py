@@ -7,9 +7,9 @@ from greedw_p2p.node import events
 from greedw_p2p.node.effects import WriteCheckpoint
 from greedw_p2p.node.recovery.reincarnation import RESTART_TIMEOUT_US
 from greedw_p2p.plan.costs.snapshots import disk_allowance_us, transfer_allowance_us
+from tests.support.node.catching_up import job_of
 
 from .large_jobs import SECOND_US, large_job
-from .test_catching_up import job_of
 
 GPT_2_BYTES = 1_500_000_000
 

@@ -5,10 +5,10 @@ import itertools
 import pytest
 
 from greedw_p2p.log.entry import EntryKind
+from tests.support.node.catching_up import events_of, job_of
+from tests.support.node.checkpoint_requests import CheckpointRequests, rounds_of
 
 from .large_jobs import INTERVAL_US, SECOND_US, large_job
-from .test_catching_up import events_of, job_of
-from .test_checkpointing import CheckpointRequests, rounds_of
 
 
 def gaps_us(times_us: list[int]) -> list[int]:

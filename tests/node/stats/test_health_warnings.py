@@ -8,6 +8,7 @@ from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.network import NetworkOptions
 from greedw_p2p.wire.messages import Accept, Heartbeat
+from tests.support.node.clusters import set_sample_time
 
 pytestmark = pytest.mark.usefixtures("full_size_probes")
 
@@ -23,11 +24,6 @@ def training(hosts: int, seed: int, *, unit_us: int = 200_000) -> SimCluster:
     cluster.submit(0, epochs=100_000)
     cluster.run_until(lambda: cluster.oracle.rounds >= 5, within_us=20 * SECOND_US)
     return cluster
-
-
-def set_sample_time(cluster: SimCluster, unit_us: int) -> None:
-    for host in cluster.hosts:
-        host.unit_us = unit_us
 
 
 def warnings_of(cluster: SimCluster) -> list[tuple[HealthWarning, ...]]:

@@ -1,0 +1,1 @@
+"""Shared code for tests of the commands."""
