@@ -22,8 +22,8 @@ Request that a third node ping `target`, which is silent toward the sender (SWIM
 
 def test_wire_protocol_page_says_when_each_message_is_sent() -> None:
     by_hand = (DOCS / "protocol.md").read_text(encoding="utf-8")
-    missing = [f"| {kind} | {of.__name__} |" for of, kind in KIND_OF.items()]
-    assert [row for row in missing if row not in by_hand] == []
+    listed = re.findall(r"\b(\d+) ([A-Z]\w+)", by_hand.partition("\n| sent |")[2])
+    assert sorted(listed) == sorted((str(kind), of.__name__) for of, kind in KIND_OF.items())
 
 
 def test_site_lists_the_fields_of_each_message_and_of_each_record_in_it() -> None:
