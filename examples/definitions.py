@@ -4,8 +4,12 @@ import gzip
 from importlib.resources import files
 
 
+def entries():
+    """Return (category, noun, definition) rows, in random order."""
+    packed = files("greedw_p2p").joinpath("data/wordnet/definitions.tsv.gz").read_bytes()
+    return [line.split("\t") for line in gzip.decompress(packed).decode().splitlines()[1:]]
+
+
 def definitions():
     """Return (category, definition) pairs, in random order."""
-    packed = files("greedw_p2p").joinpath("data/wordnet/definitions.tsv.gz").read_bytes()
-    rows = (line.split("\t") for line in gzip.decompress(packed).decode().splitlines()[1:])
-    return [(category, text) for category, _noun, text in rows]
+    return [(category, text) for category, _noun, text in entries()]

@@ -1,12 +1,13 @@
 """The README and the tutorial, typed line by line on two bare machines.
 
-The test takes minutes and 5 GB of disk, so pytest collects it only by name, as root and with
-PyTorch, transformers and accelerate installed::
+The tests take minutes and 5 GB of disk, and download a model, so pytest collects them only by
+name. They need root, PyTorch, transformers, accelerate and PEFT::
 
     pytest -s tests/shell/bare_machines.py
 """
 
 import contextlib
+import importlib
 import os
 import re
 import shutil
@@ -28,36 +29,60 @@ from tests.support.ssh_hosts import ROOT, Machine, documented_commands, ssh_mach
 
 NAMES: Final = ("attic", "desk")
 REFUSED: Final = "greedw run plain_loop.py"
+EXAMPLE: Final = "greedw run examples/lora_trainer.py"
+EXAMPLE_MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
+INTERRUPTED_AT: Final = {
+    "greedw run --together train.py 100": "'epoch'",
+    EXAMPLE: "Machines: attic and desk",
+}
+"""The output of a long run after which the reader presses Ctrl-C."""
+
 STEP_S: Final = 900.0
 NO_CTRL_C: Final = ("env", "--ignore-signal=INT")
 """Ctrl-C must end the typed command, but not the processes that enter the machine."""
 
+pytestmark = pytest.mark.timeout(4 * STEP_S)
 
-def download_wheels(directory: Path) -> None:
+
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Download the installed versions, which selects the installed build of PyTorch if possible."""
+    directory = tmp_path_factory.mktemp("wheels")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     names = [Requirement(one).name for one in project["dependencies"]]
     pins = [
         f"{name}=={metadata.version(name).partition('+')[0]}"
-        for name in (*names, "torch", "transformers", "accelerate")
+        for name in (*names, "torch", "transformers", "accelerate", "peft")
     ]
     command = [sys.executable, "-m", "pip", "download", "-qq", "-d", directory, "setuptools", *pins]
     subprocess.run(command, check=True, timeout=STEP_S)
     directory.chmod(0o755)
+    yield directory
+    shutil.rmtree(directory)
+
+
+def copy_model(machine: Machine) -> None:
+    """Put the example's model into a machine's cache, because its network reaches no model hub."""
+    hub = importlib.import_module("huggingface_hub")
+    snapshot = hub.snapshot_download(EXAMPLE_MODEL, allow_patterns=["*.json", "*.safetensors"])
+    model = Path(snapshot).parents[1]
+    shutil.copytree(model, machine.files / ".cache/huggingface/hub" / model.name, symlinks=True)
+    subprocess.run(["chown", "-R", str(machine.user_id), machine.files], check=True)
 
 
 def copy_source(machine: Machine) -> None:
     """Copy greedw's source into a machine's home directory, and start its shell there."""
-    ignored = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build", "tests")
+    ignored = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build")
     shutil.copytree(ROOT, machine.files / "greedw-p2p", symlinks=True, ignore=ignored)
+    shutil.copy(ROOT / ".gitignore", machine.files / "greedw-p2p")
     (machine.files / ".shell").write_text("PWD=~/greedw-p2p\n")
     subprocess.run(["chown", "-R", str(machine.user_id), machine.files], check=True)
 
 
 def type_line(machine: Machine, line: str) -> str:
     """Run a line with the directory and variables that the last one left; return its output."""
-    is_interrupted = line.startswith("greedw run --together train.py 100")
-    answers = {"'epoch'": "\x03"} if is_interrupted else {"[y/N]": "y\n"}
+    is_interrupted = line in INTERRUPTED_AT
+    answers = {INTERRUPTED_AT[line]: "\x03"} if is_interrupted else {"[y/N]": "y\n"}
     started_s = time.monotonic()
     typed = f"env --default-signal=INT {line}" if is_interrupted else line
     script = f'. ~/.shell; cd "$PWD"; {typed} && export -p > ~/.shell'
@@ -79,38 +104,71 @@ def groups() -> Iterator[dict[str, CpuGroup]]:
         yield groups
 
 
-@pytest.mark.timeout(4 * STEP_S)
-def test_script_trains_on_two_bare_machines(tmp_path: Path, groups: dict[str, CpuGroup]) -> None:
+@pytest.fixture
+def machines(tmp_path: Path, groups: dict[str, CpuGroup], wheels: Path) -> Iterator[list[Machine]]:
     # desk is like Debian without the package python3-venv.
     missing = {"attic": [], "desk": ["ensurepip"]}
+    # PIP_NO_COMPILE is pip's --no-compile, which saves minutes.
+    variables = {"HF_HUB_OFFLINE": "1", "PIP_NO_COMPILE": "false"}
     machines = [
-        Machine(name, missing_modules=missing[name], prefix=[*NO_CTRL_C, *group.command_prefix()])
+        Machine(
+            name,
+            missing_modules=missing[name],
+            variables=variables,
+            prefix=[*NO_CTRL_C, *group.command_prefix()],
+        )
         for name, group in groups.items()
     ]
-    attic, lines = machines[0], documented_commands("docs/tutorial.md")
-    attic.variables["PIP_NO_COMPILE"] = "false"  # pip's --no-compile, which saves minutes
-    demo, tests, *others = documented_commands("README.md")
-    assert tests.endswith("pytest")  # .ci/run follows this line
-    assert set(others) <= set(lines)
-    download_wheels(tmp_path / "wheels")
-    with ssh_machines(tmp_path, machines, tmp_path / "wheels"):
-        copy_source(attic)
-        assert "all 4 replicas are identical" in type_line(attic, demo)
-        shown = {}
-        for line in lines:
-            if line.startswith("greedw run"):
-                for group in groups.values():
-                    group.limit(min(1.0, len(os.sched_getaffinity(0)) / len(groups)))
-            shown[line] = type_line(attic, line)
-        assert (
-            float(re.findall(r"(?m)^accuracy: (\S+)", shown["greedw run --together train.py"])[0])
-            > 0.5
-        )
-        assert (attic.files / "nouns" / "model" / "model.safetensors").exists()
-        assert "greedw.train(model, loader, optimizer" in shown[REFUSED]
-        assert "Machines: attic and desk" in shown["greedw run --together loop.py"]
-        assert "1 of 2 members" in shown["greedw status"]
-        computed = re.findall(r"(\w+): [1-9][\d,]* \w+ \(", shown["greedw jobs audit"])
-        assert set(computed) == set(NAMES)
-    for name in (*NAMES, "wheels"):
+    with ssh_machines(tmp_path, machines, wheels):
+        copy_source(machines[0])
+        yield machines
+    for name in NAMES:
         shutil.rmtree(tmp_path / name)
+
+
+def type_lines(machine: Machine, lines: list[str], groups: dict[str, CpuGroup]) -> dict[str, str]:
+    """Return each line's last output. From the first run on, the machines divide the cores."""
+    shown: dict[str, str] = {}
+    for line in lines:
+        if line.startswith("greedw run"):
+            for group in groups.values():
+                group.limit(min(1.0, len(os.sched_getaffinity(0)) / len(groups)))
+        shown[line] = type_line(machine, line)
+    return shown
+
+
+def machines_with_samples(audit: str) -> set[str]:
+    return set(re.findall(r"(\w+): [1-9][\d,]* \w+ \(", audit))
+
+
+def test_readme_example_hands_over(machines: list[Machine], groups: dict[str, CpuGroup]) -> None:
+    attic = machines[0]
+    *first_screen, demo, tests = documented_commands("README.md")
+    assert tests.endswith("pytest")  # .ci/run follows this line
+    for machine in machines:
+        copy_model(machine)
+
+    # The demo comes first, because it must work without PyTorch.
+    shown = type_lines(attic, [demo, *first_screen], groups)
+
+    assert "all 4 replicas are identical" in shown[demo]
+    assert "The job continues the training after step" in shown[EXAMPLE]
+    type_line(attic, "greedw status")
+    type_line(attic, "greedw stop")
+    assert machines_with_samples(type_line(attic, "greedw jobs audit")) == set(NAMES)
+    type_line(attic, "greedw down desk")
+    assert "warning: " not in shown[EXAMPLE]
+
+
+def test_tutorial_trains_on_both(machines: list[Machine], groups: dict[str, CpuGroup]) -> None:
+    attic = machines[0]
+
+    shown = type_lines(attic, documented_commands("docs/tutorial.md"), groups)
+
+    (accuracy,) = re.findall(r"(?m)^accuracy: (\S+)", shown["greedw run --together train.py"])
+    assert float(accuracy) > 0.5
+    assert (attic.files / "nouns" / "model" / "model.safetensors").exists()
+    assert "greedw.train(model, loader, optimizer" in shown[REFUSED]
+    assert "Machines: attic and desk" in shown["greedw run --together loop.py"]
+    assert "1 of 2 members" in shown["greedw status"]
+    assert machines_with_samples(shown["greedw jobs audit"]) == set(NAMES)
