@@ -33,6 +33,7 @@ from greedw_p2p.adapters.recipes.checked_outcome import compute_outcome
 from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipes.recipe import named_tensors, step_schedulers
 from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS
+from greedw_p2p.adapters.recipes.used_settings import fingerprints_of
 from greedw_p2p.adapters.recipes.weight_averages import AverageUpdates
 from greedw_p2p.adapters.restart.start_state import load_optimizer_state, load_tensors
 from greedw_p2p.adapters.session import ScriptSession
@@ -46,7 +47,7 @@ COMPOSED = Path(__file__).with_name("samples") / "composed.py"
 
 
 def train(recipe):
-    """Return each step's loss or fault, the kept states, and the checked outcomes."""
+    """Return each step's loss or fault, the kept states, and the values for the guards."""
     settings, losses, states, outcomes = recipe.settings, {}, {}, {}
     own_loss, os.environ["GREEDW_MEMBER"] = recipe.loss, "1"
 
@@ -66,8 +67,9 @@ def train(recipe):
     ]
     for step in range(settings.first_step + 1, settings.steps + 1):
         recipe.zero_grad()
+        outcomes[step] = fingerprints_of(recipe.optimizer.param_groups, step - 1)
         if is_checked(settings, step - 1):
-            outcomes[step] = dict(
+            outcomes[step] |= dict(
                 zip(OUTCOME_FIELDS, compute_outcome(recipe, step - 1), strict=True)
             )
         try:
@@ -201,6 +203,7 @@ class ForkedState:
     def __init__(self, recipe, job, step):
         self.recipe, self.steps_done = recipe, step
         self.tensors, self.optimizer, self.averages = job.states[step]
+        self.used_settings = job.outcomes[step]
 
     def load_tensors(self, skipped):
         targets = named_tensors(self.recipe.module)

@@ -1,121 +1,144 @@
-"""Predicts the members' optimizer settings by stepping copies of the script's schedulers.
+"""Predicts the members' optimizer settings, without running any code of the script.
 
-A copy still shares functions and other references with the script. It therefore steps while their
-variables have the recorded values, which the members have too. Whatever it writes there or draws
-from the global generators is undone. The members could not repeat such a schedule, so the copy is
-not stepped again. A schedule whose effects could not be undone is never stepped.
+A *standard* schedule (``is_standard_schedule``) is predicted by stepping a copy. Any other may have
+side effects, so the script's process only observes it. The members then report the settings of
+each step (``used_settings.py``).
 """
 
 import copy
-import io
-import random
 import warnings
-from collections.abc import Generator
-from contextlib import ExitStack, contextmanager, nullcontext, redirect_stderr, redirect_stdout
-from functools import partial
-from types import FunctionType
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Any, Final
 
-import numpy as np
-
-from greedw_p2p.adapters.context.contents import is_a
-from greedw_p2p.adapters.context.library_effects import LibraryEffect, refusing_library_effects
-from greedw_p2p.adapters.context.side_effects import assigned, saved_generators
-from greedw_p2p.adapters.inputs.input_records import assign, name_of, undone
+from greedw_p2p.adapters.context.contents import is_a, parts_of
+from greedw_p2p.adapters.inputs.input_records import name_of
 from greedw_p2p.adapters.inputs.input_rules import class_of
-from greedw_p2p.adapters.recipes.recipe import Optimizer, PeriodicScheduler, Recipe, step_schedulers
-from greedw_p2p.adapters.recipes.scheduler_state import copy_owned, objects_of
+from greedw_p2p.adapters.recipes.recipe import (
+    Optimizer,
+    PeriodicScheduler,
+    Recipe,
+    Scheduler,
+    step_schedulers,
+)
+from greedw_p2p.adapters.recipes.recipe_summary import are_close
+from greedw_p2p.adapters.recipes.scheduler_state import (
+    copy_owned,
+    is_standard_function,
+    methods_of,
+    objects_of,
+    owned_objects,
+)
 from greedw_p2p.adapters.recipes.scheduler_variables import SchedulerVariables
+from greedw_p2p.adapters.recipes.used_settings import Groups, numeric_settings
 from greedw_p2p.pytorch.tensors import torch
-
-_PURE_MODULES: Final = frozenset({"torch.optim.lr_scheduler", "transformers.optimization"})
-"""Their schedules have no side effects, so their steps need no checks."""
 
 
 class PlannedSchedule:
-    """Copies of an optimizer's settings and of its schedulers."""
+    """Copies of an optimizer's settings and of its standard schedulers."""
 
     def __init__(self, recipe: Recipe) -> None:
-        self._optimizer: Final = recipe.optimizer
-        self.groups: Final[list[dict[str, Any]]] = [
-            copy.deepcopy(group | {"params": list[object]()})
-            for group in recipe.optimizer.param_groups
+        own = recipe.optimizer
+        self._groups: Final = [
+            copy.deepcopy(group | {"params": list[object]()}) for group in own.param_groups
         ]
-        originals = [scheduler for scheduler, _ in recipe.schedulers]
-        objects = [value for one in originals for _, value in objects_of(one)]
-        copies = self._optimizer_copies(objects)
-        others = (one for one in (*originals, *objects) if id(one) not in copies)
-        self._is_pure: Final = all(map(_is_pure, others))
+        planned: Optimizer = torch.optim.SGD([torch.zeros(1)])
+        planned.param_groups = self._groups
+        planned.defaults = dict(own.defaults)
+        copies: dict[int, Any] = dict(zip(map(id, own.param_groups), self._groups, strict=True))
+        objects = (value for one, _ in recipe.schedulers for _, value in objects_of(one))
+        copies |= {id(one): planned for one in objects if is_a(one, torch.optim.Optimizer)}
         self._schedulers: Final = [
             PeriodicScheduler(copy_owned(scheduler, copies), period)
             for scheduler, period in recipe.schedulers
         ]
-        self._copies: Final = list(copies.values())
-        self._variables: Final = SchedulerVariables(
-            [one for one, _ in self._schedulers], self.groups
-        )
-        streams = (f"reads or writes {name_of(one.path)}" for one in self._variables.streams)
-        self.side_effect = next(streams, "")
-        """What the schedulers do that members cannot repeat, as a phrase; empty if nothing."""
+        self._settings = numeric_settings(self._groups)
 
     def advance(self, steps_done: int) -> None:
         """Plan the step after this many."""
-        if self.side_effect or all(steps_done % period for _, period in self._schedulers):
+        if all(steps_done % period for _, period in self._schedulers):
             return
-        with ExitStack() as stack:
-            stack.enter_context(warnings.catch_warnings(action="ignore"))  # of the idle optimizer
-            if not self._is_pure:
-                stack.enter_context(self._isolated())
-            try:
-                with nullcontext() if self._is_pure else refusing_library_effects(self._copies):
-                    step_schedulers(self._schedulers, steps_done)
-            except LibraryEffect as call:
-                self.side_effect = f"calls {call}, which has side effects"
-            except Exception as error:  # noqa: BLE001 - the script's code decides what is raised
-                self.side_effect = f"fails as a copy with {type(error).__name__}: {error}"
+        # PyTorch warns of the idle optimizer. An error is left to the script's own scheduler.
+        with warnings.catch_warnings(action="ignore"), suppress(Exception):
+            step_schedulers(self._schedulers, steps_done)
+        self._settings = numeric_settings(self._groups)
 
-    def _optimizer_copies(self, objects: list[Any]) -> dict[int, Any]:
-        """Return stand-ins for the optimizer, its wrappers and its groups, by their ids."""
-        own = self._optimizer
-        planned: Optimizer = torch.optim.SGD([torch.zeros(1)])
-        planned.param_groups = self.groups
-        planned.defaults = dict(own.defaults)
-        copies: dict[int, Any] = dict(zip(map(id, own.param_groups), self.groups, strict=True))
-        optimizers = (one for one in objects if is_a(one, torch.optim.Optimizer))
-        return copies | dict.fromkeys(map(id, (own, *optimizers)), planned)
-
-    @contextmanager
-    def _isolated(self) -> Generator[None]:
-        variables = self._variables
-        restore_generators = saved_generators()
-        generators = _generator_positions()
-        with ExitStack() as stack:
-            # A closure may refer to the script's optimizer.
-            stack.enter_context(assigned(self._optimizer, param_groups=self.groups))
-            stack.enter_context(undone(variables.changes()))
-            if variables.prints:
-                stack.enter_context(redirect_stdout(io.StringIO()))
-                stack.enter_context(redirect_stderr(io.StringIO()))
-            try:
-                yield
-            finally:
-                for change in variables.changes():
-                    assign(change.input.value, change.key, change.old_value())
-                    self.side_effect = f"changes {change.name}"
-                if _generator_positions() != generators:
-                    self.side_effect = "draws random numbers"
-                restore_generators()
-        if name := variables.replaced_object():
-            self.side_effect = f"replaces {name}"
+    def allows(self, groups: Groups) -> bool:
+        """Return whether parameter groups have the planned numbers."""
+        return len(groups) == len(self._groups) and _have_settings(groups, self._settings)
 
 
-def _generator_positions() -> object:
-    """Return a value that changes with each draw from the host's global generators."""
-    numpy_state: Any = np.random.get_state()  # noqa: NPY002
-    words = numpy_state[1].tobytes(), torch.get_rng_state().numpy().tobytes()
-    return random.getstate(), numpy_state[2:], words
+class ObservedSchedule:
+    """The limits of what a schedule can set, which show most changes before a job reports any."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe: Final = recipe
+        groups = recipe.optimizer.param_groups
+        schedulers = [scheduler for scheduler, _ in recipe.schedulers]
+        self.variables: Final = SchedulerVariables(schedulers, groups)
+        self._fixed = numeric_settings(groups)
+        """The settings that the next step must have."""
+
+        self.names: Final = list(self._fixed)
+        named = {*self.variables.strings, *_strings_of(schedulers)}
+        self._scheduled: Final = named.intersection(self.names)
+        self._records_rates: Final = all(map(_has_standard_steps, schedulers))
+        self._due: list[Scheduler] = []
+        self.updates = 0
+        """The number of steps after which a scheduler was due."""
+
+    def obstacle(self) -> str:
+        """Return a phrase for state that neither a job nor a restart gets, or else ""."""
+        if streams := self.variables.streams:
+            return f"reads or writes {name_of(streams[0].path)}"
+        name = self.variables.replaced_object()
+        return name and f"replaces {name}"
+
+    def advance(self, steps_done: int) -> None:
+        """Plan the step after this many. The script has not stepped its schedulers yet."""
+        was_due = bool(self._due)
+        self._due = [one for one, period in self._recipe.schedulers if not steps_done % period]
+        if self._due:
+            self.updates += 1
+            self._fixed = {k: one for k, one in self._fixed.items() if k not in self._scheduled}
+        elif was_due:
+            used = numeric_settings(self._recipe.optimizer.param_groups)
+            self._fixed |= {k: one for k, one in used.items() if k in self._scheduled}
+
+    def allows(self, groups: Groups) -> bool:
+        """Return whether the schedulers alone may have given parameter groups their numbers."""
+        if not _have_settings(groups, self._fixed):
+            return False
+        if not (self._due and self._records_rates):
+            return True
+        # A framework may step several schedulers in any order.
+        recorded = map(torch.optim.lr_scheduler.LRScheduler.get_last_lr, self._due)
+        rates = [float(group["lr"]) for group in groups]
+        return any(are_close(list(map(float, one)), rates) for one in recorded)
 
 
-def _is_pure(value: Any) -> bool:  # noqa: ANN401
-    code = value.func if is_a(value, partial) else value
-    return (code if is_a(code, FunctionType) else class_of(code)).__module__ in _PURE_MODULES
+def _have_settings(groups: Groups, expected: dict[str, list[float]]) -> bool:
+    found = numeric_settings(groups)
+    return found == expected or all(
+        are_close(found.get(name, numbers), numbers) for name, numbers in expected.items()
+    )
+
+
+def _has_standard_steps(scheduler: Scheduler) -> bool:
+    """Return whether only PyTorch's ``step`` methods run, which record the rates that they set."""
+    steps = (
+        parts_of(one).get("step", getattr(class_of(one), "step", None))
+        for one in owned_objects(scheduler)
+    )
+    return all(step is None or is_standard_function(step) for step in steps)
+
+
+def _strings_of(schedulers: Iterable[Scheduler]) -> Iterator[str]:
+    """Yield the strings in the schedulers' attributes and methods, which may name settings."""
+    values: list[Any] = []
+    for one in (one for scheduler in schedulers for one in owned_objects(scheduler)):
+        values += parts_of(one).values()
+        values += (constant for method in methods_of(one) for constant in method.__code__.co_consts)
+    for value in values:
+        items: Any = value if class_of(value) in {tuple, list, dict} else [value]
+        yield from (item for item in items if is_a(item, str))

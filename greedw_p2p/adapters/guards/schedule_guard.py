@@ -1,17 +1,38 @@
 """Checks that a script's optimizer settings are those that the members would use."""
 
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from operator import attrgetter
+from typing import Any, Final, Protocol
 
 from greedw_p2p.adapters.context.contents import SCALARS, is_a
-from greedw_p2p.adapters.guards.planned_schedule import PlannedSchedule
+from greedw_p2p.adapters.guards.planned_schedule import ObservedSchedule, PlannedSchedule
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
-from greedw_p2p.adapters.recipes.recipe import (
-    Recipe,
-)
-from greedw_p2p.adapters.recipes.recipe_summary import are_close
-from greedw_p2p.programs.type_guards import is_list_or_tuple
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule
+from greedw_p2p.adapters.recipes.used_settings import differing_setting, fingerprints_of
 from greedw_p2p.pytorch.tensors import torch
+
+SCHEDULE_REMEDY: Final = (
+    "To train on the cluster, compute the rate only from the step's number and the scheduler's "
+    "own numbers"
+)
+
+_FIRST_UPDATES: Final = 2
+"""A schedule that differs from the members' after so few updates would do so in any further job."""
+
+
+class StoredSchedule(Protocol):
+    """The schedule in a job's state."""
+
+    @property
+    def optimizer(self) -> dict[str, Any]:
+        """The optimizer's state, with the settings of the following step."""
+        ...
+
+    @property
+    def used_settings(self) -> Mapping[str, float]:
+        """The fingerprints of the state's last step, if the members report them."""
+        ...
 
 
 class ScheduleGuard:
@@ -19,9 +40,16 @@ class ScheduleGuard:
 
     def __init__(self, recipe: Recipe) -> None:
         self._recipe = recipe
-        self._planned: Final = PlannedSchedule(recipe)
+        is_standard = is_standard_schedule(recipe.schedulers)
+        self._observed: Final = None if is_standard else ObservedSchedule(recipe)
+        self._planned: Final[ObservedSchedule | PlannedSchedule] = (
+            self._observed or PlannedSchedule(recipe)
+        )
+        self._names: Final = [set[str](group) for group in recipe.optimizer.param_groups]
+        self._used: Mapping[str, float] = {}
         self._parameters: Final = [*recipe.model.parameters(), *recipe.optimized]
         self.trainable: Final = [(one, one.requires_grad) for one in self._parameters]
+        self._flags: Final = [flag for _, flag in self.trainable]
         self._optimized: Final = list(map(id, recipe.optimized))
         self._hooks: Final = gradient_hooks(recipe.optimized)
         self._others = self._other_settings()
@@ -30,10 +58,13 @@ class ScheduleGuard:
     @property
     def obstacle(self) -> str:
         """Why no job can repeat the schedule; empty unless that is known."""
-        return self._planned.side_effect and (
-            f"its learning rate schedule {self._planned.side_effect}. To train on the cluster, "
-            "compute the rate only from the step's number and the scheduler's own numbers"
-        )
+        text = "" if self._observed is None else self._observed.obstacle()
+        return text and f"its learning rate schedule {text}. {SCHEDULE_REMEDY}"
+
+    @property
+    def has_agreed(self) -> bool:
+        """Whether a difference from the members' settings would follow a period without any."""
+        return self._observed is None or self._observed.updates > _FIRST_UPDATES
 
     def end_own_step(self, steps_done: int, *, is_skipped: bool = False) -> None:
         """Note the end of a step. After a skipped one, a framework may not step its schedulers."""
@@ -44,14 +75,14 @@ class ScheduleGuard:
     def check(self) -> str:
         """Check the settings for the current step."""
         with torch._C.DisableTorchFunction():  # noqa: SLF001 - the parameters may be watched
-            is_refrozen = any(parameter.requires_grad != flag for parameter, flag in self.trainable)
+            is_refrozen = list(map(attrgetter("requires_grad"), self._parameters)) != self._flags
         if is_refrozen:
             return "frozen or unfrozen a parameter"
         if list(map(id, self._recipe.optimized)) != self._optimized:
             return "changed the optimizer's parameters"
-        if self._planned.side_effect:
-            return f"used a learning rate schedule that {self._planned.side_effect}"
-        if not (self._has_skipped or self.is_planned(self._recipe.optimizer.param_groups)):
+        if self._observed is not None and (name := self._observed.variables.changed_variable()):
+            return f"changed {name} in its learning rate schedule"
+        if not (self._has_skipped or self._planned.allows(self._recipe.optimizer.param_groups)):
             return "set the learning rate or another optimizer setting"
         if self._other_settings() != self._others:
             return "added, removed or changed an optimizer setting"
@@ -62,8 +93,8 @@ class ScheduleGuard:
         self._others = self._other_settings()
 
     def _other_settings(self) -> list[dict[str, object]]:
-        """Return the names of all settings, with the values that ``is_planned`` does not cover."""
-        pairs = zip(self._recipe.optimizer.param_groups, self._planned.groups, strict=False)
+        """Return the names of all settings, with the values that the plan does not cover."""
+        pairs = zip(self._recipe.optimizer.param_groups, self._names, strict=False)
         return [
             {
                 name: one
@@ -78,23 +109,19 @@ class ScheduleGuard:
         """Return whether the script has added or removed a hook on a parameter's gradient."""
         return list(map(id, gradient_hooks(self._recipe.optimized))) != list(map(id, self._hooks))
 
-    def is_planned(self, groups: Sequence[dict[str, Any]]) -> bool:
-        """Return whether parameter groups have the planned numbers."""
-        planned = self._planned.groups
-        return len(groups) == len(planned) and all(
-            are_close(_numbers(group.get(name, value)), _numbers(value))
-            for group, own in zip(groups, planned, strict=True)
-            for name, value in own.items()
-            if name not in {"params", "fused", "foreach", "capturable"}
-            and group.get(name, value) is not value
-        )
+    def compare_step(self, step: int, values_of: Callable[[int], Mapping[str, float]]) -> str:
+        """Return a setting of the step just taken that has differed on the members, or else ""."""
+        if self._observed is None:
+            return ""
+        self._used = fingerprints_of(self._recipe.optimizer.param_groups, step - 1)
+        return differing_setting(self._observed.names, self._used, values_of(step))
+
+    def agrees_with(self, state: StoredSchedule) -> bool:
+        """Check the state after the newest step. With local SGD, only the states are compared."""
+        if self._observed is None:
+            return self._planned.allows(state.optimizer["param_groups"])
+        return not differing_setting(self._observed.names, self._used, state.used_settings)
 
     def advance(self, steps_done: int) -> None:
         """Plan the step after this many."""
         self._planned.advance(steps_done)
-
-
-def _numbers(value: Any) -> list[float]:  # noqa: ANN401
-    parts: Any = value if is_list_or_tuple(value) else [value]
-    scalars = (one for one in parts if not torch.is_tensor(one) or one.numel() == 1)
-    return [float(one) for one in scalars if hasattr(one, "__float__")]

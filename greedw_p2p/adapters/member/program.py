@@ -39,7 +39,11 @@ from greedw_p2p.adapters.recipes.recipe import (
     step_schedulers,
 )
 from greedw_p2p.adapters.recipes.recipe_summary import ScriptLaunch
-from greedw_p2p.adapters.recipes.scheduler_state import load_scheduler_state, scheduler_state
+from greedw_p2p.adapters.recipes.scheduler_state import (
+    is_standard_schedule,
+    load_scheduler_state,
+    scheduler_state,
+)
 from greedw_p2p.adapters.recipes.step_values import (
     GRADIENT_NORM,
     OUTCOME,
@@ -47,6 +51,7 @@ from greedw_p2p.adapters.recipes.step_values import (
     RowLayout,
     collecting,
 )
+from greedw_p2p.adapters.recipes.used_settings import fingerprints_of
 from greedw_p2p.adapters.recipes.weight_averages import AverageUpdates
 from greedw_p2p.adapters.restart.start_state import (
     load_optimizer_state,
@@ -142,6 +147,7 @@ class ScriptProgram(AdmittedProgram):
         """The values of the newest call of the loss on each part, by its first position."""
 
         self._clipping: _Clipping | None = None
+        self._schedule: _Schedule | None = None
         self._outcome: CheckedOutcome | None = None
 
         return Functions(
@@ -227,7 +233,8 @@ class ScriptProgram(AdmittedProgram):
         if self._layout is None or not self._parts:
             return b""
         norm = None if self._clipping is None else self._clipping.norm_of(self._position.step)
-        return self._layout.encode(list(self._parts.values()), norm, self._outcome or ())
+        settings = None if self._schedule is None else self._schedule.next_settings()
+        return self._layout.encode(list(self._parts.values()), norm, self._outcome or (), settings)
 
     def optimizer_values(self) -> bytes:
         """Return the gradient norm of the newest step."""
@@ -469,7 +476,12 @@ class ScriptProgram(AdmittedProgram):
             load_optimizer_state(self._recipe, self.state_file or self._start_file)
         else:
             set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
-        schedule = _Schedule(self._recipe, self.first_step)
+        is_in_rows = self._layout is not None and bool(self._layout.settings)
+        # The rows of a job of version 0.5 have no room for the settings, but its states do.
+        is_reported = is_in_rows or not is_standard_schedule(self._recipe.schedulers)
+        schedule = self._schedule = _Schedule(
+            self._recipe, self.first_step, is_reported=is_reported
+        )
         is_measured = GRADIENT_NORM in self._recipe_summary.value_names
         recipe = self._recipe
         averages = [
@@ -535,19 +547,29 @@ class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
     The base class only marks it as a scheduler, which local SGD advances by all machines' steps.
     """
 
-    def __init__(self, recipe: Recipe, first_step: int) -> None:
+    def __init__(self, recipe: Recipe, first_step: int, *, is_reported: bool) -> None:
         self.optimizer = recipe.optimizer
         self._schedulers, self.steps_done = recipe.schedulers, first_step
+        self._is_reported: Final = is_reported
+        self._used_settings: dict[str, float] = {}
+
+    def next_settings(self) -> dict[str, float]:
+        if not self._is_reported:
+            return {}
+        return fingerprints_of(self.optimizer.param_groups, self.steps_done)
 
     def step(self) -> None:
+        self._used_settings = self.next_settings()
         self.steps_done += 1
         step_schedulers(self._schedulers, self.steps_done)
 
     def state_dict(self) -> dict[str, Any]:
         states = [scheduler_state(scheduler) for scheduler, _ in self._schedulers]
-        return {"steps_done": self.steps_done, "schedulers": states}
+        used = {"used_settings": self._used_settings} if self._used_settings else {}
+        return {"steps_done": self.steps_done, "schedulers": states, **used}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.steps_done = state["steps_done"]
+        self._used_settings = state.get("used_settings", {})
         for (scheduler, _), stored in zip(self._schedulers, state["schedulers"], strict=True):
             load_scheduler_state(scheduler, stored)

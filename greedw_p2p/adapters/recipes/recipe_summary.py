@@ -21,7 +21,9 @@ from greedw_p2p.adapters.recipes.checked_outcome import (
 )
 from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe
 from greedw_p2p.adapters.recipes.sample_undo import dry_reading
+from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule
 from greedw_p2p.adapters.recipes.step_values import OUTCOME
+from greedw_p2p.adapters.recipes.used_settings import SETTING_VALUES_MAX, fingerprints_of
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.analysis import fingerprint
 from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings, WeightSummary
@@ -139,7 +141,11 @@ class RecipeSummary(Record, frozen=True):
             _names_checksum(recipe),
             parameters.projection,
             loss,
-            (*recipe.values.names, *(() if self.ignores_checks else (OUTCOME,))),
+            (
+                *recipe.values.names,
+                *setting_names(recipe),
+                *(() if self.ignores_checks else (OUTCOME,)),
+            ),
             tuple(recipe.average_rules),
             parameters,
             compute_outcome(recipe, 0),
@@ -316,6 +322,13 @@ class ScriptLaunch(Record, frozen=True):
     def name(self) -> str:
         """The name of the script or the module, for messages."""
         return os.fsdecode(self.entry_name or os.path.basename(self.path))
+
+
+def setting_names(recipe: Recipe) -> list[str]:
+    """Return the values in which members report a schedule that the script cannot predict."""
+    if is_standard_schedule(recipe.schedulers):
+        return []
+    return list(fingerprints_of(recipe.optimizer.param_groups, 0))[:SETTING_VALUES_MAX]
 
 
 def hyperparameters_of(optimizer: Optimizer) -> tuple[float, ...]:

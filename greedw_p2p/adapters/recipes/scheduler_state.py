@@ -7,9 +7,10 @@ own. ``scheduler_variables.py`` covers what a scheduler reaches through referenc
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
-from types import MethodType
+from functools import partial
+from types import FunctionType
 from typing import Any, Final
 
 import numpy as np
@@ -17,7 +18,7 @@ import numpy as np
 from greedw_p2p.adapters.context.contents import MISSING, copy_content, is_a, parts_of, set_part
 from greedw_p2p.adapters.inputs.input_records import Path
 from greedw_p2p.adapters.inputs.input_rules import class_of
-from greedw_p2p.adapters.recipes.recipe import Scheduler
+from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler, Scheduler
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch
@@ -26,6 +27,9 @@ _NUMBERS: Final[Any] = (type(None), int, float, str, np.generic, Enum)
 _ARRAYS: Final[frozenset[Any]] = frozenset({torch.Tensor, np.ndarray})
 _MAPPINGS: Final[frozenset[Any]] = frozenset({dict, Counter})
 _SEQUENCES: Final[frozenset[Any]] = frozenset({list, tuple, set})
+
+_STANDARD_MODULES: Final = frozenset({"torch.optim.lr_scheduler", "transformers.optimization"})
+"""Their schedules change only their own attributes and the optimizer's groups."""
 
 _ATTRIBUTES: Final = "greedw attributes"
 _REFERENCE: Final = "greedw reference"
@@ -36,8 +40,7 @@ _ENUM: Final = "greedw enum"
 def scheduler_state(scheduler: Scheduler) -> dict[str, Any]:
     """Return a state that ``encode_tree`` accepts. For PyTorch's own, it is the ``state_dict``."""
     state: dict[str, Any] = _stored(dict(scheduler.state_dict()), {id(scheduler)})
-    objects = (value for _, value in objects_of(scheduler) if is_owned_object(value))
-    if all(class_of(one).__module__.startswith("torch.") for one in (scheduler, *objects)):
+    if all(class_of(one).__module__.startswith("torch.") for one in owned_objects(scheduler)):
         return state
     return state | {_ATTRIBUTES: _stored(parts_of(scheduler), {id(scheduler)})}
 
@@ -52,13 +55,44 @@ def load_scheduler_state(scheduler: Scheduler, state: Mapping[str, Any]) -> None
         set_part(scheduler, key, value)
 
 
+def is_standard_schedule(schedulers: Iterable[PeriodicScheduler]) -> bool:
+    """Return whether a schedule consists only of numbers, and code of PyTorch or transformers."""
+    return all(
+        _is_standard(scheduler) and all(_is_standard(value) for _, value in objects_of(scheduler))
+        for scheduler, _ in schedulers
+    )
+
+
+def is_standard_function(value: Any) -> bool:  # noqa: ANN401
+    """Return whether a value is a function of those schedules, and not a wrapper with its name."""
+    return is_a(value, FunctionType) and value.__globals__.get("__name__") in _STANDARD_MODULES
+
+
+def _is_standard(value: Any) -> bool:  # noqa: ANN401
+    if class_of(value) is partial:
+        arguments = *value.args, *value.keywords.values()
+        return is_standard_function(value.func) and all(is_a(one, _NUMBERS) for one in arguments)
+    if class_of(value).__module__ in _STANDARD_MODULES and is_owned_object(value):
+        return all(map(is_standard_function, methods_of(value)))  # a script may patch the class
+    return is_standard_function(value) or is_a(value, torch.optim.Optimizer)
+
+
+def methods_of(value: object) -> list[FunctionType]:
+    """Return the functions in a value's class and in its base classes."""
+    parts = (part for base in class_of(value).__mro__ for part in parts_of(base).values())
+    return [part for part in parts if is_a(part, FunctionType)]
+
+
+def owned_objects(scheduler: Scheduler) -> list[Any]:
+    """Return a scheduler, and the schedulers and callable objects that it owns."""
+    return [scheduler, *(value for _, value in objects_of(scheduler) if is_owned_object(value))]
+
+
 def copy_owned(value: Any, copies: dict[int, Any]) -> Any:  # noqa: ANN401
     """Copy a scheduler with all that it owns. ``copies`` has the known copies by their ids."""
     kind: Any = class_of(value)
     if id(value) in copies:
         return copies[id(value)]
-    if kind is MethodType:
-        return MethodType(value.__func__, copy_owned(value.__self__, copies))
     if kind in _ARRAYS:
         copies[id(value)] = copy_content(value)
     elif kind in _SEQUENCES:

@@ -69,19 +69,17 @@ class SchedulerVariables:
         self._code: Final = set[CodeType]()
         self._attributes: Final = set[str](_ENTRY_POINTS)
         self._globals: Final[dict[str, set[str]]] = {}
+        self.strings: Final = set[str]()
+        """The string constants of the schedulers' own code."""
+
         self.inputs: Final[list[Input]] = []
         self.streams: Final[list[Input]] = []
-        """The iterators, open files and random number generators, whose use cannot be undone."""
+        """The iterators, open files and random number generators, whose positions no job gets."""
 
         known = -1
         while known != len(self._code):  # each new function names further attributes
             known = len(self._code)
             self._search()
-
-    @property
-    def prints(self) -> bool:
-        """Whether the schedulers' own code calls ``print``."""
-        return any("print" in names for names in self._globals.values())
 
     def changes(self) -> list[InputChange]:
         """Return the differences from the recorded values."""
@@ -89,6 +87,17 @@ class SchedulerVariables:
         for found in self.inputs:
             changes += (InputChange(found, key, is_direct=True) for key in _changed_keys(found))
         return changes
+
+    def changed_variable(self) -> str:
+        """Return the name of a changed variable that the schedulers' code names, or else ""."""
+        return next((one.name for one in self.changes() if self._is_named(one)), "")
+
+    def _is_named(self, change: InputChange) -> bool:
+        """A dict with a configuration may also hold unrelated values, such as the best loss."""
+        if change.input.parts is None or not is_a(change.input.value, dict):
+            return True
+        names = self.strings | self._attributes
+        return any(not is_a(key, str) or key in names for _, key in change.places())
 
     def replaced_object(self) -> str:
         """Return the name of an attribute that has got another object, or else ""."""
@@ -183,8 +192,10 @@ class SchedulerVariables:
         for constant in code.co_consts:
             if isinstance(constant, CodeType):
                 self._add_names(constant, module)
-            elif isinstance(constant, str) and {"getattr", "setattr"} & {*code.co_names}:
-                self._attributes.add(constant)
+            elif isinstance(constant, str):
+                self.strings.add(constant)
+                if {"getattr", "setattr"} & {*code.co_names}:
+                    self._attributes.add(constant)
 
 
 def _is_searched(value: Any) -> bool:  # noqa: ANN401

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from greedw_p2p.adapters.recipes.used_settings import SETTING_PREFIX, SETTING_VALUES_MAX
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.pytorch.tensors import Tensor, torch
@@ -153,7 +154,8 @@ def numbers_of(value: Value) -> Any:  # noqa: ANN401
 
 def is_within_limit(columns: Sequence[ValueColumn], accumulate: int) -> bool:
     """Return whether a row has room for these columns."""
-    return RowLayout((*names_of(columns), OUTCOME), accumulate).width <= STEP_VALUES_MAX
+    width = RowLayout((*names_of(columns), OUTCOME), accumulate).width
+    return width + SETTING_VALUES_MAX <= STEP_VALUES_MAX
 
 
 def names_of(columns: Sequence[ValueColumn]) -> tuple[str, ...]:
@@ -165,9 +167,11 @@ class RowLayout:
     """Encodes and decodes the rows of one job."""
 
     def __init__(self, names: Sequence[str], accumulate: int) -> None:
-        columns = [
-            ValueColumn.parse(name) for name in names if name not in {GRADIENT_NORM, OUTCOME}
-        ]
+        self.settings: Final = [name for name in names if name.startswith(SETTING_PREFIX)]
+        """The names from ``used_settings.py``. In a row, their weight is the number of samples."""
+
+        others = {GRADIENT_NORM, OUTCOME, *self.settings}
+        columns = [ValueColumn.parse(name) for name in names if name not in others]
         self._columns: dict[str, tuple[ValueColumn, int]] = {}
         self._batch_width = 0
         for column in columns:
@@ -175,7 +179,8 @@ class RowLayout:
             self._batch_width += column.size + 1
         self._accumulate = accumulate
         self._unexpected: Final = _HEADER + accumulate * self._batch_width
-        self._outcome: Final = self._unexpected + 1
+        self._first_setting: Final = self._unexpected + 1
+        self._outcome: Final = self._first_setting + len(self.settings)
         self.width: Final = self._outcome + (len(OUTCOME_FIELDS) + 1) * (OUTCOME in names)
 
     @property
@@ -191,6 +196,7 @@ class RowLayout:
         parts: Sequence[PartValues],
         previous_norm: Tensor | None,
         outcome: Sequence[float] = (),
+        settings: Mapping[str, float] | None = None,
     ) -> bytes:
         """Return the row of some parts of a step, which takes one copy from each device."""
         known = [v for p in parts for key, v in p.values.items() if key in self._columns]
@@ -217,6 +223,9 @@ class RowLayout:
                     # A sum is not divided by the number of its parts.
                     is_sum = _is_sum(column.combination, part)
                     row[start + column.size] += -1 if is_sum else weight
+        if settings is not None:
+            for position, name in enumerate(self.settings, self._first_setting):
+                row[position] = row[_SAMPLES] * settings.get(name, 0.0)
         with np.errstate(over="ignore"):
             return row.astype("<f4").tobytes()
 
@@ -239,6 +248,8 @@ class RowLayout:
         if (outcome := row[self._outcome :]) and outcome[-1]:
             means = (total / outcome[-1] for total in outcome[:-1])
             values.update(zip(OUTCOME_FIELDS, means, strict=True))
+        for position, name in enumerate(self.settings, self._first_setting):
+            values[name] = row[position] / (row[_SAMPLES] or 1)
         for batch in range(self._accumulate):
             if row[self._unexpected]:
                 values[_lost_name(batch, _UNEXPECTED)] = 1

@@ -2,6 +2,8 @@
 
 from typing import Final, NamedTuple
 
+from greedw_p2p.adapters.guards.schedule_guard import SCHEDULE_REMEDY, ScheduleGuard
+from greedw_p2p.adapters.user_process.script_job import ScriptJob
 from greedw_p2p.errors import Cause, GreedwError
 
 
@@ -38,6 +40,16 @@ class Divergence(NamedTuple):
 
 
 CHANGED_HOOKS: Final = Divergence("changed the hooks on its gradients", is_lasting=True)
+OTHER_SCHEDULE: Final = Divergence.unverified(
+    f"its learning rate schedule gives other values on them. {SCHEDULE_REMEDY}"
+)
+
+
+def compare_schedule(guard: ScheduleGuard, job: ScriptJob, step: int) -> Divergence | None:
+    """Compare the optimizer settings of the step that the script has just taken with the job's."""
+    if not (name := guard.compare_step(step, job.values_of)):
+        return None
+    return Divergence(f"changed its schedule of {name}") if guard.has_agreed else OTHER_SCHEDULE
 
 
 def divergence_of(error: GreedwError) -> Divergence | None:  # noqa: PLR0911

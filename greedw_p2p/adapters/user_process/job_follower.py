@@ -23,7 +23,12 @@ from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
 from greedw_p2p.adapters.recipes.weight_averages import tensors_of
 from greedw_p2p.adapters.restart.start_state import place_moments
-from greedw_p2p.adapters.user_process.divergence import CHANGED_HOOKS, Divergence
+from greedw_p2p.adapters.user_process.divergence import (
+    CHANGED_HOOKS,
+    OTHER_SCHEDULE,
+    Divergence,
+    compare_schedule,
+)
 from greedw_p2p.adapters.user_process.kept_states import KeptState
 from greedw_p2p.adapters.user_process.outdated_weights import OutdatedWeights, Rollback
 from greedw_p2p.adapters.user_process.script_errors import suppressing_failures
@@ -238,6 +243,8 @@ class JobFollower:
         self._schedule.accept_other_settings()
         if text := self._schedule.check():
             return Divergence(text)
+        if divergence := compare_schedule(self._schedule, self.job, self.step):
+            return divergence
         self._schedule.advance(self.step)
         self._verified_step = self.step
         if not self.job.settings.keeps(self.step):
@@ -334,8 +341,8 @@ class JobFollower:
 
     def _load_kept(self, state: KeptState) -> Divergence | None:
         if state.steps_done == self.step:
-            if not self._schedule.is_planned(state.optimizer["param_groups"]):
-                return Divergence("used a scheduler that greedw cannot copy", is_lasting=True)
+            if not self._schedule.agrees_with(state):
+                return OTHER_SCHEDULE
         # A member's schedulers, unlike the agreed weights, may have advanced into the next round.
         # Skipped rounds leave the weights as they are, so the job may reuse an earlier snapshot.
         elif not self.job.allows_local_sgd or any(
@@ -469,10 +476,9 @@ class JobFollower:
         """Make the checks of a kept state. The members' schedulers are at the following step."""
         if state.steps_done != step or state.lost_tensor():
             return False
-        stored = state.optimizer["param_groups"]
         if step == self.step:
-            return self._schedule.is_planned(stored)
-        return self.weights.has_used_settings(step + 1, stored)
+            return self._schedule.agrees_with(state)
+        return self.weights.has_used_settings(step + 1, state.optimizer["param_groups"])
 
 
 def _digests_of(groups: dict[str, list[Any]]) -> dict[str, int]:

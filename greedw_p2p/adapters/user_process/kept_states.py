@@ -42,6 +42,7 @@ class KeptState:
         parts = decode_tree(self._snapshot.metadata[OPTIMIZER], read)
         self.optimizer: Final[dict[str, Any]] = parts[1]
         self.steps_done: Final[int] = parts[2]["steps_done"]
+        self.used_settings: Final[dict[str, float]] = parts[2].get("used_settings", {})
         self.averages: Final = [parts[_FIRST_AVERAGE + n] for n in range(len(recipe.average_rules))]
 
     @cached_property

@@ -9,6 +9,7 @@ from greedw_p2p.adapters.context.side_effects import same_groups
 from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_finite_gradient
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import are_close
+from greedw_p2p.adapters.recipes.used_settings import numeric_settings
 from greedw_p2p.adapters.recipes.weight_averages import load_average, tensors_of
 from greedw_p2p.adapters.restart.start_state import place_moments
 from greedw_p2p.adapters.user_process.kept_states import KeptState
@@ -36,6 +37,9 @@ class OutdatedWeights:
         self.loaded_s = time.monotonic()
         self._groups: list[list[dict[str, Any]]] = []
         """The optimizer's settings in each step since the loaded one."""
+
+        self._own_settings: Final = set(numeric_settings(recipe.optimizer.param_groups))
+        """A kept state must not replace these, because its schedulers are one step ahead."""
 
         self.averages: Final = {n: (one, model) for n, one, model in recipe.weight_averages()}
         self.rules = {rule.number: rule for rule in recipe.average_rules}
@@ -78,8 +82,18 @@ class OutdatedWeights:
         """Load the state of the current step, except the ids in ``skipped``. Return its tensors."""
         loaded = state.load_tensors(skipped)
         clear_moments(self._recipe.optimizer)
+        groups = [
+            {
+                name: one
+                for name, one in group.items()
+                if is_restart or name not in self._own_settings
+            }
+            for group in state.optimizer["param_groups"]
+        ]
         with same_groups(self._recipe.optimizer):
-            load_optimizer(self._recipe.optimizer, state.optimizer, keeps_rates=True)
+            load_optimizer(
+                self._recipe.optimizer, state.optimizer | {"param_groups": groups}, keeps_rates=True
+            )
         for rule, stored in zip(self._recipe.average_rules, state.averages, strict=True):
             average, model = self.averages[rule.number]
             if rule.number in self._followed_averages():

@@ -52,6 +52,13 @@ class Switching(Shaped):
         return super().get_lr()
 
 
+class GrowingDecay(lr_scheduler.LRScheduler):
+    def get_lr(self):
+        for group in self.optimizer.param_groups:
+            group["weight_decay"] += 0.01
+        return self.base_lrs
+
+
 class Decay:
     def __init__(self):
         self.factor = torch.ones(())
@@ -124,6 +131,8 @@ REPEATABLE = {
     "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 1.0, 20),
     "cyclic": lambda optimizer: lr_scheduler.CyclicLR(optimizer, 0.1, 1.0, 3, mode="exp_range"),
     "optimizer in a closure": lambda one: Shaped(one, lambda _: one.param_groups[0]["lr"] / 2),
+    "reporting": from_function(lambda: reporting_shape),
+    "weight decay": GrowingDecay,
     "logging": from_function(lambda: logging_shape),
     "library": from_function(lambda: lambda step: np.interp(step, [0, 9], [1, 0]).item()),
     "printing": from_function(lambda: lambda step: print(step) or 1.0),  # noqa: T201
@@ -136,13 +145,15 @@ UNREPEATABLE = {
     "args": from_function(lambda: functools.partial(lambda rest, _: rest.pop(), [*range(999)])),
     "reads": from_function(lambda: lambda _, steps=itertools.count(1): 1 / next(steps)),  # noqa: B008
     "writes": from_function(lambda: lambda _, own=np.random.default_rng(0): own.random()),  # noqa: B008
+    "replaces shape": lambda optimizer: Switching(optimizer, lambda _: 1.0),
+}
+"""Schedules by a word of their obstacle or change."""
+
+RANDOM = {
     "draws": from_function(lambda: lambda _: random.random()),  # noqa: S311
     "random": from_function(lambda: lambda _: np.random.rand()),  # noqa: NPY002
     "numbers": from_function(lambda: lambda _: float(torch.rand(()))),
-    "calls pprint": from_function(lambda: reporting_shape),
-    "replaces shape": lambda optimizer: Switching(optimizer, lambda _: 1.0),
 }
-"""Schedules by a word of their obstacle."""
 
 
 def rates_of(recipe, guard=None):
