@@ -11,12 +11,15 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 import torch
 
+from greedw_p2p.adapters.frameworks import order_start
+from greedw_p2p.adapters.loaders import epoch_reads
 from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks
 from greedw_p2p.adapters.restart.start_state import load_start
 from greedw_p2p.adapters.session import ResumePoint, ScriptSession
 from greedw_p2p.adapters.user_process.own_loop import OwnLoop
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.description.program_settings import OWN_STATE
+from greedw_p2p.programs.host import print_warning
 from tests.scripts import forked_jobs
 from tests.scripts.conftest import SAMPLES
 from tests.scripts.forked_jobs import ForkedRun, run_in_fork
@@ -209,6 +212,34 @@ def test_restarted_workers_that_get_another_object_cause_one_warning(run, script
     _, warnings, _ = run(f"{script} workers", 9, save_and_restart)
 
     assert sum("after the restart" in one and "factors" in one for one in warnings) == 1
+
+
+def restart_with_notes(package, arguments, **options):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(order_start, "print_note", print_warning)  # the run returns only warnings
+        if "long-epoch" in arguments:
+            patch.setattr(epoch_reads, "_REPEATED_S_MAX", -1.0)
+        return save_and_restart(package, arguments, **options)
+
+
+@pytest.mark.parametrize("step", [9, 12])
+@pytest.mark.parametrize("option", ["persistent", "long-epoch"])
+@pytest.mark.parametrize("framework", PACKAGES)
+def test_restart_says_so_exactly_if_its_workers_draw_other_numbers(run, framework, option, step):
+    script = f"{framework} workers global-draws {option}"
+
+    weights, notes, _ = run(script, step, restart_with_notes)
+
+    differs = weights != run(script)[0]
+    assert sum("cannot continue their random numbers" in one for one in notes) == differs
+
+
+@pytest.mark.parametrize("step", [9, 12])
+@pytest.mark.parametrize("framework", ["lightning", "trainer"])
+def test_restart_with_persistent_workers_continues_the_dropout(run, framework, step):
+    script = f"{framework} workers persistent dropout"
+
+    assert run(script, step, save_and_restart)[0] == run(script)[0]
 
 
 def test_loaders_warning_shows_the_line_that_python_shows():

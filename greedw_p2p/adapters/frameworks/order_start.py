@@ -7,6 +7,7 @@ from functools import partial
 from greedw_p2p.adapters.context.side_effects import generator_states
 from greedw_p2p.adapters.loaders.epoch_reads import SavedReads
 from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks, reading_of
+from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.loaders.order_files import read_order
 from greedw_p2p.adapters.loaders.order_record import OrderRecord
 from greedw_p2p.adapters.loaders.sampler_watch import Resumption
@@ -23,6 +24,7 @@ from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.user_process.order_guard import JOB_ORDER, LOADER_READS, SCRIPT_ORDER
 from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.errors import CheckpointError
+from greedw_p2p.programs.host import print_note
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.record import unpack
 
@@ -44,7 +46,10 @@ def resume_loader(session: ScriptSession, recipe: Recipe, *, has_jumped: bool) -
 
     Unless the script ``has_jumped`` to a resume point, its set-up repeats a recorded order.
     """
-    if has_jumped and resume_sampler(session.restart_checkpoint, recipe):
+    is_persistent = base_of(recipe.loader).persistent_workers
+    if has_jumped and resume_sampler(
+        session.restart_checkpoint, recipe, is_persistent=is_persistent
+    ):
         return True
     orders = recipe.orders
     summary = session.earlier_summary
@@ -58,8 +63,13 @@ def resume_loader(session: ScriptSession, recipe: Recipe, *, has_jumped: bool) -
     return True
 
 
-def resume_sampler(checkpoint: RestartCheckpoint | None, recipe: Recipe) -> bool:
-    """Continue a checkpoint's order, and return whether it has one; raises CheckpointError."""
+def resume_sampler(
+    checkpoint: RestartCheckpoint | None, recipe: Recipe, *, is_persistent: bool = False
+) -> bool:
+    """Continue a checkpoint's order, and return whether it has one; raises CheckpointError.
+
+    ``is_persistent`` says that the loader's workers serve all epochs.
+    """
     if checkpoint is None or not checkpoint.has(SCRIPT_ORDER):
         return False
     of_script, of_job = _read_records(checkpoint)
@@ -82,7 +92,27 @@ def resume_sampler(checkpoint: RestartCheckpoint | None, recipe: Recipe) -> bool
             orders.watch.reads.saved = SavedReads(*checkpoint.read(LOADER_READS))
     else:
         orders.watch.resume_after_epoch(epoch, record.script_generators)
+    if checkpoint.has(OWN_STATE):  # a job's steps have drawn other numbers than python's anyway
+        _report_new_worker_seeds(recipe, is_persistent=is_persistent)
     return True
+
+
+def _report_new_worker_seeds(recipe: Recipe, *, is_persistent: bool) -> None:
+    """Say so if the loader's new workers cannot continue the generators of the earlier ones."""
+    settings = recipe.settings
+    if not base_of(recipe.loader).num_workers or settings.first_step == settings.steps:
+        return
+    is_within_epoch = settings.first_step % settings.steps_per_epoch > 0
+    if is_persistent:
+        remedy = "persistent_workers=False"
+    elif is_within_epoch and recipe.orders.watch.reads.saved.seed is None:
+        remedy = "num_workers=0"
+    else:
+        return
+    print_note(
+        "the loader's workers cannot continue their random numbers after this restart, so any "
+        f"random augmentation differs from that of an uninterrupted run. {remedy} avoids that"
+    )
 
 
 def _read_records(checkpoint: RestartCheckpoint) -> tuple[bytes, bytes]:

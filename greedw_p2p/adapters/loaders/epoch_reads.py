@@ -5,7 +5,7 @@ The script's generators do not determine these batches:
 - ``Trainer`` has read its next batch before the current step, so a restart stores that batch.
 - Worker processes have their own generators. A restart gives them their earlier seed, and lets them
   read the epoch's earlier batches again. Persistent workers would need all earlier epochs too, so
-  they get other random numbers.
+  they get other random numbers, and the restart says so.
 """
 
 import time

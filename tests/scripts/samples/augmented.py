@@ -89,7 +89,7 @@ def loss(model, batch):
     target = rng.random() if "noise" in OPTIONS else 1.0
     if "in-loss" in OPTIONS:
         batch = loss_jitter([batch])[0]
-    if "global-draws" in OPTIONS:
+    if "global-draws" in OPTIONS or "dropout" in OPTIONS:
         batch = torch.nn.functional.dropout(batch)
     return loss_factor * (model(batch) - target).square().mean()
 
