@@ -229,6 +229,24 @@ def test_failed_step_leaves_no_snapshot_of_a_half_updated_state(make_program: Ma
         rounds.replica.snapshot()
 
 
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("action", ["train", "evaluate"])
+def test_late_write_of_the_optimizer_to_a_frozen_tensor_is_found(make_program, action):
+    body = """
+    def rate(step):
+        if step == 3:
+            model[0].weight.data.mul_(2)
+        return 1
+    sgd = optim.SGD(parameters, 0.1)
+    return sgd, schedules.LambdaLR(sgd, rate)"""
+    source = source_of(body).replace("Linear(6, 32)", "Linear(6, 32).requires_grad_(False)")
+    rounds = Rounds(examine_program(make_program(source), **WHOLE_BATCHES)[0])
+    for _ in range(3):
+        rounds.train()
+    with pytest.raises(ProgramError, match=r"0\.weight, .* or optimizer\(\) has written"):
+        getattr(rounds, action)()
+
+
 def test_helpers_with_the_same_names_are_not_called(make_program: MakeProgram) -> None:
     source = source_of(SGD).replace("optimizer(model, steps)", "optimizer(model, rate)")
     spec, notes = examine_program(make_program(source + "def metrics(truth, guess): 1 / 0"))

@@ -81,7 +81,7 @@ class ModelState:
         self.buffers: Final = ReplicatedTensors(
             dry_run, flat.locations[:count], flat.buffer_elements
         )
-        self.guard: Final = WriteGuard(dry_run.guarded)
+        self.guard: Final = WriteGuard(dry_run.guarded, set(dry_run.trained))
         self._masters: list[Tensor | None] = [self.buffers.master_of(slot) for slot in self.slots]
         self._memory_order: Final = sorted(
             range(len(self.slots)), key=lambda number: self.locations[number].start
@@ -125,7 +125,8 @@ class ModelState:
                 slot.set(slot.tensor.detach())
             if master is not None:
                 master.view(slot.storage.shape).copy_(slot.storage)
-        self.publish()
+        self.update_model()
+        self.guard.accept_step()
 
     def assign(self, fill: FillTensor) -> None:
         """Replace all parameters and buffers with the elements of a vector."""

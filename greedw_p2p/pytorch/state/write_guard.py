@@ -1,6 +1,6 @@
 """Detection of writes to tensors that are not replicated, which would make machines diverge."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from typing import Final
 
 from greedw_p2p.errors import Cause
@@ -12,47 +12,41 @@ _SAMPLED_ELEMENTS: Final = 1024
 
 
 class WriteGuard:
-    """Compares tensors with a reference: their version counters, and a sample of their elements."""
+    """Finds writes to trained parameters between optimizer steps, and to other tensors at all."""
 
-    def __init__(self, slots: Iterable[TensorSlot]) -> None:
-        self._slots: Final = tuple(slots)
-        self._groups: Final[dict[object, dict[TensorSlot, Tensor]]] = {}
-        """Views of the sampled elements, grouped by device and dtype, so that a comparison needs
-        one device synchronization per group."""
-
-        for slot in self._slots:
-            if slot.is_dense and slot.storage.numel():
-                key = slot.storage.device, slot.storage.dtype
-                self._groups.setdefault(key, {})[slot] = _sample_of(slot)
-        self.accept()
+    def __init__(self, slots: Collection[TensorSlot], trained: Container[TensorSlot] = ()) -> None:
+        self._trained: Final = _Reference(slot for slot in slots if slot in trained)
+        self._constant: Final = _Reference(slot for slot in slots if slot not in trained)
 
     def accept(self) -> None:
         """Record the current values of all tensors as the reference."""
-        self._stamps = [slot.version_stamp() for slot in self._slots]
-        self._frozen = [slot for slot in self._slots if not slot.tensor.requires_grad]
-        self._samples = [_joined(group) for group in self._groups.values()]
+        self._trained.accept()
+        self._constant.accept()
+
+    def accept_step(self) -> None:
+        """Record the trained parameters after an optimizer step, which may write nothing else."""
+        self._trained.accept()
 
     def written(self) -> list[TensorSlot]:
         """Return the tensors that were written since the reference was recorded."""
-        pairs = zip(self._slots, self._stamps, strict=True)
-        stamped = (slot for slot, stamp in pairs if slot.version_stamp() != stamp)
-        return list(dict.fromkeys((*stamped, *self._slots_with_changed_elements())))
+        return self._trained.written() + self._constant.written()
 
     def check(self) -> None:
-        """Check that ``loss()`` has written no tensor since the reference was recorded.
+        """Check that no tensor was written since the reference was recorded.
 
         Raises:
             UnsupportedError: a tensor was written or unfrozen.
         """
         for slot in self.written():
+            other = "" if slot in self._trained.slots else ", or optimizer() has written to it"
             raise UnsupportedError(
-                f"loss() writes to {slot.name}, although it did not on the first batch",
-                hint="write to it in every call, if only the same values:"
+                f"loss() writes to {slot.name}, although it did not on the first batch{other}",
+                hint="write to it in every call of loss(), if only the same values:"
                 f" {slot.name.rpartition('.')[2]}.data.add_(0)",
                 cause=Cause.WROTE_TENSOR,
                 subject=slot.name,
             )
-        for slot in self._frozen:
+        for slot in self._trained.frozen + self._constant.frozen:
             if slot.tensor.requires_grad:
                 raise UnsupportedError(
                     f"loss() unfreezes {slot.name}, which model() has frozen",
@@ -61,6 +55,32 @@ class WriteGuard:
                     cause=Cause.UNFROZE_PARAMETER,
                     subject=slot.name,
                 )
+
+
+class _Reference:
+    """Compares tensors with a reference: their version counters, and a sample of their elements."""
+
+    def __init__(self, slots: Iterable[TensorSlot]) -> None:
+        self.slots: Final = tuple(slots)
+        self._groups: Final[dict[object, dict[TensorSlot, Tensor]]] = {}
+        """Views of the sampled elements, grouped by device and dtype, so that a comparison needs
+        one device synchronization per group."""
+
+        for slot in self.slots:
+            if slot.is_dense and slot.storage.numel():
+                key = slot.storage.device, slot.storage.dtype
+                self._groups.setdefault(key, {})[slot] = _sample_of(slot)
+        self.accept()
+
+    def accept(self) -> None:
+        self._stamps = [slot.version_stamp() for slot in self.slots]
+        self.frozen = [slot for slot in self.slots if not slot.tensor.requires_grad]
+        self._samples = [_joined(group) for group in self._groups.values()]
+
+    def written(self) -> list[TensorSlot]:
+        pairs = zip(self.slots, self._stamps, strict=True)
+        stamped = (slot for slot, stamp in pairs if slot.version_stamp() != stamp)
+        return list(dict.fromkeys((*stamped, *self._slots_with_changed_elements())))
 
     def _slots_with_changed_elements(self) -> Iterator[TensorSlot]:
         for group, reference in zip(self._groups.values(), self._samples, strict=True):

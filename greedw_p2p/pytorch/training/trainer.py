@@ -85,6 +85,7 @@ class Trainer:
         if self._recording is not None and self._recording.load_own_state():
             self.state.buffers.keep_current()
             self.state.capture()
+            self.state.guard.accept()  # the script's state may include frozen tensors
         self.optimizer.reset()
         self.is_intact = True
 
@@ -149,6 +150,8 @@ class Trainer:
         """Evaluate held-out samples; raises ProgramError."""
         self.backend.rounds_done = rounds_done
         try:
+            with self.backend.device_errors():
+                self.state.guard.check()  # the evaluation renews the guard's reference
             with self.backend.scoring():
                 return self.runner.evaluate(start, count)
         except UnsupportedError:
