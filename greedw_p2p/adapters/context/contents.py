@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache, partial
-from itertools import starmap
 from pathlib import PurePath
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
 from typing import Any, Final
@@ -204,10 +203,10 @@ def digest_of(
         value: the data.
         is_opened: selects further objects that count by their attributes, and not by identity.
         joins_tensors: whether a container's small tensors are hashed together, for speed.
-        arrays: receives the arrays and the tensors within a container.
+        arrays: receives the arrays, tensors and frames within a container or a frame's cells.
     """
     if is_frame(value):
-        return _frame_digest(value)
+        return _frame_digest(value, arrays)
     if is_a(value, torch.Tensor):
         return _tensor_digest(value)
     if is_a(value, np.ndarray) and not value.dtype.hasobject:
@@ -239,10 +238,10 @@ def is_mapped(value: Any) -> bool:  # noqa: ANN401
     if not is_a(value, np.ndarray):
         return False
     is_constant = value.nbytes > _HASHED_BYTES_MAX and not value.flags.writeable
-    return (is_constant or is_a(value, np.memmap)) and is_a(memory_owner(value), mmap.mmap)
+    return (is_constant or is_a(value, np.memmap)) and is_a(_memory_owner(value), mmap.mmap)
 
 
-def memory_owner(array: Any) -> Any:  # noqa: ANN401
+def _memory_owner(array: Any) -> Any:  # noqa: ANN401
     """Return the object that holds the memory of a numpy array."""
     while is_a(array, np.ndarray) and array.base is not None:
         array = array.base
@@ -290,7 +289,7 @@ class _DigestPickler(pickle.Pickler):
         content: Any
         if is_a(obj, ARRAYS) or is_frame(obj):
             self.arrays.append(obj)
-            content = digest_of(obj)
+            content = digest_of(obj, arrays=self.arrays)
         elif is_a(obj, SCALARS):
             content = repr(obj)
         elif is_a(obj, (*CONTAINERS, SimpleNamespace)) or dataclasses.is_dataclass(type(obj)):  # pyright: ignore[reportUnknownArgumentType]
@@ -310,7 +309,7 @@ def _unless_object(value: object) -> object:
     return value if is_a(value, (*SCALARS, *ARRAYS, *CONTAINERS)) or is_frame(value) else id(value)
 
 
-def _frame_digest(frame: Any) -> int:  # noqa: ANN401
+def _frame_digest(frame: Any, arrays: list[Any] | None) -> int:  # noqa: ANN401
     """Hash the columns by dtype, because pandas may regroup them in memory when they are read."""
     table = frame.to_frame() if frame.ndim == 1 else frame
     positions: dict[Any, list[int]] = {}
@@ -318,13 +317,13 @@ def _frame_digest(frame: Any) -> int:  # noqa: ANN401
         positions.setdefault(dtype, []).append(position)
     groups = [(dtype, table.take(some, axis=1)) for dtype, some in positions.items()]
     groups += ((labels.dtype, labels) for labels in (table.index, table.columns))
-    return hash(tuple(starmap(_columns_digest, groups)))
+    return hash(tuple(_columns_digest(*one, arrays) for one in groups))
 
 
-def _columns_digest(dtype: object, columns: Any) -> int:  # noqa: ANN401
+def _columns_digest(dtype: object, columns: Any, arrays: list[Any] | None) -> int:  # noqa: ANN401
     pandas: Any = sys.modules["pandas"]
     if isinstance(dtype, np.dtype) and not is_a(columns, pandas.MultiIndex):
-        return digest_of(columns.to_numpy())
+        return digest_of(columns.to_numpy(), arrays=arrays)
     # The values of other dtypes become new objects in each conversion.
     try:
         hashes = pandas.util.hash_pandas_object(columns, index=False, categorize=False)

@@ -3,10 +3,8 @@
 The *work* of a value estimates the time of its digest, in bytes of an array that take as long.
 """
 
-import ctypes
 import dataclasses
 import math
-import mmap
 from collections import UserDict
 from itertools import islice
 from typing import Any, Final
@@ -21,7 +19,6 @@ from greedw_p2p.adapters.context.contents import (
     is_frame,
     is_mapped,
     items_of,
-    memory_owner,
     parts_of,
 )
 from greedw_p2p.adapters.context.own_code import is_own_module
@@ -34,8 +31,6 @@ _ITEM_WORK: Final = 2**7
 _OBJECT_WORK: Final = 2**14
 _FRAME_WORK: Final = 2**22
 _ESTIMATED_DEPTH_MAX: Final = 5
-
-_SHARED_BUFFERS: Final[Any] = (mmap.mmap, ctypes.Array)
 
 _PARTS_MAX: Final = 2**14
 _UNINDEXED_PARTS_MAX: Final = 64
@@ -113,29 +108,6 @@ def part_of(value: Any, number: int, count: int) -> Any:  # noqa: ANN401
         base: Any = list if is_a(items, list) else tuple
         return base.__getitem__(items, slice(start, stop))
     return list(islice(items_of(items), start, stop))
-
-
-def is_private(value: Any, depth: int = 0) -> bool:  # noqa: ANN401
-    """Return whether a fork gets its own copy of a value, judging by a few of its items."""
-    if is_a(value, torch.Tensor):
-        if not (is_dense(value) and value.is_cpu) or value.is_shared():
-            return False
-        return not (torch.cuda.is_initialized() and value.is_pinned())
-    if is_a(value, np.ndarray):
-        owner = memory_owner(value)
-        return is_private(owner) if is_a(owner, torch.Tensor) else not is_a(owner, _SHARED_BUFFERS)
-    if is_a(value, SCALARS) or is_frame(value) or depth == _ESTIMATED_DEPTH_MAX:
-        return True
-    items = value if is_a(value, CONTAINERS) else parts_of(value)
-    first = islice(items.values() if is_a(items, dict) else items, 8 if len(items) <= 8 else 3)
-    return all(is_private(one, depth + 1) for one in first)
-
-
-def is_shared(array: Any) -> bool:  # noqa: ANN401
-    """Return whether a fork would hash the script's later writes to an array or a tensor."""
-    if is_a(array, np.ndarray) and array.flags.writeable and not is_mapped(array):
-        array = memory_owner(array)
-    return is_a(array, _SHARED_BUFFERS) or (is_dense(array) and bool(array.is_shared()))
 
 
 def has_overlap(value: Any) -> bool:  # noqa: ANN401

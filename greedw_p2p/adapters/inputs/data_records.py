@@ -31,13 +31,12 @@ from greedw_p2p.adapters.inputs.data_parts import (
     bytes_of,
     count_parts,
     has_overlap,
-    is_private,
     is_sample_object,
-    is_shared,
     part_of,
     span_of,
     work_of,
 )
+from greedw_p2p.adapters.inputs.shared_ranges import SharedRanges
 from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import torch
 
@@ -200,12 +199,12 @@ class DataRecord:
 class DataSnapshot:
     """The missing digests of some records, which a fork computes."""
 
-    def __init__(self, records: Sequence[DataRecord], limit_s: float) -> None:
+    def __init__(self, records: Sequence[DataRecord], shared: SharedRanges, limit_s: float) -> None:
         """Raises OSError."""
         self._records: Final = records
         parts = self._parts = list(_missing_parts(records))
         self._results: Final = ForkedResults(
-            lambda index: _snapshot_digest(*parts[index]), len(parts), limit_s
+            lambda index: _snapshot_digest(*parts[index], shared), len(parts), limit_s
         )
         for record in records:
             record.snapshot = self
@@ -264,20 +263,22 @@ class DataStore:
             record.complete()
         if may_fork:
             _hash_for(records, _RECORDING_S, time.thread_time)
-            if private := [one for one in records if not one.is_complete and is_private(one.value)]:
+            if large := [one for one in records if not one.is_complete]:
                 with suppress(OSError):  # this process hashes them instead
-                    DataSnapshot(private, self._limit_s)
+                    shared = SharedRanges()
+                    if private := [one for one in large if shared.is_private(one.value)]:
+                        DataSnapshot(private, shared, self._limit_s)
         remaining = [one for one in records if one.snapshot is None]
         _hash_for(remaining, self._limit_s, time.monotonic)
         for record in remaining:
             record.is_exact = record.is_complete
 
 
-def _snapshot_digest(record: DataRecord, number: int) -> int:
+def _snapshot_digest(record: DataRecord, number: int, shared: SharedRanges) -> int:
     """Return a digest in the fork. Its failure makes the record inexact, so that a job warns."""
     arrays: list[Any] = []
     digest = record.digest(number, arrays)
-    if any(map(is_shared, arrays)):  # ``is_private`` has seen only the first items
+    if any(map(shared.includes, arrays)):  # ``is_private`` has seen only the first items
         raise ValueError("a fork has no snapshot of shared memory")
     return digest
 
