@@ -1,10 +1,12 @@
 """The work for a restart checkpoint does not grow with a script's history."""
 
+import os
 import pickle
 import shutil
 import sys
 import zipfile
 from collections import OrderedDict, defaultdict, deque
+from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 from types import SimpleNamespace
@@ -142,7 +144,7 @@ EDITS = {
 
 
 @pytest.mark.parametrize("edit", EDITS)
-def test_checkpoints_share_the_unchanged_blocks_of_a_history(edit, tmp_path, monkeypatch):
+def test_checkpoints_share_the_start_of_a_history_unless_it_is_edited(edit, tmp_path, monkeypatch):
     monkeypatch.setattr(histories, "BLOCK_ENTRIES", 64)
     make, change = EDITS[edit]
     owner = SimpleNamespace(curves={})
@@ -165,7 +167,7 @@ def test_checkpoints_share_the_unchanged_blocks_of_a_history(edit, tmp_path, mon
     second = save("second")
 
     shared = sum(one.stat().st_nlink == 2 for one in second.path.iterdir())
-    assert shared == {"none": 3, "the order": 0, "the length": 1}.get(edit, 2)
+    assert shared == (edit == "none")
     shutil.rmtree(first.path)
     check(second)
     shutil.rmtree(second.path)
@@ -212,3 +214,47 @@ def test_history_with_several_names_is_restored_under_each(tmp_path):
     checkpoint.write({"part": part})
 
     assert checkpoint.read("part") == part
+
+
+def test_checkpoint_of_a_longer_history_takes_no_more_code_files_or_bytes(tmp_path, monkeypatch):
+    monkeypatch.setattr(histories, "BLOCK_ENTRIES", 16)
+
+    def costs_for(count):
+        log = HISTORIES["log"](count)
+        RestartCheckpoint(tmp_path / f"first-{count}").write({"log": log})
+        log += HISTORIES["log"](20)
+        second = RestartCheckpoint(tmp_path / f"second-{count}")
+        lines = executed_lines(lambda: second.write({"log": log}))
+        return lines, len(list(second.path.iterdir())), second.nbytes
+
+    for short, long in zip(costs_for(32), costs_for(3200), strict=True):
+        assert long < 1.2 * short
+
+
+@pytest.mark.parametrize("failing", [None, "link", "fsync"])
+def test_each_checkpoint_keeps_its_own_entries_of_a_history_and_its_copy(
+    tmp_path, monkeypatch, failing
+):
+    monkeypatch.setattr(histories, "BLOCK_ENTRIES", 16)
+    owner = SimpleNamespace(best=[], losses=[])
+    attributes = ChangedAttributes([owner])
+    expected = {}
+
+    def fail(*_):
+        raise OSError
+
+    for number in range(6):
+        owner.best = list(owner.losses) if number % 2 else owner.best
+        owner.losses += [number + n / 7 for n in range(21)]
+        checkpoint = RestartCheckpoint(tmp_path / str(number))
+        with monkeypatch.context() as patch, suppress(OSError):
+            if failing and number == 3:
+                patch.setattr(os, failing, fail)
+            checkpoint.write({"loop": attributes.state()})
+            expected[checkpoint] = list(owner.best), list(owner.losses)
+
+    assert len(expected) == 6 - (failing == "fsync")
+    for checkpoint, lists in expected.items():
+        restarted = SimpleNamespace(best=[], losses=[])
+        ChangedAttributes([restarted]).restore(checkpoint.read("loop"))
+        assert (restarted.best, restarted.losses) == lists

@@ -1,18 +1,18 @@
-"""Divides a growing list, such as that of the losses, into *blocks* that are stored only once.
+"""Stores the earlier entries of a growing list, such as that of the losses, only once.
 
-A restart checkpoint encodes the entries after the last block, and links to the files of the
-earlier blocks. The script may still edit any entry, so the blocks are compared with the list each
-time. That comparison is native, and mostly one of pointers.
+The *start* of such a history grows by whole blocks, which are appended to one file. A restart
+checkpoint links to that file, and encodes only the later entries. The script may still edit any
+entry, and Python cannot report that. Each checkpoint therefore compares the start with the list, in
+native code and mostly by pointers. An edited list gets a new start.
 """
 
 import copy
 import secrets
 from collections import OrderedDict, defaultdict
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, suppress
 from functools import reduce
-from itertools import chain
-from operator import attrgetter, getitem, methodcaller
+from operator import attrgetter, getitem, is_, methodcaller
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -39,42 +39,68 @@ _VERSION: Final = attrgetter("_version")
 KeyPath = tuple[Any, ...]
 
 
-class HistoryBlock:
-    """Consecutive entries of a history."""
+class StoredEntries(NamedTuple):
+    """A file whose first ``nbytes`` hold the first entries of a history."""
 
-    def __init__(self, items: NestedItems) -> None:
-        self.entries: Final[Any] = items.value
+    file: Path | None = None
+    length: int = 0
+    nbytes: int = 0
+
+
+class HistoryStart:
+    """The first entries of a history."""
+
+    def __init__(self) -> None:
         self.name: Final = f"history-{secrets.token_hex(8)}"
-        self.file: Path | None = None
-        """The newest file with these entries."""
+        self.entries: Final[list[Any]] = []
+        self.stored = StoredEntries()
+        self._containers: Final[list[Any]] = []
+        self._copies: Final[list[Any]] = []
+        self._tensors: Final[list[Tensor]] = []
+        self._versions: Final[list[int]] = []
 
-        self._containers: Final = list(items.of_type((dict, list)))[1:]
-        self._copies: Final = list(map(methodcaller("copy"), self._containers))
-        self._tensors: Final = list(items.of_type(torch.Tensor))
-        self._versions: Final = list(map(_VERSION, self._tensors))
+    def is_start_of(self, history: list[Any]) -> bool:
+        """Return whether a list begins with the entries, and none has been modified in place."""
+        # Another list, unlike a copy, may have equal entries of another type.
+        sampled = slice(0, BLOCK_ENTRIES, BLOCK_ENTRIES // 8)
+        return (
+            all(map(is_, history[sampled], self.entries[sampled]))
+            and _starts_with(history, self.entries)
+            and list(map(_VERSION, self._tensors)) == self._versions
+            and _are_equal(self._containers, self._copies)
+        )
 
-    def is_unchanged(self) -> bool:
-        """Return whether no entry has been modified in place."""
-        versions = list(map(_VERSION, self._tensors))
-        return versions == self._versions and _are_equal(self._containers, self._copies)
-
-
-class HistoryStart(NamedTuple):
-    """The blocks of a list, and their entries."""
-
-    blocks: Sequence[HistoryBlock]
-    entries: list[Any]
+    def extend(self, history: list[Any]) -> None:
+        """Add the further blocks of a list that begins with the entries."""
+        while block := _block_at(history, len(self.entries)):
+            entries, *containers = block.of_type((dict, list))
+            tensors = list(block.of_type(torch.Tensor))
+            self.entries.extend(entries)
+            self._containers.extend(containers)
+            self._copies.extend(map(methodcaller("copy"), containers))
+            self._tensors.extend(tensors)
+            self._versions.extend(map(_VERSION, tensors))
 
 
 class _Histories:
-    """The blocks of the lists that the last two checkpoints have used."""
+    """The starts of the lists that the last two checkpoints have used."""
 
     def __init__(self) -> None:
-        self._current: dict[object, HistoryStart] = {}
-        self._earlier: dict[object, HistoryStart] = {}
+        self._current: list[HistoryStart] = []
+        self._earlier: list[HistoryStart] = []
+        self._compared: dict[int, tuple[list[Any], HistoryStart]] | None = None
+
+    @contextmanager
+    def comparing_once(self) -> Generator[None]:
+        """Return a context for several calls of ``split``, between which no list changes."""
+        self._compared = {}
+        try:
+            yield
+        finally:
+            self._compared = None
 
     def split(self, value: object) -> tuple[Any, dict[KeyPath, HistoryStart]]:
-        """Return a value without the blocks of its long lists, and those by the lists' keys."""
+        """Return a value without the starts of its long lists, and those by the lists' keys."""
         starts: dict[KeyPath, HistoryStart] = {}
         visited: dict[int, object] = {}
 
@@ -91,7 +117,7 @@ class _Histories:
                     if (short := shortened(item, (*path, key))) is not item:
                         result = copy.copy(one) if result is one else result
                         result[key] = short
-            elif is_list and len(one) >= BLOCK_ENTRIES and (start := self._start_of(one)).blocks:
+            elif is_list and len(one) >= BLOCK_ENTRIES and (start := self._start_of(one)).entries:
                 starts[path] = start
                 result = one[len(start.entries) :]
             visited[identity] = result
@@ -101,32 +127,30 @@ class _Histories:
 
     def end_checkpoint(self) -> None:
         """Forget the lists that this checkpoint has not used."""
-        self._earlier = self._current
-        self._current = {}
+        self._earlier = sorted(self._current, key=lambda one: -len(one.entries))
+        self._current = []
 
     def _start_of(self, history: list[Any]) -> HistoryStart:
-        # A copy of a list has the same key. Another list with that key only loses the blocks.
-        key = tuple(map(id, history[: BLOCK_ENTRIES : BLOCK_ENTRIES // 8]))
-        known = self._current.get(key) or self._earlier.get(key) or HistoryStart([], [])
-        if history is known.entries and key in self._current:  # ``split`` has just returned it
-            return known
-        has_same_start = _starts_with(history, known.entries)
-        blocks: list[HistoryBlock] = []
-        for number in range(len(history) // BLOCK_ENTRIES):
-            span = slice(number * BLOCK_ENTRIES, (number + 1) * BLOCK_ENTRIES)
-            block = known.blocks[number] if number < len(known.blocks) else None
-            if block is None or not (
-                (has_same_start or _are_equal(history[span], block.entries))
-                and block.is_unchanged()
-            ):
-                block = _block_of(history[span])
-            if block is None:
-                break
-            blocks.append(block)
-        if blocks != known.blocks:
-            known = HistoryStart(blocks, list(chain.from_iterable(one.entries for one in blocks)))
-        self._current[key] = known
-        return known
+        if self._compared is None:
+            return self._find_start(history)
+        if id(history) not in self._compared:
+            self._compared[id(history)] = history, self._find_start(history)
+        return self._compared[id(history)][1]
+
+    def _find_start(self, history: list[Any]) -> HistoryStart:
+        # These must not grow, because results of ``split`` refer to their entries.
+        for start in self._current:
+            if history is start.entries:
+                return start
+        for start in self._current:
+            if start.is_start_of(history) and _block_at(history, len(start.entries)) is None:
+                return start
+        unused = (one for one in self._earlier if one not in self._current)
+        start = next((one for one in unused if one.is_start_of(history)), HistoryStart())
+        start.extend(history)
+        if start.entries:
+            self._current.append(start)
+        return start
 
 
 HISTORIES: Final = _Histories()
@@ -140,8 +164,10 @@ def with_starts(value: Any, starts: Mapping[KeyPath, list[Any]]) -> Any:  # noqa
     return value
 
 
-def _block_of(entries: list[Any]) -> HistoryBlock | None:
-    """Return None unless the entries are plain data whose changes a block would show."""
+def _block_at(history: list[Any], first: int) -> NestedItems | None:
+    """Return the items of a whole block, if they are plain data whose changes a start shows."""
+    if len(entries := history[first : first + BLOCK_ENTRIES]) < BLOCK_ENTRIES:
+        return None
     if not NestedItems(entries[0], BLOCK_ENTRIES).types <= _ITEM_TYPES:
         return None
     items = NestedItems(entries, _BLOCK_ITEMS_MAX)
@@ -152,7 +178,7 @@ def _block_of(entries: list[Any]) -> HistoryBlock | None:
         return None
     # Entries that share an object, or are views of a weight, must be stored together.
     shared = [*map(memory_of, tensors), *map(object.__hash__, items.of_type((dict, list)))]
-    return HistoryBlock(items) if len(set(shared)) == len(shared) else None
+    return items if len(set(shared)) == len(shared) else None
 
 
 def _is_separate_number(tensor: Tensor) -> bool:

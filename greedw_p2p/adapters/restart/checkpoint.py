@@ -11,14 +11,18 @@ from collections import defaultdict, deque
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
-from itertools import chain
 from pathlib import Path, PurePath
 from typing import Any, Final, Self, TypeAlias
 
 import numpy as np
 
 from greedw_p2p.adapters.context.contents import is_a, parts_of
-from greedw_p2p.adapters.context.histories import HISTORIES, HistoryBlock, with_starts
+from greedw_p2p.adapters.context.histories import (
+    HISTORIES,
+    HistoryStart,
+    StoredEntries,
+    with_starts,
+)
 from greedw_p2p.adapters.context.long_values import condense, expand
 from greedw_p2p.adapters.context.nested_items import (
     SEARCHED_CONTAINERS,
@@ -54,8 +58,11 @@ _ARRAYS: Final[Any] = (torch.Tensor, np.ndarray)
 _SCALARS: Final[Any] = (type(None), int, float, str, bytes, Enum, PurePath, np.generic)
 _PLAIN_TYPES: Final[dict[Any, Any]] = {defaultdict: dict, deque: list}
 
-_BLOCKS: Final = ".blocks"
-"""The suffix of the file that lists the blocks of a part's histories (``histories.py``)."""
+_STARTS: Final = ".starts"
+"""The suffix of the file with the names and lengths of a part's histories (``histories.py``)."""
+
+_SIZE_BYTES: Final = 8
+"""A history's file is a series of encoded lists, each after its size."""
 
 _Stored: TypeAlias = bytes | Tensor | dict[str, Any] | None
 """A dict has the starts of the value's histories, and the encoded rest."""
@@ -69,7 +76,7 @@ class RestartCheckpoint:
 
     def __init__(self, path: Path) -> None:
         self.path: Final = path
-        self._linked: set[str] = set()
+        self._linked_bytes = 0
 
     @classmethod
     def at(cls, path: str) -> Self | None:
@@ -78,36 +85,37 @@ class RestartCheckpoint:
 
     def write(self, parts: Mapping[str, object]) -> None:
         """Write the parts durably, and bytes as they are; raises OSError or CheckpointError."""
-        files, blocks = _encode_parts(parts)
-        new = (one for one in blocks if one.file is None or not os.path.exists(one.file))
-        files |= {one.name: _encode_part(one.name, one.entries) for one in new}
-        if (nbytes := sum(map(len, files.values()))) > RECORD_BYTES_MAX:
+        files, starts = _encode_parts(parts)
+        for start in starts:
+            if start.stored.file is not None and not os.path.exists(start.stored.file):
+                start.stored = StoredEntries()
+        additions = {start: _encode_addition(start) for start in starts}
+        if (nbytes := sum(map(len, (*files.values(), *additions.values())))) > RECORD_BYTES_MAX:
             # Skipping the checkpoint would keep the job's earlier states on disk.
             wait_for_room(self.path.parent, "restart files", nbytes, print_warning)
         self.path.mkdir(parents=True)
-        for block in blocks:
-            if block.name not in files and not _try_link(block.file, self.path / block.name):
-                files[block.name] = _encode_part(block.name, block.entries)
+        for start in starts:
+            if start.stored.file and not _try_link(start.stored.file, self.path / start.name):
+                start.stored = StoredEntries()
+                additions[start] = _encode_addition(start)
+            if additions[start]:  # earlier checkpoints read only their own entries of this file
+                _write_at(self.path / start.name, start.stored.nbytes, additions[start])
         for name, content in {**files, _MARKER: b""}.items():
-            with (self.path / name).open("wb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(file.fileno())
+            _write_at(self.path / name, 0, content)
         descriptor = os.open(self.path, os.O_RDONLY)
         try:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-        for block in blocks:
-            block.file = self.path / block.name
-        self._linked = {one.name for one in blocks} - files.keys()
+        for start, addition in additions.items():
+            self._linked_bytes += start.stored.nbytes
+            nbytes = start.stored.nbytes + len(addition)
+            start.stored = StoredEntries(self.path / start.name, len(start.entries), nbytes)
 
     @property
     def nbytes(self) -> int:
-        """The size of all parts, without the blocks that ``write`` has only linked."""
-        return sum(
-            one.stat().st_size for one in self.path.iterdir() if one.name not in self._linked
-        )
+        """The size of all parts, without the entries that ``write`` has only linked."""
+        return sum(one.stat().st_size for one in self.path.iterdir()) - self._linked_bytes
 
     def has(self, name: str) -> bool:
         """Return whether the checkpoint has a part."""
@@ -116,17 +124,21 @@ class RestartCheckpoint:
     def read(self, name: str) -> Any:  # noqa: ANN401
         """Return a part; raises CheckpointError."""
         try:
-            blocks: Any = self._read_file(name + _BLOCKS) if self.has(name + _BLOCKS) else {}
-            starts = {
-                path: list(chain.from_iterable(map(self._read_file, names)))
-                for path, names in blocks.items()
-            }
+            listed: Any = self._read_file(name + _STARTS) if self.has(name + _STARTS) else {}
+            starts = {path: self._read_start(*one) for path, one in listed.items()}
             return with_starts(self._read_file(name), starts)
         except Exception as error:
             raise CheckpointError(
                 f"the script cannot be restarted, because {self.path / name} cannot be read: "
                 f"{error}. greedw export still writes the job's weights"
             ) from error
+
+    def _read_start(self, name: str, length: int) -> list[Any]:
+        entries: list[Any] = []
+        with (self.path / name).open("rb") as file:
+            while len(entries) < length:
+                entries += _decode(file.read(int.from_bytes(file.read(_SIZE_BYTES))))
+        return entries
 
     def _read_file(self, name: str) -> Any:  # noqa: ANN401
         return _decode((self.path / name).read_bytes())
@@ -252,26 +264,41 @@ def _decode_attribute(stored: Any) -> Any:  # noqa: ANN401
     return _decode(stored)
 
 
-def _encode_parts(parts: Mapping[str, object]) -> tuple[dict[str, bytes], set[HistoryBlock]]:
-    """Return the parts' files, and the blocks to which they refer."""
+def _encode_parts(parts: Mapping[str, object]) -> tuple[dict[str, bytes], set[HistoryStart]]:
+    """Return the parts' files, and the starts of histories to which they refer."""
     files: dict[str, bytes] = {}
-    blocks: set[HistoryBlock] = set()
+    used: set[HistoryStart] = set()
     for name, part in parts.items():
         rest, starts = HISTORIES.split(part)
         files[name] = _encode_part(name, rest)
         if starts:
-            names = {path: [one.name for one in start.blocks] for path, start in starts.items()}
-            files[name + _BLOCKS] = _encode_part(name, names)
-            blocks.update(*(start.blocks for start in starts.values()))
+            listed = {path: (one.name, len(one.entries)) for path, one in starts.items()}
+            files[name + _STARTS] = _encode_part(name, listed)
+            used.update(starts.values())
     HISTORIES.end_checkpoint()
-    return files, blocks
+    return files, used
 
 
-def _try_link(source: Path | None, target: Path) -> bool:
+def _encode_addition(start: HistoryStart) -> bytes:
+    """Return the bytes that a history's file lacks."""
+    if not (entries := start.entries[start.stored.length :]):
+        return b""
+    content = _encode_part(start.name, entries)
+    return len(content).to_bytes(_SIZE_BYTES) + content
+
+
+def _write_at(path: Path, offset: int, content: bytes) -> None:
+    with path.open("r+b" if offset else "wb") as file:
+        file.seek(offset)
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _try_link(source: Path, target: Path) -> bool:
     with suppress(OSError):  # the file system has no links, or the source has just been removed
-        if source is not None:
-            os.link(source, target)
-            return True
+        os.link(source, target)
+        return True
     return False
 
 

@@ -48,8 +48,9 @@ class LoopVariables:
 
     def state(self, module: Module) -> dict[str, Any]:
         """Return the changes in their stored form. ``module`` has all tensors of a job's state."""
-        self._refresh(module)
-        changed = self._changed.state()
+        with HISTORIES.comparing_once():
+            self._refresh(module)
+            changed = self._changed.state()
         # Only the first step has shown that a variable outside the model belongs to that state.
         for index, namespace in enumerate(self._namespaces()):
             key = Variables.__name__, index

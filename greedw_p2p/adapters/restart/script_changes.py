@@ -34,6 +34,7 @@ from greedw_p2p.adapters.inputs.input_records import (
     resolve,
     undone,
 )
+from greedw_p2p.adapters.inputs.input_rules import class_of
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs, data_change
 from greedw_p2p.adapters.inputs.unread_variables import StepReach
 from greedw_p2p.adapters.recipes.recipe import Recipe, Scheduler
@@ -167,7 +168,7 @@ class ScriptChanges:
             # A member may lack an unnamed variable, or a number that the script has not changed.
             is_required = change.path in required and not (change.unnamed or is_written)
             try:
-                content = change.value()
+                content = _content_of(change, paths)
                 if histories is not None:
                     content, starts = HISTORIES.split(content)
                     if starts:
@@ -194,6 +195,13 @@ def _is_of_framework(recipe: Recipe, change: InputChange) -> bool:
     classes = type(recipe.sources[change.path[0]]).__mro__
     installed = (one for one in classes if not is_own_module(one.__module__))
     return any(change.path[1] in assigned_attributes(one) for one in installed)
+
+
+def _content_of(change: InputChange, paths: Container[int]) -> object:
+    """Return a change's value. A list may be a long history, and is not copied."""
+    owner: object = change.input.value
+    is_list = change.key is MISSING and class_of(owner) is list and id(owner) not in paths
+    return owner if is_list else change.value()
 
 
 def _is_plain(change: InputChange) -> bool:
