@@ -55,11 +55,9 @@ class ObservedCall:
         self._inputs: Final = StepInputs(search, with_data=False, with_samples=False)
         self._inputs.omit(trained)
         found = [one for one in self._inputs.inputs if is_dense(one.value)]
-        owned = {memory_of(one.value) for one in found if one.path[-2] in _TENSOR_TABLES}
+        owned = {memory_of(one.value) for one in found if _is_registered(one)}
         # A view of a module's tensor, as in a state_dict, changes with that tensor.
-        found = [
-            i for i in found if i.path[-2] in _TENSOR_TABLES or memory_of(i.value) not in owned
-        ]
+        found = [i for i in found if _is_registered(i) or memory_of(i.value) not in owned]
         found.sort(key=lambda one: one.value.numel())
         elements = sum(one.numel() for one in trained if not torch.nn.parameter.is_lazy(one))
         room = max(_BACKUP_ELEMENTS_MIN, 2 * elements)
@@ -263,3 +261,8 @@ def restore_tensor(tensor: Tensor, values: Tensor) -> None:
     """Copy values into a tensor of that size, without changing its version."""
     if math.prod(tensor.shape) == values.numel() and not tensor.is_inference():
         tensor.data.copy_(values.view(tensor.shape))
+
+
+def _is_registered(tensor: Input) -> bool:
+    """Return whether a tensor is a parameter or a buffer. A root, such as the data set, is not."""
+    return len(tensor.path) > 1 and tensor.path[-2] in _TENSOR_TABLES
