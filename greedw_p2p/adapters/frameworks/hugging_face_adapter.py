@@ -280,6 +280,7 @@ class _TrainerAdapter:
             observe_loader(self._session, self._recipe, self._loader_hooks, prefetched=1)
             has_jumped = self._session.resume_point is not None
             resume_loader(self._session, self._recipe, has_jumped=has_jumped)
+            self._loader_hooks.had_workers = has_jumped and self._recipe.settings.first_step > 0
         if self._session.restart_checkpoint is not None:  # no step may be left
             self._follow(self._recipe)
 

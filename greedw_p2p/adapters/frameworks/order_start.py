@@ -110,8 +110,8 @@ def _report_new_worker_seeds(recipe: Recipe, *, is_persistent: bool) -> None:
     else:
         return
     print_note(
-        "the loader's workers cannot continue their random numbers after this restart, so any "
-        f"random augmentation differs from that of an uninterrupted run. {remedy} avoids that"
+        "the loader's workers cannot continue their random numbers after this restart, so "
+        f"augmentation and other draws can differ from an uninterrupted run. {remedy} avoids that"
     )
 
 

@@ -47,6 +47,9 @@ class LoaderHooks:
         self.is_prefetching = False
         """Whether the framework reads a batch before the step that precedes it."""
 
+        self.had_workers = False
+        """Whether python would still use the persistent workers from before a restart."""
+
         self._find_loader: Final = find_loader
         self._iterator: Callable[[], object] = lambda: None
         self._awaits_iterator = True
@@ -76,7 +79,11 @@ class LoaderHooks:
         own = {name: getattr(base, name) for name in ("__init__", "_reset", "_next_index")}
 
         def create(iterator: LoaderIterator, loader: Loader) -> None:
-            with self._opening(iterator, loader, is_repeated=False), _skipping_hook_in_warnings():
+            with (
+                self._opening(iterator, loader, is_repeated=False),
+                self._undoing_repeated_seed(iterator, loader),
+                _skipping_hook_in_warnings(),
+            ):
                 own["__init__"](iterator, loader)
             if iterator is self._iterator():
                 self._note_iterator(iterator, loader)
@@ -117,6 +124,17 @@ class LoaderHooks:
         if is_training or (watch.state is not None and watch.state.uses(loader.generator)):
             watch.shares_generator = True
         return nullcontext()
+
+    @contextmanager
+    def _undoing_repeated_seed(self, iterator: LoaderIterator, loader: Loader) -> Generator[None]:
+        """Undo the draw of a seed that python makes only once, because it would shift dropout."""
+        if not (self.had_workers and loader.persistent_workers and iterator is self._iterator()):
+            yield
+            return
+        generator = loader.generator or torch.default_generator
+        state = generator.get_state()
+        yield
+        generator.set_state(state)
 
     def _note_iterator(self, iterator: LoaderIterator, loader: Loader) -> None:
         """Note the training's new iterator, before its workers start."""
