@@ -1,250 +1,220 @@
-"""Check that resource use stays flat in a long ``greedw run`` with membership churn.
+"""Check a long ``greedw run`` whose machines are killed, suspended and partitioned. Needs root.
 
-    python benchmarks/soak.py --minutes 40
+    python benchmarks/soak.py --minutes 60
 
-Four local daemons train ``models/long_training.py`` on emulated GPUs. Two members alternate in
-leaving and rejoining: one restarts its process, and the other leaves by command and redeems a new
-invitation in the same process. The founder and another member stay. Prints one line per sample, and
-a table that compares the two halves of the run. The exit code is 1 unless every evaluation has the
-loss that it has under ``python``.
+Three daemons in network namespaces train ``models/soak_trainer.py`` on emulated GPUs. The tables
+give the cost of the faults, and the growth of memory, descriptors and disk use. The exit code is 1
+unless all machines train together again after every fault, and the result is that of ``python``.
 """
 
 import argparse
 import contextlib
+import json
 import math
 import os
-import re
-import shutil
-import signal
 import subprocess
 import sys
+import tempfile
 import time
-import urllib.request
-from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict
 from pathlib import Path
-from statistics import median
 from typing import Final
 
-import psutil
-
-from contest.rows import EMULATION, MODELS
-from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.process import DaemonProcess
+from contest.contention import parse_passes
+from contest.measurement import LINKS_S, VARIABLES, current_commit
+from contest.rows import GPU_VARIABLE
+from greedw_daemon.harness.process import DaemonExitedError
 from greedw_p2p.errors import DaemonError
-from report import report, table
-from support import Training
+from long_run.faults import MACHINES, Fault, FaultyBed, seeded_faults
+from long_run.progress import Period, Progress, fault_table, shared_step_s, shared_windows
+from long_run.resources import Usage, growth_table, sample_machine
+from long_run.result import LOSS, SCRIPT, Project, check_result
+from network.bed import prepare_process
+from network.cluster import BedCluster, CommandError
+from network.peers import ROOT
+from network.topology import Node, Topology
+from report import failed
 
-NAMES: Final = {
-    "founder": "founder",
-    "stayer": "permanent member",
-    "restarter": "restarted member",
-    "returner": "member that left and rejoined",
-}
-COLUMNS: Final = {
-    "rss_mib": "memory, MiB",
-    "worker_mib": "workers, MiB",
-    "disk_mib": "state directory, MiB",
-    "descriptors": "descriptors",
-    "tasks": "tasks",
-}
-SCRIPT: Final = "long_training.py"
-WAIT_S: Final = 120.0
-MINUTE_S: Final = 60.0
-STEP_S: Final = 0.5
-"""The emulated time of a pass, which keeps the CPU load low."""
+TOPOLOGY: Final = Topology("soak", "3 nodes at 1 Gbit/s", (Node(1000, 1000),) * MACHINES)
+BATCH_S: Final = 0.4
+"""The emulated GPU's time for a whole batch."""
 
-LOSS_TOLERANCE: Final = 1e-3
-MIB: Final = 1024.0 * 1024.0
-_URL: Final = re.compile(r"url=(http://\S+/metrics)")
-_LOSS: Final = re.compile(r"step (\d+) held-out (\S+)")
-_METRICS: Final = {
-    "rss_mib": "greedw_process_resident_memory_bytes",
-    "descriptors": "greedw_process_open_fds",
-    "tasks": "greedw_tasks",
-}
+POLL_S: Final = 0.5
+WAIT_S: Final = 600.0
+"""The timeout of the hand-over, of each recovery, and of the run's end."""
 
 
-@dataclass(frozen=True)
-class ResourceSample:
-    """One sample of the resource use of a daemon or of the script, with the job's round."""
+class GrowingFile:
+    """A text file to which other processes append."""
 
-    at_s: float
-    node: str
-    round: int
-    rss_mib: float
-    descriptors: float
-    worker_mib: float | None = None
-    disk_mib: float | None = None
-    tasks: float | None = None
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._offset = 0
+
+    def new_lines(self) -> str:
+        """Return the lines that were completed since the last call."""
+        with contextlib.suppress(FileNotFoundError), self._path.open("rb") as file:
+            file.seek(self._offset)
+            lines, newline, _ = file.read().rpartition(b"\n")
+            self._offset += len(lines + newline)
+            return lines.decode(errors="replace")
+        return ""
 
 
 class Soak:
-    """A cluster that trains while members leave and rejoin."""
+    """A run on a cluster, with the records of its faults."""
 
-    def __init__(self, cluster: LocalCluster, job: Training, script_pid: int) -> None:
-        self._script = psutil.Process(script_pid)
+    def __init__(self, bed: FaultyBed, cluster: BedCluster, directory: Path) -> None:
+        self._bed = bed
         self._cluster = cluster
-        self._job = job
-        self._begin_s = time.monotonic()
+        self._directory = directory
+        self.project: Final = Project(directory / "greedw")
+        self._output = GrowingFile(self.project.output)
+        self._passes = [GrowingFile(self._pass_log(machine)) for machine in range(MACHINES)]
+        self._command: subprocess.Popen[bytes] | None = None
+        self._started_s = 0.0
+        self._points = [Progress(0.0, 0, (0.0,) * MACHINES)]
+        self._periods: list[Period] = []
+        self._usage: list[Usage] = []
 
-    def change(self, number: int) -> str:
-        """Make a member leave and rejoin; return its name."""
-        first = self._cluster.first
-        daemon = self._cluster.daemons["returner" if number % 2 else "restarter"]
-        others = [name for name in NAMES if name != daemon.name]
-        if number % 2:
-            self._cluster.call(daemon, "leave", f"{daemon.name} to leave", timeout_s=WAIT_S)
-            self._cluster.wait_for_members(others, WAIT_S)
-            self._cluster.join(daemon.name, by=first.name)
-        else:
-            daemon.signal(signal.SIGTERM)
-            if daemon.wait(WAIT_S) != 0:
-                raise DaemonError(f"{daemon.name} did not leave cleanly", hint=daemon.log_tail())
-            self._cluster.wait_for_members(others, WAIT_S)
-            self._cluster.start(daemon.name)
-        self._cluster.wait_for_members(NAMES, WAIT_S)
-        self._job.wait_for_rounds(self._cluster.daemons.values(), 10, WAIT_S)
-        return daemon.name
+    @property
+    def elapsed_s(self) -> float:
+        """The time since the start of the command."""
+        return time.monotonic() - self._started_s
 
-    def sample(self) -> list[ResourceSample]:
-        """Sample the resource use of each daemon and of the script."""
-        daemons = [self._sample_daemon(daemon) for daemon in self._cluster.daemons.values()]
-        rss_mib, descriptors = self._script.memory_info().rss / MIB, self._script.num_fds()
-        last = daemons[-1]
-        return [*daemons, ResourceSample(last.at_s, "script", last.round, rss_mib, descriptors)]
+    def start(self, arguments: list[str]) -> None:
+        """Start the cluster and the run, and wait until all machines train together."""
+        self._pass_log(0).parent.mkdir()
+        for machine, daemon in enumerate(self._cluster.daemons):
+            daemon.prefix += self._gpu_prefix(machine)
+            daemon.log_path = self._directory / daemon.log_path.name
+        self._cluster.form(LINKS_S)
+        self._started_s = time.monotonic()
+        command = self._cluster.command_line(0, "run", SCRIPT, *arguments)
+        self._command = self.project.start([*self._gpu_prefix(0), *command])
+        self._wait_until_shared()
+        self._sample_usage()
 
-    def _sample_daemon(self, daemon: DaemonProcess) -> ResourceSample:
-        usage = _metrics(_URL.findall(daemon.log())[-1])
-        return ResourceSample(
-            at_s=time.monotonic() - self._begin_s,
-            node=daemon.name,
-            round=self._job.round_at(daemon),
-            rss_mib=usage["rss_mib"] / MIB,
-            worker_mib=sum(_own_mib(pid) for pid in daemon.children()),
-            disk_mib=_disk_mib(daemon.state_dir),
-            descriptors=usage["descriptors"],
-            tasks=usage["tasks"],
+    def inject(self, fault: Fault, interval_s: float) -> None:
+        """Inject a fault, and wait for both the end of the interval and the recovery."""
+        first = len(self._points) - 1
+        start_s = self.elapsed_s
+        self._log(f"{fault.kind} of machine {fault.machine} for {fault.duration_s} s")
+        with self._bed.failing(fault, self._cluster.daemons[fault.machine]):
+            self.observe_until(start_s + fault.duration_s)
+        self._wait_until_shared()
+        self.observe_until(start_s + interval_s)
+        self._periods.append(Period(fault, self._points[first:]))
+        self._sample_usage()
+
+    def observe_until(self, end_s: float) -> None:
+        """Record the progress until a time."""
+        while self.elapsed_s < end_s:
+            self._observe()
+
+    def finish(self) -> None:
+        """Let the script end its training, while all machines take part."""
+        assert self._command is not None, "the run has started"
+        self._wait_until_shared()
+        self._sample_usage()
+        (self.project.path / "stop").touch()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._command.wait(WAIT_S)
+        if self._command.returncode != 0:
+            raise DaemonError(f"greedw run has not ended successfully; see {self.project.output}")
+
+    def _save_records(self) -> None:
+        """Write all samples, and each fault with its time, to ``records.json``."""
+        records = {
+            "faults": [asdict(one.fault) | {"at_s": one.points[0].at_s} for one in self._periods],
+            "progress": [asdict(point) for point in self._points],
+            "usage": [asdict(sample) for sample in self._usage],
+        }
+        (self._directory / "records.json").write_text(json.dumps(records), encoding="utf-8")
+
+    def summary(self) -> str:
+        """Return the tables and the totals."""
+        step_s = shared_step_s(self._points)
+        last = self._points[-1]
+        lost_s = sum(period.lost_s(step_s) for period in self._periods)
+        shares = ", ".join(f"{100 * batches / last.step:.0f}" for batches in last.batches)
+        return (
+            f"{fault_table(self._periods, step_s)}\n{growth_table(self._usage)}\n"
+            f"{last.step:,} steps took {last.at_s:,.0f} s, of which the faults cost {lost_s:,.0f}. "
+            f"A step on all machines takes {step_s:.3f} s.\n"
+            f"The machines computed {shares} % of the samples, including discarded work.\n"
         )
 
+    def _pass_log(self, machine: int) -> Path:
+        return self._directory / "passes" / f"{machine}.txt"
 
-def _metrics(url: str) -> dict[str, float]:
-    with urllib.request.urlopen(url, timeout=WAIT_S) as answer:  # noqa: S310 - our own daemon's
-        lines = answer.read().decode().splitlines()
-    values = dict(line.rsplit(" ", 1) for line in lines if not line.startswith("#"))
-    return {name: float(values[metric]) for name, metric in _METRICS.items()}
+    def _gpu_prefix(self, machine: int) -> list[str]:
+        log = self._pass_log(machine)
+        # A worker's writes are private, except those to a cache.
+        return ["env", *VARIABLES, f"{GPU_VARIABLE}=0,{BATCH_S},{log}", f"TORCH_HOME={log.parent}"]
 
+    def _wait_until_shared(self) -> None:
+        first = len(self._points)
+        deadline_s = self.elapsed_s + WAIT_S
+        while not any(shared_windows(self._points[first:])):
+            if self.elapsed_s > deadline_s:
+                raise DaemonError(
+                    f"the machines do not train together after {WAIT_S:.0f} s",
+                    hint=self._cluster.command(0, "status"),
+                )
+            self._observe()
+        self._log("all machines train together")
 
-def _own_mib(pid: int) -> float:
-    """Return a worker's private memory, excluding memory shared with its daemon."""
-    status = Path(f"/proc/{pid}/status").read_text(encoding="ascii")
-    found = re.search(r"RssAnon:\s+(\d+) kB", status)
-    return int(found[1]) / 1024 if found else 0.0
+    def _observe(self) -> None:
+        assert self._command is not None, "the run has started"
+        time.sleep(POLL_S)
+        last = self._points[-1]
+        step = last.step
+        for line in self._output.new_lines().splitlines():
+            if loss := LOSS.match(line):
+                step = int(loss[1])
+            else:
+                self._log(f"> {line}")
+        batches = tuple(
+            earlier + sum(one.batches for one in parse_passes(log.new_lines()))
+            for earlier, log in zip(last.batches, self._passes, strict=True)
+        )
+        self._points.append(Progress(self.elapsed_s, step, batches))
+        if (code := self._command.poll()) is not None:
+            raise DaemonError(f"greedw run has ended early with {code}; see {self.project.output}")
+        for daemon in self._cluster.daemons:
+            if daemon.expected_to_run and not daemon.is_running():
+                raise DaemonExitedError(daemon, "the next step")
 
+    def _sample_usage(self) -> None:
+        for machine, daemon in enumerate(self._cluster.daemons):
+            pids = self._bed.pids_of(machine)
+            name = f"machine {machine}"
+            self._usage += sample_machine(self.elapsed_s, name, pids, daemon.state_dir)
+        self._save_records()
 
-def _disk_mib(directory: Path) -> float:
-    sizes: dict[int, int] = {}
-    for parent, _, names in os.walk(directory):
-        for name in names:
-            with contextlib.suppress(FileNotFoundError):
-                found = Path(parent, name).lstat()
-                sizes[found.st_ino] = 512 * found.st_blocks
-    return sum(sizes.values()) / MIB
-
-
-def run(minutes: float, every_s: float) -> list[ResourceSample]:
-    """Train for at least ``minutes``, with a membership change every ``every_s`` seconds."""
-    changes = max(1, round(minutes * MINUTE_S / every_s))
-    duration_s = changes * every_s + MINUTE_S  # the job must outlast the last change
-    script = [SCRIPT, str(round(duration_s / STEP_S))]
-    variables = {
-        "GREEDW_PROGRAMS": "members",
-        "GREEDW_THREADS": "1",
-        "BENCHMARK_VISIBLE_DEVICES": f"{STEP_S},0",
-    }
-    with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(list(NAMES), environment=variables))
-        project, output = (cluster.make_directory() / name for name in ("project", "output.txt"))
-        project.mkdir()
-        for name in (SCRIPT, *EMULATION):
-            shutil.copy(MODELS / name, project)
-        in_project = {"cwd": project, "env": os.environ | {"OMP_NUM_THREADS": "1"}}
-        expected = subprocess.check_output([sys.executable, *script], text=True, **in_project)  # noqa: S603
-        for daemon in cluster.daemons.values():
-            daemon.options = ["--metrics-listen", "127.0.0.1:0"]
-        cluster.start()
-        cluster.form("soak")
-        greedw = [sys.executable, "-m", "greedw_cli", "--state-dir", cluster.first.state_dir]
-        with output.open("wb") as sink:
-            command = subprocess.Popen(  # noqa: S603 - our own command
-                [*greedw, "run", "--together", *script], stdout=sink, stderr=sink, **in_project
-            )
-        stack.callback(command.kill)
-        try:
-            started = cluster.wait_for(
-                lambda: re.search(r"script process (\d+)", output.read_text()), WAIT_S, "the script"
-            )
-            # A run outlives its command.
-            stack.callback(_kill, psutil.Process(int(started[1])))
-            samples = _churn(cluster, int(started[1]), changes, every_s)
-            cluster.wait_for(lambda: command.poll() is not None, duration_s, "the run to end")
-        except DaemonError:
-            sys.stderr.write(cluster.log_tails(60) + "\n")
-            raise
-        finally:
-            sys.stderr.write(output.read_text())
-        if command.returncode:
-            raise DaemonError(f"greedw run ended with {command.returncode}")
-        check_losses(output.read_text(), expected)
-        return samples
+    def _log(self, text: str) -> None:
+        clock = time.strftime("%H:%M:%S", time.gmtime())  # as in the daemons' logs
+        step = self._points[-1].step
+        sys.stderr.write(f"{clock}  step {step}  load {os.getloadavg()[0]:.1f}  {text}\n")
 
 
-def _kill(process: psutil.Process) -> None:
-    with contextlib.suppress(psutil.NoSuchProcess):
-        process.kill()
-
-
-def _churn(
-    cluster: LocalCluster, script_pid: int, changes: int, every_s: float
-) -> list[ResourceSample]:
-    jobs = cluster.wait_for(lambda: cluster.first.call("jobs")["jobs"], WAIT_S, "the job")
-    job = Training(cluster, jobs[0]["id"])
-    job.wait_for_rounds(cluster.daemons.values(), 10, WAIT_S)
-    soak, samples, begin_s = Soak(cluster, job, script_pid), [], time.monotonic()
-    for number in range(changes + 1):
-        if number:
-            cluster.pause(max(0.0, begin_s + number * every_s - time.monotonic()))
-            soak.change(number)
-        for sample in soak.sample():
-            sys.stderr.write(f"{sample}\n")
-            samples.append(sample)
-    return samples
-
-
-def check_losses(output: str, expected: str) -> None:
-    """Raise DaemonError unless both outputs have the same evaluations, with the same losses."""
-    found, wanted = _LOSS.findall(output), _LOSS.findall(expected)
-    if not wanted or [step for step, _ in found] != [step for step, _ in wanted]:
-        raise DaemonError("the script has evaluated at other steps than under python")
-    for (step, loss), (_, python) in zip(found, wanted, strict=True):
-        if not math.isclose(float(loss), float(python), rel_tol=LOSS_TOLERANCE):
-            raise DaemonError(f"the loss after step {step} is {loss}, but {python} under python")
-
-
-def print_halves(samples: Sequence[ResourceSample]) -> None:
-    """Print each process's medians for the first and the second half of the run."""
-    half_s = max(sample.at_s for sample in samples) / 2
-
-    def cell(node: str, column: str) -> str:
-        halves = [
-            [getattr(s, column) for s in samples if s.node == node and (s.at_s > half_s) == later]
-            for later in (False, True)
-        ]
-        return "-" if None in halves[0] else " / ".join(f"{median(half):.0f}" for half in halves)
-
-    labels = NAMES | {"script": "the user's script"}
-    rows = ([label, *(cell(node, column) for column in COLUMNS)] for node, label in labels.items())
-    sys.stdout.write(table(["process", *COLUMNS.values()], rows))
+def run(options: argparse.Namespace, directory: Path) -> None:
+    """Train with faults, print the tables, and check the result."""
+    duration_s = 60 * options.minutes
+    # The schedule outlasts the run at any speed, also if the last recovery is slow.
+    arguments = [f"--steps={math.ceil((duration_s + 2 * WAIT_S) * MACHINES / BATCH_S)}"]
+    with FaultyBed(TOPOLOGY, slot=options.slot) as bed, BedCluster(bed, encrypts=True) as cluster:
+        soak = Soak(bed, cluster, directory)
+        soak.start(arguments)
+        faults = seeded_faults(options.seed)
+        while soak.elapsed_s + options.every <= duration_s:
+            soak.inject(next(faults), options.every)
+        soak.observe_until(duration_s)
+        soak.finish()
+    sys.stdout.write(soak.summary())
+    sys.stdout.flush()
+    sys.stdout.write(check_result(soak.project, arguments) + "\n")
 
 
 def main() -> int:
@@ -252,13 +222,23 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--minutes", type=float, default=40.0)
-    parser.add_argument("--every", type=float, default=120.0, help="seconds between two changes")
-    parser.add_argument("--json", action="store_true", help="print only a JSON object")
+    parser.add_argument("--minutes", type=float, default=60.0)
+    parser.add_argument("--every", type=float, default=180.0, help="least seconds between faults")
+    parser.add_argument("--seed", type=int, default=1, help="selects the order of the faults")
+    parser.add_argument("--slot", type=int, default=0, help="the network slot")
     options = parser.parse_args()
-    if min(options.minutes, options.every) <= 0:
-        parser.error("--minutes and --every must be above 0")
-    return report(options, "looks", lambda: run(options.minutes, options.every), print_halves)
+    if not 0 < options.every < 60 * options.minutes:
+        parser.error("--every must be above 0, and shorter than the run")
+    prepare_process()
+    logs = ROOT / "build" / "soak"
+    logs.mkdir(parents=True, exist_ok=True)
+    directory = Path(tempfile.mkdtemp(prefix=f"{current_commit()}-", dir=logs))
+    sys.stderr.write(f"The logs are in {directory}.\n")
+    try:
+        run(options, directory)
+    except (CommandError, DaemonError) as error:
+        return failed(error)
+    return 0
 
 
 if __name__ == "__main__":

@@ -4,8 +4,6 @@ import pytest
 
 import changes
 import recovery
-import soak
-from greedw_p2p.errors import DaemonError
 from network.adaptation import Adaptation
 from network.rounds import Round
 from report import spread, table
@@ -37,25 +35,6 @@ def test_crash_table_has_median_and_range_per_role(capsys: pytest.CaptureFixture
     assert leader.startswith("| the leader | 30 ms (30 to 30) | 20 ms (10 to 1,500) |")
     assert leader.endswith("| 3,250 ms (3,250 to 3,250) |")
     assert len(others) == 2
-
-
-def test_soak_table_has_median_of_each_half(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    samples = [
-        soak.ResourceSample(at_s, node, 1, rss_mib=at_s, worker_mib=80.04, descriptors=29, tasks=4)
-        for node in (*soak.NAMES, "script")
-        for at_s in (100.0, 120.0, 200.0, 240.0)
-    ]
-    soak.print_halves(samples)
-    founder = capsys.readouterr().out.splitlines()[2]
-    assert founder == "| founder | 110 / 220 | 80 / 80 | - | 29 / 29 | 4 / 4 |"
-
-
-@pytest.mark.parametrize("output", ["", "step 60 held-out 0.51", "step 60 held-out nan"])
-def test_soak_fails_when_an_evaluation_is_missing_or_differs(output: str) -> None:
-    with pytest.raises(DaemonError, match="under python"):
-        soak.check_losses(output, "step 60 held-out 0.5")
 
 
 def test_change_without_recovery_is_reported_as_never() -> None:

@@ -1,0 +1,1 @@
+"""The parts of ``soak.py``: faults, progress, resource use, and the check of the result."""
