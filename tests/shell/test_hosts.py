@@ -67,6 +67,24 @@ def test_machines_that_joined_by_token_train_over_tls(
     assert "INSECURE" not in greedw("status", *attic).out
 
 
+def test_long_partition_ends_the_connection_instead_of_awaiting_retransmissions(
+    hosts: LocalCluster, job: Training
+) -> None:
+    def is_disconnected() -> bool:
+        lists = (daemon.status()["members"] for daemon in hosts.daemons.values())
+        return all(any(member["state"] == "failed" for member in members) for members in lists)
+
+    job.wait_for_rounds(hosts.daemons.values(), 1, WAIT_S)
+    hosts.network.partition(["desk"])
+    try:
+        # By default, the kernel gives up after about 15 minutes.
+        hosts.wait_for(is_disconnected, 2 * WAIT_S, "both machines to close their connection")
+    finally:
+        hosts.network.heal()
+    hosts.wait_for_members(["attic", "desk"], WAIT_S)
+    job.wait_for_rounds(hosts.daemons.values(), 3, WAIT_S)
+
+
 def test_machine_rejoins_and_trains_after_its_address_changes(
     hosts: LocalCluster, job: Training, greedw: Run
 ) -> None:

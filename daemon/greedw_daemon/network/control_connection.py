@@ -5,11 +5,12 @@ from collections.abc import Callable
 from typing import Final
 
 from greedw_daemon.network.handshake import reason_of
-from greedw_daemon.system.tcp_info import TcpInfo, tcp_info_of
+from greedw_daemon.system.tcp_info import TcpInfo, limit_unacknowledged_time, tcp_info_of
 from greedw_p2p.config import Member
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import CONTROL_HEADER_BYTES_MAX
+from greedw_p2p.membership.detector import SUSPECT_US_MAX
 from greedw_p2p.wire.codec import CONTROL_LIMITS
 from greedw_p2p.wire.framing import Frame, FrameDecoder
 from greedw_p2p.wire.messages import ContentMessage, ControlMessage
@@ -19,6 +20,13 @@ QUEUE_BYTES_MAX: Final = 8 * CONTROL_HEADER_BYTES_MAX
 
 RETIRE_S: Final = 3.0
 """How long a duplicate connection stays open to deliver messages already sent on it."""
+
+UNACKNOWLEDGED_S_MAX: Final = SUSPECT_US_MAX / 1e6
+"""Time without a TCP acknowledgment after which a connection ends, so that the node dials again.
+
+TCP doubles the pause between retransmissions, up to two minutes. The old connection would therefore
+stay silent after an outage, for up to the outage's own length.
+"""
 
 AnyMessage = ControlMessage | ContentMessage
 
@@ -59,6 +67,7 @@ class ControlConnection(asyncio.Protocol):
 
     def start(self) -> None:
         """Take over the transport from the handshake."""
+        limit_unacknowledged_time(self._transport, UNACKNOWLEDGED_S_MAX)
         self._transport.set_protocol(self)
         self._transport.resume_reading()
 

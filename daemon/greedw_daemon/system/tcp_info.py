@@ -1,11 +1,12 @@
-"""Read Linux's TCP_INFO connection statistics, which takes microseconds and no privileges.
+"""Linux's statistics of a TCP connection, and its limit on retransmissions.
 
-Other systems have no equivalent, and very old kernels return a shorter struct. In both cases the
-result is None.
+Reading TCP_INFO takes microseconds and no privileges. Other systems have no equivalent, and very
+old kernels return a shorter struct. In both cases the result is None.
 """
 
 import array
 import asyncio
+import contextlib
 import fcntl
 import socket
 import struct
@@ -13,6 +14,7 @@ import termios
 from typing import Any, Final, NamedTuple
 
 _OPTION: Final[int | None] = getattr(socket, "TCP_INFO", None)
+_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
 
 _FIELDS: Final = struct.Struct("=7x B 112x Q Q 8x I I 8x Q Q Q")
 """Byte offsets in struct tcp_info (linux/tcp.h): delivery_rate_app_limited in bit 0 of byte 7,
@@ -78,3 +80,11 @@ def unacknowledged_bytes(sock: socket.socket) -> int:
     count = array.array("i", [0])
     fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, count)
     return count[0]
+
+
+def limit_unacknowledged_time(transport: asyncio.Transport, limit_s: float) -> None:
+    """Let the kernel end a connection whose sent bytes stay unacknowledged, if it supports that."""
+    sock: Any = transport.get_extra_info("socket")
+    if sock is not None and _USER_TIMEOUT is not None and not transport.is_closing():
+        with contextlib.suppress(OSError):  # already closed, or not TCP
+            sock.setsockopt(socket.IPPROTO_TCP, _USER_TIMEOUT, round(1000 * limit_s))
