@@ -57,6 +57,9 @@ class Job:
         self.directory, self.kills, self.is_full = directory, list(kills), is_full
         self.settings, self.points, self.loaded = None, [], set()
 
+    def wait_for_norm(self, _step):
+        pass
+
     def values_of(self, _step):
         return {}
 

@@ -47,7 +47,7 @@ from greedw_daemon.runs.recovery_states import RecoveryStates
 from greedw_daemon.runs.script_files import ScriptFiles, open_state
 from greedw_p2p.adapters.member.program import gradient_norm_in
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
-from greedw_p2p.adapters.recipes.step_values import RowLayout
+from greedw_p2p.adapters.recipes.step_values import GRADIENT_NORM, RowLayout
 from greedw_p2p.adapters.user_process.script_errors import (
     JobLeftError,
     RunStoppedError,
@@ -116,6 +116,9 @@ class RemoteJob:
         """False until the first step. Before it, a restarted script depends on the job's state."""
 
         self._steps_done, self._steps_taken = 0, self._last_step
+        self._has_ended = False
+        """Whether the newest status has shown that the job computes no further step."""
+
         self._waits_for, self._missing_since_s = "", math.inf
         self.keeps_job = False
         """Whether the job continues when the script leaves its training early, for a restart."""
@@ -213,6 +216,24 @@ class RemoteJob:
             row = self._row_of(step)
             self._values = step, self._layout.decode(row, partial(self._gradient_norm, step))
         return self._values[1]
+
+    @interruptible
+    def wait_for_norm(self, step: int) -> None:
+        """Wait for the result that has a step's gradient norm; raises DaemonError."""
+        if GRADIENT_NORM in self._layout.decode(self._row_of(step), lambda: None):
+            return
+        is_kept = self.settings.keeps(step)
+
+        def is_over() -> bool | None:
+            self._check_not_left()
+            has_state = is_kept and step in self.stored_steps()
+            is_last = self._has_ended and self._steps_done <= step
+            return has_state or is_last or self._files.loss_of(step + 1) is not None or None
+
+        if is_kept:
+            self._wait_for(StepResult.STATE, step, is_over)
+        else:
+            self._wait_for(StepResult.LOSS, step + 1, is_over, may_end=True)
 
     def _gradient_norm(self, step: int) -> float | None:
         """Return the norm of a data-parallel step, which the next row and the state have."""
@@ -393,9 +414,17 @@ class RemoteJob:
         return stored.is_provisional and step == self.settings.steps
 
     def _wait_for(
-        self, subject: StepResult, step: int, read: Callable[[], ResultT | None]
+        self,
+        subject: StepResult,
+        step: int,
+        read: Callable[[], ResultT | None],
+        *,
+        may_end: bool = False,
     ) -> ResultT:
-        """Wait until ``read`` returns a result of a step, and explain a long wait."""
+        """Wait until ``read`` returns a result of a step, and explain a long wait.
+
+        With ``may_end``, a job that ends before the step is no error, and ``read`` must notice it.
+        """
         started_s, self._missing_since_s = time.monotonic(), math.inf
         next_status_s = started_s + (_STATUS_INTERVAL_S if step > self._steps_done else 0)
         self.notices.poll(self._status)
@@ -407,7 +436,7 @@ class RemoteJob:
                 if time.monotonic() < next_status_s:
                     time.sleep(_POLL_S)
                     continue
-                wait = self._obtain(subject, step)
+                wait = self._obtain(subject, step, may_end=may_end)
                 if (found := read()) is not None:
                     break
                 if self._may_leave and (error := outages.observe(wait.outage)) is not None:
@@ -437,7 +466,7 @@ class RemoteJob:
         self._report_wait("")
         raise error
 
-    def _obtain(self, subject: StepResult, step: int) -> Wait:
+    def _obtain(self, subject: StepResult, step: int, *, may_end: bool) -> Wait:
         """Fetch a result that the job has passed, or else return what it waits for.
 
         Raises:
@@ -457,6 +486,8 @@ class RemoteJob:
         self._send_release()
         job = self._job_in(node)
         if job is not None and job.state is not JobStage.INTERRUPTED and job.steps_done < step:
+            if may_end and self._has_ended:
+                return Wait("")
             wait = self._wait_of_job(job, node, step)
             return wait._replace(outage=cluster_outage(node, job))
         result = f"the {subject} of step {step:,}"
@@ -556,6 +587,9 @@ class RemoteJob:
         job = known.continuation_of(self._job)
         self._job = self._job if job is None else job.id
         self._steps_done = self.settings.steps if job is None else job.steps_done
+        self._has_ended = (
+            job is not None and job.state.has_ended and job.state is not JobStage.INTERRUPTED
+        )
         absent = unavailable_members(known.members)
         present = {one.name for one in known.members if one not in absent}
         if self._options.get("together"):

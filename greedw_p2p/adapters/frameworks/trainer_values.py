@@ -124,6 +124,17 @@ class TrainerValues(StepValues):
             elif numbers:
                 store.setdefault(metric, []).append(numbers[0])
 
+    def logs_next_step(self, steps_per_epoch: int) -> bool:
+        """Return whether the trainer's arguments ask for a log entry after the next step."""
+        arguments = self._trainer.args
+        state = self._trainer.state
+        step: int = state.global_step + 1
+        if step == 1 and arguments.logging_first_step:
+            return True
+        if arguments.logging_strategy == "steps":
+            return not step % state.logging_steps
+        return bool(arguments.logging_strategy == "epoch" and not step % steps_per_epoch)
+
     def note_own_step(self) -> None:
         """Note that the script computes the current batch itself."""
         self._replayed = None

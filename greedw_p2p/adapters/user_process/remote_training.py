@@ -191,11 +191,14 @@ class RemoteTraining:
             self.step = steps_done
             self._own.end_step(self.step, is_skipped=True)
 
-    def begin_batch(self, index: int | None = None) -> float | None:
+    def begin_batch(self, index: int | None = None, *, needs_norm: bool = False) -> float | None:
         """Return the loss of the current step if the job computes it, and otherwise None.
 
         The loss is the total over the step's batches. ``index`` is the batch's position in its
         epoch; None stands for all batches of the step.
+
+        The gradient norm arrives after the loss. If the step ``needs_norm``, it waits for both now,
+        while the script can still compute the step itself after a failure.
 
         Raises:
             GreedwError: a user has stopped the job, or the run does not survive its failure.
@@ -214,6 +217,8 @@ class RemoteTraining:
         is_last = index in {None, batches[-1]}
         self._diverge(self._follow(partial(_check_batch, is_first=is_first, is_last=is_last)))
         loss = self._follow(lambda follower: follower.job.loss_of(self.step + 1))
+        if needs_norm and is_first:
+            self._follow(lambda follower: follower.job.wait_for_norm(self.step + 1))
         self._diverge(self._follow(JobFollower.compare_outcome))
         if is_last:
             self._follow(JobFollower.begin_update)

@@ -43,6 +43,10 @@ class ScriptJob(Protocol):
         """Return the other values of a step whose loss has been read, as far as they are known."""
         ...
 
+    def wait_for_norm(self, step: int) -> None:
+        """Wait until these values have the gradient norm, unless the job has ended without it."""
+        ...
+
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return the verified snapshot of a kept step, and the locations of its tensors."""
         ...
