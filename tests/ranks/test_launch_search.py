@@ -4,7 +4,8 @@ import os
 
 import pytest
 
-from greedw_daemon.rank_process.launching.launch_search import launches_in
+from greedw_daemon.rank_process.launching.launch_search import find_launches, launches_in
+from greedw_p2p.shipping.command_imports import CommandImports
 
 IMPORTS = "import os, subprocess, torch.multiprocessing as mp\n"
 
@@ -72,3 +73,69 @@ def test_outer_condition_makes_a_launch_optional():
     found = search("if many:\n if 'RANK' not in os.environ:\n  prepare()\n  mp.spawn(train)")
     assert (found.lookups, found.is_optional) == (("p/a.py:3",), True)
     assert found.preparation == ("p/a.py:4",)
+
+
+@pytest.mark.parametrize(
+    ("source", "places"),
+    [
+        ("rank = os.environ['RANK']", ("p/a.py:2",)),
+        ("rank = os.environ['RANK'] if 'RANK' in os.environ else 0", ()),
+        ("try: rank = os.environ['RANK']\nexcept KeyError: rank = 0", ()),
+        ("os.environ['RANK'] = os.environ['WORLD_SIZE']", ()),
+    ],
+)
+def test_lookup_proves_a_rank_only_if_it_would_fail_under_python(source, places):
+    assert search(f"{source}\nmp.spawn(train)").rank_lookups == places
+
+
+@pytest.fixture
+def search_shell(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "own.py").write_text("import os\nif not os.getenv('RANK'): os.system('torchrun')")
+    (tmp_path / "spawn.py").write_text(IMPORTS + "mp.spawn(distributed_training)")
+    (tmp_path / "rank.py").write_text("import os\nos.environ['RANK']")
+    (tmp_path / "plain.py").write_text("import numpy")
+
+    def find(text):
+        (tmp_path / "run.sh").write_text(text)
+        in_file = find_launches(CommandImports(["bash", "run.sh"], ()), print)
+        assert in_file == find_launches(CommandImports(["sh", "-c", text], ()), print)
+        return in_file
+
+    return find
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '#!/bin/sh\nset -e # it\'s $RANK\ncd "$(dirname "$0")" || exit\nexec python own.py "$@"',
+        "mkdir -p out; A=1 python own.py \\\n --name `date` --tag '' 'a;b' 2>&1 | tee log",
+        "python plain.py && python own.py && python plain.py",
+    ],
+)
+def test_shell_script_around_one_launching_stage_is_a_parent(search_shell, capsys, text):
+    assert search_shell(text).lookups
+    assert not capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "python own.py\npython rank.py",
+        "python own.py; python own.py --test",
+        "for mode in fit test; do python own.py $mode; done",
+        "mkdir out && python own.py",
+        "python -m pip install x; python own.py",
+        "python own.py; echo $(python rank.py)",
+        "python own.py > log${RANK}",
+        "python own.py; cat <<END\nit's done\nEND",
+    ],
+)
+def test_shell_script_with_other_stages_runs_on_every_rank(search_shell, capsys, text):
+    assert search_shell(text) is None
+    assert "run as under torchrun" in capsys.readouterr().out
+
+
+def test_shell_script_with_stages_can_still_spawn(search_shell):
+    found = search_shell("python spawn.py; python own.py")
+    assert (found.only_spawns, found.lookups) == (True, ())

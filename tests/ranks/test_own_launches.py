@@ -309,6 +309,89 @@ def test_script_that_skips_its_guarded_launch_restarts_before_it_saves(run, alon
     assert logged() == ["0", "1"]
 
 
+def test_restart_as_a_rank_finds_the_files_from_before_the_run(run):
+    Path("log").write_text("old\n")
+    done = run(
+        source="""
+        RANK = int(os.getenv("RANK", -1))
+        if RANK < 1:
+            os.mkdir("out")
+            assert not os.path.exists("last.pt")
+            torch.save(RANK, "last.pt")
+            log("start")
+        if RANK == -1:
+            mp.spawn(meet, (8,), nprocs=8)
+        else:
+            meet(RANK)
+            assert torch.load("last.pt") == 0
+    """
+    )
+
+    assert done.code == 0, done.err
+    assert logged() == ["0", "1", "old", "start"]
+    (kept,) = Path().glob(".greedw-first-start-*")
+    assert kept.name in done.err
+    assert sorted(os.listdir(kept)) == ["last.pt", "log"]
+
+
+@pytest.mark.parametrize(
+    "launch",
+    [
+        "mp.spawn(meet, (mp.get_context('spawn').Queue(),), nprocs=2)",
+        "mp.start_processes(meet, nprocs=2, start_method='fork')",
+    ],
+)
+def test_guarded_launch_that_needs_one_machine_runs_as_under_torchrun(run, launch):
+    done = run(
+        source=f"""
+        if "RANK" not in os.environ:
+            os.mkdir("out")
+            {launch}
+        else:
+            meet(int(os.environ["RANK"]))
+    """
+    )
+
+    assert done.code == 0, done.err
+    assert logged() == ["0", "1"]
+
+
+UNUSED_SPAWN = "def unused():\n import torch.multiprocessing as mp\n mp.spawn(print)\n"
+
+
+@pytest.mark.parametrize("other_code", ["", UNUSED_SPAWN], ids=["plain", "spawn"])
+@pytest.mark.parametrize("condition", ["'RANK' not in os.environ", "not sys.argv[2:]"])
+def test_stage_after_a_self_launching_one_runs_as_ranks(run, condition, other_code):
+    Path("stage.py").write_text(
+        "import os, sys, torch\n"
+        "torch.distributed.init_process_group('gloo')\n"
+        "with open('log', 'a') as file: print(sys.argv[1] + os.environ['RANK'], file=file)"
+    )
+    Path("start.py").write_text(
+        f"import os, sys\n{other_code}"
+        f"if {condition}: os.system('python -m torch.distributed.run stage.py 1')\n"
+        "else: import stage"
+    )
+    Path("run.sh").write_text("set -e\npython start.py 1\npython stage.py 2\n")
+    done = run("sh", "run.sh")
+
+    assert done.code == 0, done.err
+    assert logged() == ["10", "11", "20", "21"]
+
+
+def test_rank_with_an_unused_launch_can_wait_for_the_files_of_the_others(run):
+    shutil.copy(SAMPLES / "plain_sums.py", os.curdir)
+    Path("start.py").write_text(
+        f"import os, time\n{UNUSED_SPAWN}"
+        "open('part' + os.environ['RANK'], 'w').close()\n"
+        "while not os.path.exists('part1'): time.sleep(0.05)\n"
+        "import plain_sums"
+    )
+    done = run("start.py", 1)
+
+    assert done.code == 0, done.err
+
+
 def launching(launch, work):
     return f"""
         import time

@@ -23,6 +23,15 @@ def descriptor_path(descriptor: int, pid: int | None = None) -> Path:
     return _PROC / str(pid or "self") / "fd" / str(descriptor)
 
 
+def resolved_path(path: str, *, follows: bool) -> str:
+    """Return an existing path without links, and without intercepted calls; raises OSError."""
+    descriptor = posix.open(path, os.O_PATH | (0 if follows else os.O_NOFOLLOW))
+    try:
+        return posix.readlink(descriptor_path(descriptor))
+    finally:
+        os.close(descriptor)
+
+
 class OpenFile(NamedTuple):
     """A descriptor of a process, with its file's path and the flags of ``os.open``."""
 

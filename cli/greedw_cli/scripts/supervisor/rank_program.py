@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from greedw_cli.console import print_stderr
 from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.rank_process.distributed.launch_commands import accelerate_defaults_path
@@ -97,6 +98,7 @@ def pack_command(record: RunRecord) -> PackedProgram:
             f"{first} is hidden or may hold a credential, so it is not sent",
             hint=f"pass credentials with --env, or send it with --with {os.path.relpath(first)}",
         )
+    has_launcher = LAUNCHER_MARK.encode() in record.variables
     script = RankCommand(
         is_python=bool(command.python_arguments),
         search_path=tuple(map(os.fsencode, search_path)),
@@ -105,7 +107,7 @@ def pack_command(record: RunRecord) -> PackedProgram:
         home=os.fsencode(os.path.expanduser("~")),
         versions=b"".join(version_of(path, os.stat(path)) for path in sent),
         accelerate_defaults=_accelerate_defaults(),
-        launches=None if LAUNCHER_MARK.encode() in record.variables else find_launches(code),
+        launches=None if has_launcher else find_launches(code, print_stderr),
     )
     packages = _packages(files, code, main or working / "__main__.py")
     return PackedProgram(bundle, launch, data, packages, layout, script=pack(script))

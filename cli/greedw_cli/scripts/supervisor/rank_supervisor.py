@@ -11,6 +11,7 @@ import shutil
 import signal
 import sys
 import time
+from pathlib import Path
 from typing import Final
 
 import psutil
@@ -36,6 +37,7 @@ from greedw_daemon.control import calls
 from greedw_daemon.rank_process.files.environment import command_processes, kill_command
 from greedw_daemon.rank_process.files.server import OriginServer
 from greedw_daemon.rank_process.launching.orders import LaunchFiles, LaunchOrder
+from greedw_daemon.rank_process.launching.undo_log import undo_changes
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
 from greedw_daemon.runs.directory import PREEMPTED_EXIT, RANK_EXIT_S, RunDirectory, RunRecord
@@ -77,6 +79,7 @@ class _RankZero(CommandProcess):
         self._scratch = directory.path / f"rank-0-{settings.restarts}"
         self._scratch.mkdir(exist_ok=files is not None)
         self._launches = LaunchFiles(self._scratch)
+        self._first_files = Path.cwd() / f".greedw-first-start-{settings.run}"
         self._errors = directory.outputs[1]
         self._errors_start = self._errors.stat().st_size
         self.files: Final = files or OriginServer(program.layout, self._scratch)
@@ -95,9 +98,11 @@ class _RankZero(CommandProcess):
         self.process.wait()
         kill_command(self._scratch)
         self.finish_output()
+        undone = undo_changes(self._launches, self._first_files)
+        remedy = f"{undone} To skip the first start: greedw run torchrun SCRIPT".lstrip()
         print_stderr(
             "warning: the script has not started one process for each rank, so it starts again "
-            "as under torchrun. To skip the first start: greedw run torchrun SCRIPT"
+            f"as under torchrun. {remedy}"
         )
         self._launches.add(LaunchOrder.RUN_AS_RANK)
         return _RankZero(*self._arguments, self.files)

@@ -90,8 +90,9 @@ def _replace_launcher(
             parent.abandon_launch()
             parent.refuse(str(error), "")
         _exit(settings, str(error))
-    if parent is not None and launch.ranks:
-        parent.check_launcher(launch.ranks, launch.words)
+    if parent is not None:
+        parent.before_launcher()
+        parent.check_launcher(launch.ranks or settings.world_size, launch.words)
     for note in () if settings.rank else launch.notes:
         _notify(settings, note)
     if launch.ranks not in {0, settings.world_size}:
@@ -124,6 +125,8 @@ def _replace_agent(settings: RankSettings, parent: "LaunchingProcess | None", ap
             return {settings.rank: entry(*arguments)}
         variables = os.environ | rank_variables(settings)
         words = [PYTHON if entry == sys.executable else entry, *map(str, arguments)]
+        if parent is not None:
+            parent.before_launcher()
         if parent is not None and parent.can_launch():
             parent.check_launcher(config.nproc_per_node * config.max_nodes, words)
             code = parent.run_command(words, variables)

@@ -11,7 +11,7 @@ import ast
 import importlib.util
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -23,6 +23,7 @@ from greedw_daemon.rank_process.launching.orders import (
     ScriptLaunches,
     place_of,
 )
+from greedw_daemon.rank_process.launching.shell_stages import ShellUse, shell_use
 from greedw_daemon.rank_process.source_tree import SourceTree, last_name
 from greedw_p2p.adapters.libraries.private_names import LIBRARIES
 from greedw_p2p.shipping.command_imports import CommandImports
@@ -45,23 +46,39 @@ class _Code(NamedTuple):
     node: ast.AST
 
 
-def find_launches(code: CommandImports) -> ScriptLaunches | None:
-    """Describe the launches of a command, or return None if it has none."""
+def find_launches(code: CommandImports, notify: Callable[[str], None]) -> ScriptLaunches | None:
+    """Describe the launches of a command, or return None if every rank must run all of it."""
     if re.search(rf"(^|[ /])({_TORCHRUN}) ", " ".join(code.words)):  # a shell starts the ranks
         return None
     packages = code.modules - LIBRARIES.keys() - _LARGE_LIBRARIES
     groups = [[*code.scripts, *map(Path, code.files)], *map(_package_files, packages)]
-    return launches_in(dict(_read(files)) for files in groups)
+    launches = launches_in(dict(_read(files)) for files in groups)
+    if launches is None or (use := shell_use(code)) is ShellUse.WRAPPER:
+        return launches
+    if launches.lookups:
+        notify(
+            "note: the stages of this shell script run as under torchrun, so they skip any code "
+            "for a missing RANK. If a stage needs that code, give it its own greedw run"
+        )
+    # Unlike torchrun, spawn cannot work with a parent on every rank.
+    spawns = (one for files in groups for one in _Project(dict(_read(files))).spawns())
+    if use is ShellUse.STAGES and any(spawns):
+        return ScriptLaunches(rank_lookups=launches.rank_lookups, only_spawns=True)
+    return None
 
 
 def launches_in(projects: Iterable[Mapping[str, str]]) -> ScriptLaunches | None:
-    """Do the same for projects or packages, each with its sources by path."""
+    """Do the same for a project and then its packages, each with its sources by path."""
     launches = list[_Code]()
     conditions = list[_Code]()
     count_files = set[str]()
+    guarded = set[str]()
+    rank_lookups: tuple[str, ...] | None = None
     is_optional = False
     for sources in projects:
         project = _Project(sources)
+        if rank_lookups is None:
+            rank_lookups = project.rank_lookups()
         for launch in project.launches():
             launches.append(launch)
             if re.search(COUNT_OPTION, project.text_behind(launch)):
@@ -70,6 +87,7 @@ def launches_in(projects: Iterable[Mapping[str, str]]) -> ScriptLaunches | None:
                 parts = project.parts_behind(condition) if may_guard else []
                 if any(_is_variable(one.node) for one in parts):
                     conditions += parts
+                    guarded.update(_places(launch))
                     is_optional |= any(isinstance(one.node, ast.BoolOp) for one in parts)
                 elif "__name__" not in ast.unparse(condition.node):
                     is_optional = True
@@ -80,6 +98,8 @@ def launches_in(projects: Iterable[Mapping[str, str]]) -> ScriptLaunches | None:
         is_optional=is_optional,
         preparation=tuple(sorted({place for one in launches for place in _preparation(one)})),
         count_files=tuple(sorted(os.fsencode(os.path.abspath(one)) for one in count_files)),
+        guarded=tuple(sorted(guarded)),
+        rank_lookups=rank_lookups or (),
     )
 
 
@@ -92,14 +112,30 @@ class _Project:
         self._trees_with = cache(self._search)
         self._definitions = cache(_definitions)
 
-    def launches(self) -> Iterator[_Code]:
-        """Yield the calls that start ranks."""
-        texts = self._sources.values()
-        if any("torch" in one and "multiprocessing" in one for one in texts):
+    def rank_lookups(self) -> tuple[str, ...]:
+        """Return the places of ``os.environ["RANK"]``, if no code expects a missing variable."""
+        places = set[str]()
+        for tree in self._trees_with(_VARIABLE):
+            for name in (one for one in tree.find(ast.Constant) if _is_variable(one)):
+                lookup = tree.parents[name]
+                may_fail = any(isinstance(one, ast.Try | ast.With) for one in tree.ancestors(name))
+                if may_fail or not isinstance(lookup, ast.Subscript):
+                    return ()
+                if isinstance(lookup.ctx, ast.Load) and name.value in {"RANK", "LOCAL_RANK"}:
+                    places.add(place_of(tree.path, lookup.lineno))
+        return tuple(sorted(places))
+
+    def spawns(self) -> Iterator[_Code]:
+        """Yield the calls of ``torch.multiprocessing`` that start ranks."""
+        if any("torch" in one and "multiprocessing" in one for one in self._sources.values()):
             for tree in self._trees_with(r"spawn\b|start_processes"):
                 calls = (_Code(tree, call) for call in _calls_of(tree, _SPAWN))
                 yield from filter(self._may_train, calls)
-        if not any("torch" in one or "accelerate" in one for one in texts):
+
+    def launches(self) -> Iterator[_Code]:
+        """Yield all calls that start ranks."""
+        yield from self.spawns()
+        if not any("torch" in one or "accelerate" in one for one in self._sources.values()):
             return
         mentions = self._trees_with(rf"{_TORCHRUN}|torch\.distributed import (run|launch)")
         for tree in mentions:
@@ -284,6 +320,11 @@ def _lookups(code: _Code) -> Iterator[str]:
         constants = (one for one in tree.find(ast.Assign) if one.col_offset == 0)
         names += [name for one in constants for name in ast.walk(one) if _is_variable(name)]
     for name in names:
-        if isinstance(lookup := tree.parents[name], ast.expr):
-            lines = range(lookup.lineno, (lookup.end_lineno or lookup.lineno) + 1)
-            yield from (place_of(tree.path, line) for line in lines)
+        yield from _places(_Code(tree, tree.parents[name]))
+
+
+def _places(code: _Code) -> Iterator[str]:
+    """Yield the places of an expression's lines."""
+    if isinstance(node := code.node, ast.expr):
+        lines = range(node.lineno, (node.end_lineno or node.lineno) + 1)
+        yield from (place_of(code.tree.path, line) for line in lines)

@@ -33,12 +33,18 @@ class ScriptLaunches(Record, frozen=True):
         is_optional: such a launch also depends on something else.
         preparation: each ``place_of`` a line between such a launch and its innermost condition.
         count_files: the files that compute a launcher's command with its number of processes.
+        guarded: each ``place_of`` a launch that depends on ``lookups``.
+        rank_lookups: each ``place_of`` a lookup of the rank that would fail without a launcher.
+        only_spawns: a call of torchrun makes all ranks run the whole command.
     """
 
     lookups: tuple[str, ...] = ()
     is_optional: bool = False
     preparation: tuple[str, ...] = ()
     count_files: tuple[bytes, ...] = ()
+    guarded: tuple[str, ...] = ()
+    rank_lookups: tuple[str, ...] = ()
+    only_spawns: bool = False
 
 
 class LaunchOrder(IntEnum):
@@ -64,6 +70,7 @@ class LaunchFiles:
         trained: a file that exists once a launched process has used a collective.
         misled: a file that exists once a lookup of torchrun's variables has found nothing.
         restart: a file that asks the supervisor to start the command again, as a rank.
+        undo_log: the changes to files before the first order. Copies have it as their prefix.
     """
 
     def __init__(self, scratch: Path) -> None:
@@ -71,6 +78,7 @@ class LaunchFiles:
         self.trained: Final = scratch / "launch-trained"
         self.misled: Final = scratch / "launch-misled"
         self.restart: Final = scratch / "launch-restart"
+        self.undo_log: Final = scratch.resolve() / "launch-undo"
         self._orders = scratch / "launch-orders"
 
     def orders(self) -> bytes:

@@ -2,7 +2,7 @@
 
 It has torchrun's variables, because it may turn out to be a rank itself. Only the lookups on which
 a launch depends do not find them. If such a process does not launch after all, it has acted on a
-wrong answer, and the supervisor starts the command again as a rank.
+wrong answer. The supervisor then undoes its changes to files, and starts it again as a rank.
 """
 
 # ruff: noqa: ANN401
@@ -43,7 +43,9 @@ from greedw_daemon.rank_process.launching.transfer import (
     generated_files,
     read_request,
 )
+from greedw_daemon.rank_process.launching.undo_log import UndoRecorder
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.interception import interceptor
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.shipping.launch import is_secret_variable
 
@@ -96,6 +98,8 @@ class LaunchingProcess:
             self.role = LaunchRole.RANK
         else:
             self._watch_variables()
+            if self._launches.lookups and not self.files.orders():
+                interceptor.add(UndoRecorder(self.files, self._disk.is_shared))
 
     def can_launch(self) -> bool:
         """Return whether the other ranks wait for this process."""
@@ -113,7 +117,8 @@ class LaunchingProcess:
             if self.has_trained():
                 self.refuse(
                     "the script creates a process group after its own processes have trained",
-                    "move that work into those processes, or into another run",
+                    "move that work into those processes, or into another run. To run a whole "
+                    "Python script on every rank: greedw run torchrun SCRIPT",
                 )
             self.restart_if_misled()
             self.files.add(LaunchOrder.RUN_AS_RANK)
@@ -145,12 +150,22 @@ class LaunchingProcess:
         if self._has_missed_variables:
             self.abandon_launch()
 
+    def restart_if_guarded(self) -> None:
+        """Do the same if the script would skip the current launch under torchrun."""
+        if _is_called_from(self._launches.guarded):
+            self.restart_if_misled()
+
     def abandon_launch(self) -> None:
-        """Do the same if any process of the command has, such as the caller of this launcher."""
+        """Restart if any process has missed the variables, such as the caller of this launcher."""
         if self.files.is_misled():
             sys.stdout.flush()
             self.files.restart.touch()
             _await_signal(_RESTART_S)
+
+    def before_launcher(self) -> None:
+        """Take note of a call of torchrun."""
+        if self._launches.only_spawns:
+            self._start_other_ranks()
 
     def check_launcher(self, count: int, words: Sequence[str]) -> None:
         """Permit another number of processes than ranks only if the script has no use for it."""
@@ -221,6 +236,12 @@ class LaunchingProcess:
             self._disk.stop(text, hint)
         _await_signal(_TERMINATION_S)
 
+    def _start_other_ranks(self) -> None:
+        """Let all ranks run the command, unless it has acted as a parent."""
+        if not self.files.orders() and not self.files.is_misled():
+            self.files.add(LaunchOrder.RUN_AS_RANK)
+            self.role = LaunchRole.RANK
+
     def _changes_in(self, variables: Mapping[str, str]) -> dict[str, bytes | None]:
         initial = {os.fsdecode(name): one for name, one in self._hook.variable_hashes.items()}
         changes: dict[str, bytes | None] = dict.fromkeys(initial.keys() - variables.keys())
@@ -242,6 +263,11 @@ class LaunchingProcess:
         def get(variables: object, key: str, default: object = None) -> Any:
             return default if self._hides(key) else base.get(variables, key, default)
 
+        def look_up(variables: object, key: str) -> Any:
+            if self._proves_rank(key):  # it may wait for the other ranks' files before a collective
+                self._start_other_ranks()
+            return base.__getitem__(variables, key)
+
         def contains(variables: object, key: str) -> Any:
             return not self._hides(key) and base.__contains__(variables, key)
 
@@ -255,11 +281,22 @@ class LaunchingProcess:
 
         methods = {
             "get": get,
+            "__getitem__": look_up,
             "__contains__": contains,
             "__setitem__": assign,
             "setdefault": set_default,
         }
         os.environ.__class__ = type(base.__name__, (base,), methods)
+
+    def _proves_rank(self, name: str) -> bool:
+        """Return whether the current lookup of a variable needs the value of a launcher."""
+        return (
+            name in {"RANK", "LOCAL_RANK"}
+            and name not in self.assigned
+            and self.role is LaunchRole.PARENT
+            and _is_called_from(self._launches.rank_lookups)
+            and os.environb.get(b"WORLD_SIZE") == b"%d" % self.settings.world_size
+        )
 
     def _hides(self, name: str) -> bool:
         if (

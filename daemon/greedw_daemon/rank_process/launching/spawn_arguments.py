@@ -19,7 +19,7 @@ from importlib import import_module
 from multiprocessing.spawn import prepare
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 import xxhash
 
@@ -59,18 +59,26 @@ class ParentObject:
     __enter__ = __exit__ = __iter__ = __len__ = _use
 
 
-def pack_call(
-    function: Callable[..., object], arguments: Sequence[object]
-) -> tuple[io.BytesIO, bool]:
-    """Pickle a call with lists of its tensors and modules, and say whether any memory is shared."""
+class PackedCall(NamedTuple):
+    """A pickled call, and the parts of its arguments that only one machine can share."""
+
+    content: io.BytesIO
+    has_shared_memory: bool
+    has_parent_objects: bool
+
+
+def pack_call(function: Callable[..., object], arguments: Sequence[object]) -> PackedCall:
+    """Pickle a call with lists of its tensors and modules."""
     torch: Any = import_module("torch")
     tensors = list[Any]()
     modules = list[object]()
+    parent_objects = list[object]()
 
     class CallPickler(pickle.Pickler):
         def reducer_override(self, obj: object) -> Any:
             kind = type(obj)
             if any(_SHARED_TYPES.fullmatch(str(base.__module__)) for base in kind.__mro__):
+                parent_objects.append(obj)
                 return ParentObject, (kind.__name__,)
             if kind is torch.Tensor:
                 tensors.append(obj)
@@ -83,7 +91,7 @@ def pack_call(
     call = function, arguments, tensors, modules
     torch.save(call, packed, pickling, pickle.DEFAULT_PROTOCOL)
     storages = _storages(one for one in tensors if one.is_cpu).values()
-    return packed, any(one.is_shared() for one in storages)
+    return PackedCall(packed, any(one.is_shared() for one in storages), bool(parent_objects))
 
 
 def call_function() -> None:

@@ -2,6 +2,9 @@
 
 A call with another number of processes than ranks stays on its machine, because it may do other
 work than training. ``init_process_group`` refuses a wrong world size.
+
+A script that spawns only without torchrun's variables also has a path for that launcher. It starts
+again on that path if its own launch may need a single machine.
 """
 
 # ruff: noqa: ANN401
@@ -67,13 +70,16 @@ def _begin(parent: LaunchingProcess, options: dict[str, Any]) -> None:
     from greedw_daemon.rank_process.launching.spawn_arguments import pack_call  # noqa: PLC0415
 
     try:
-        arguments, has_shared_memory = pack_call(options["fn"], options["args"])
+        call = pack_call(options["fn"], options["args"])
     except Exception as error:  # noqa: BLE001 - pickling runs the script's code
+        parent.restart_if_guarded()
         parent.refuse(
             f"the function and arguments of spawn cannot be sent to the other machines: {error}",
             "create that object inside the function",
         )
-    if has_shared_memory and not parent.files.orders():  # an earlier spawn shares all its tensors
+    if call.has_shared_memory or call.has_parent_objects:
+        parent.restart_if_guarded()
+    if call.has_shared_memory and not parent.files.orders():  # an earlier spawn shares its tensors
         parent.warn(
             "the ranks above 0 get copies of the shared tensors among the arguments of spawn, and "
             "see no later changes. Send those with torch.distributed.broadcast"
@@ -83,7 +89,7 @@ def _begin(parent: LaunchingProcess, options: dict[str, Any]) -> None:
     main = getattr(module.__spec__, "name", file and os.path.abspath(file))
     request = parent.describe(sys.argv, os.environ)
     request = replace(request, start_method=options["start_method"], main=os.fsencode(main))
-    parent.begin(request, arguments)
+    parent.begin(request, call.content)
 
 
 def _begin_forks(parent: LaunchingProcess) -> None:
@@ -92,6 +98,7 @@ def _begin_forks(parent: LaunchingProcess) -> None:
         return
     if parent.files.orders():
         parent.refuse("the script both spawns and forks its processes", 'use start_method="spawn"')
+    parent.restart_if_guarded()
     parent.warn(
         "a process cannot be forked to another machine, so each rank runs the whole script, with "
         'its own random numbers and writes. To run it once, use start_method="spawn"'
