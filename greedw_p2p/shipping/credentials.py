@@ -4,15 +4,18 @@ A false positive withholds a file of a data set, so only small text files are ju
 their name. ``tokenizer.json`` and ``key.jpg`` are data, and ``add_token.py`` is source.
 
 A large text file is judged by its content. The search must not slow down a data set, so beyond a
-limit it reads only a file's start and end. That limit is highest for notebooks, logs, source and
-configuration, and lowest for other files with a number in their path, which are usually samples.
+limit it reads only a file's start and end. Notebooks, logs, source and configuration have the
+highest limit. Other files share a budget with the files like them, so only samples get a low one.
 """
 
 import hashlib
 import io
 import os
+import posix
 import re
+from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -25,6 +28,11 @@ _TEXT_BYTES_MAX: Final = 64 * KIB
 _DOCUMENT_SEARCH_BYTES: Final = 64 * MIB
 _DATA_SEARCH_BYTES: Final = 4 * MIB
 _SAMPLE_SEARCH_BYTES: Final = 16 * KIB
+"""The least limits of other files, and of those with a number in their path."""
+
+_SUFFIX_SEARCH_BYTES: Final = 128 * MIB
+"""The budget of a project's files with one suffix, which takes about a second."""
+
 _SETTING_LINE_BYTES_MAX: Final = 500
 _SETTING_LINES_MAX: Final = 20_000
 """The slow search for assignments skips a notebook's images and the rest of a long log."""
@@ -210,8 +218,29 @@ def _is_large_credential(path: str, name: str, suffix: str, nbytes: int, _change
         lines = (one for one in io.BytesIO(content) if len(one) <= _SETTING_LINE_BYTES_MAX)
         settings = b"".join(islice(lines, _SETTING_LINES_MAX))
         return _has_token(content, _CERTAIN_TOKENS) or _has_key_setting(name, suffix, settings)
-    limit = _SAMPLE_SEARCH_BYTES if re.search(r"\d", name) else _DATA_SEARCH_BYTES
+    least = _SAMPLE_SEARCH_BYTES if re.search(r"\d", name) else _DATA_SEARCH_BYTES
+    limit = min(
+        max(_SUFFIX_SEARCH_BYTES // _similar_files(path, name), least), _DOCUMENT_SEARCH_BYTES
+    )
     return _has_token(_read_text_ends(path, nbytes, limit), _CERTAIN_TOKENS)
+
+
+def _similar_files(path: str, name: str) -> int:
+    """Estimate the project's files with this suffix, as if neighboring directories were alike."""
+    count = 1
+    kind = os.path.splitext(path)[1]
+    for directory in Path(path).parents[: name.count(os.sep) + 1]:
+        count *= max(_entry_counts(directory)[kind], 1)
+        kind = os.sep
+    return count
+
+
+@lru_cache(maxsize=1024)
+def _entry_counts(directory: Path) -> Counter[str]:
+    """Count files by suffix, and directories as a slash. A run must not record the listing."""
+    with suppress(OSError), posix.scandir(directory) as entries:
+        return Counter(os.sep if one.is_dir() else os.path.splitext(one.name)[1] for one in entries)
+    return Counter()
 
 
 def _read_text_ends(path: str, nbytes: int, limit: int) -> bytes:

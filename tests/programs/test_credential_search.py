@@ -30,6 +30,7 @@ def is_withheld(tmp_path):
         ("slurm-17.out", "ghp_" + "a1" * 18, True),
         ("run.yaml", f"password: {KEY}", True),
         ("results.json", json.dumps({"hub_token": TOKEN}), True),
+        ("results_2026.json", json.dumps({"hub_token": TOKEN}), True),
         ("notes.txt", "id=AKIA" + "B7" * 8, True),
         ("backup", HEADER + "Ab3/" * 16, True),
         ("README.md", "hf_" + "x" * 34, False),
@@ -44,10 +45,18 @@ def test_middle_of_a_large_file_is_searched(is_withheld, name, line, expected):
     assert is_withheld(name, f"{FILLER}{line}\n{FILLER}") is expected
 
 
-def test_only_the_ends_of_a_numbered_sample_are_searched(is_withheld):
-    assert is_withheld("17.txt", f"{TOKEN}\n{FILLER}")
-    assert is_withheld("17.txt", f"{FILLER}{TOKEN}")
-    assert not is_withheld("17.txt", f"{FILLER}{TOKEN}\n{FILLER}")
+def test_middle_of_a_file_with_many_megabytes_is_searched(is_withheld):
+    assert is_withheld("dump.jsonl", f"{30 * FILLER}{TOKEN}\n{30 * FILLER}")
+
+
+def test_only_the_ends_of_one_among_many_samples_are_searched(is_withheld, tmp_path):
+    for number in range(50):
+        (tmp_path / str(number)).mkdir()
+        (tmp_path / f"0/{number}.txt").touch()
+    assert is_withheld("0/1.txt", f"{TOKEN}\n{FILLER}")
+    assert is_withheld("0/2.txt", f"{FILLER}{TOKEN}")
+    assert not is_withheld("0/3.txt", f"{FILLER}{TOKEN}\n{FILLER}")
+    assert is_withheld("0/index.json", f"{FILLER}{TOKEN}\n{FILLER}")
 
 
 def test_search_of_a_huge_file_is_bounded_and_not_repeated(tmp_path, monkeypatch):
@@ -58,7 +67,7 @@ def test_search_of_a_huge_file_is_bounded_and_not_repeated(tmp_path, monkeypatch
         file.truncate(2**30)
     for _ in range(3):
         is_credential(file.name, "corpus.txt", 2**30)
-    assert 0 < sum(sizes) < 5 * 2**20
+    assert 0 < sum(sizes) < 65 * 2**20
 
 
 def test_large_binary_file_is_not_searched(is_withheld, tmp_path):
