@@ -84,7 +84,7 @@ def test_batch_normalization_gets_a_command_with_which_both_machines_compute(run
     assert "TRACKER_PROJECT" not in first.err, "no machine has this variable"
 
     second = run(advised(first.err))
-    assert (second.code, "Samples: a 50 %, b 50 %." in second.err) == (0, True), second
+    assert (second.code, "Samples: a 50 %, b 50 %, if all" in second.err) == (0, True), second
 
 
 def test_plain_loop_cannot_use_ranks_and_gets_a_size_for_its_parts(run):

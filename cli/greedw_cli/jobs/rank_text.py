@@ -42,9 +42,13 @@ def rank_lines(ranks: RankDetails) -> list[str]:
 def closing_lines(ranks: RankDetails, seconds: float) -> list[str]:
     """Return a finished run's time and shares, and then its pace with the advice."""
     placement, *pace = rank_lines(ranks)
-    # All ranks have the same batch. The steps of a lost or restarted rank are not counted anywhere.
-    shares = "" if ranks.lost or ranks.restarts else shares_text(Counter(ranks.machines))
-    result = f"Finished in {formatting.duration(seconds)} with {placement}. {shares}".rstrip()
+    result = f"Finished in {formatting.duration(seconds)} with {placement}."
+    if not ranks.lost:  # the steps of a lost rank are not recorded
+        # Only the script knows its batches, so the shares follow from the placement.
+        subject = "Samples since the last restart" if ranks.restarts else "Samples"
+        shares = shares_text(Counter(ranks.machines), subject).removesuffix(".")
+        condition = ", if all ranks have equal batches" if len(set(ranks.machines)) > 1 else ""
+        result += f" {shares}{condition}."
     details = " ".join(f"{line[0].upper()}{line[1:]}." for line in pace)
     return [result, details] if details else [result]
 

@@ -38,7 +38,7 @@ class Library(NamedTuple):
     """The release that CI installs, and that errors recommend."""
 
     newest: str = ""
-    """A later release, which ``make newest`` tests."""
+    """A later release, which ``make newest`` or ``make projects`` tests."""
 
     oldest: str = ""
     """The release that ``make oldest`` tests. All patch releases of its series are supported."""
@@ -65,7 +65,7 @@ LIBRARIES: Final = {
     "lightning_fabric": _lightning("pytorch-lightning"),
     "accelerate": Library("Accelerate", "accelerate", "1.16.0"),
     "torchmetrics": Library("torchmetrics", "torchmetrics", "1.9.0"),
-    "trl": Library("TRL", "trl", "1.20.0"),
+    "trl": Library("TRL", "trl", "1.20.0", "1.21.0"),
     "peft": Library("PEFT", "peft", "0.22.0"),
 }
 """The libraries by package name."""

@@ -59,20 +59,33 @@ class RankAdvice:
 
     def added_to(self, text: str, error: Exception | None = None) -> str:
         """Append the advice to a reason or a hint, unless ranks would have the same error."""
-        is_of_script = (
-            isinstance(error, ProgramError | JobRefusedError) and error.cause not in _MACHINE_CAUSES
-        )
+        if isinstance(error, JobRefusedError):
+            return self.added_to_refusal(text, [error.cause])
+        is_of_script = isinstance(error, ProgramError) and error.cause not in _MACHINE_CAUSES
         if isinstance(error, TrainerSettingError) or (error is not None and not is_of_script):
             return text
         is_stream = isinstance(error, StreamingError)
-        advice = self.text(_STREAM_EFFECTS.get(self.framework, "") if is_stream else "")
-        if text and advice:
-            return f"{text.removesuffix('.')}. Alternatively, {advice}"
-        return text or advice
+        return _joined(
+            text, self.text(_STREAM_EFFECTS.get(self.framework, "") if is_stream else "")
+        )
 
     def added_to_refusal(self, text: str, causes: Iterable[Cause]) -> str:
-        """Do the same for the workers' refusals of a pending job."""
-        return text if any(one in _MACHINE_CAUSES for one in causes) else self.added_to(text)
+        """Do the same for the workers' refusals of a job.
+
+        A refusal may be due to a machine, even if its cause does not say so. Ranks can still help
+        with a lack of memory, because they need no worker beside the script.
+        """
+        if any(one in _MACHINE_CAUSES for one in causes) or not (advice := self.text()):
+            return text
+        return _joined(
+            text, f"if each machine has the memory and the set-up to run the script alone, {advice}"
+        )
+
+
+def _joined(text: str, advice: str) -> str:
+    if text and advice:
+        return f"{text.removesuffix('.')}. Alternatively, {advice}"
+    return text or advice
 
 
 RANK_ADVICE: Final = RankAdvice()

@@ -13,11 +13,13 @@ from packaging.requirements import Requirement
 from greedw_cli.jobs import program_start
 from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.jobs.program_environment import _missing_or_old
+from greedw_cli.jobs.rank_text import closing_lines
 from greedw_cli.jobs.run_advice import command_with, refusal_hint
 from greedw_cli.jobs.sample_shares import mean_step_samples, samples_of
 from greedw_cli.jobs.script_waits import is_routine_wait
 from greedw_daemon.jobs.submissions import _notable_speedup
 from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.status import RankDetails
 from greedw_p2p.adapters.refusals.rank_advice import RankAdvice
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import Cause, DaemonError, JobRefusedError, with_hint
@@ -115,6 +117,25 @@ def test_ranks_are_advised_only_if_they_can_help(framework, error, is_advised):
     assert (
         RankAdvice("COMMAND", framework).added_to("hint", error).endswith("COMMAND") == is_advised
     )
+
+
+def test_advice_after_a_workers_refusal_depends_on_each_machines_memory():
+    advice = RankAdvice("COMMAND", "Trainer")
+    text = advice.added_to_refusal("too large", ())
+    assert text.startswith("too large. Alternatively, if each machine has the memory")
+    assert text == advice.added_to("too large", JobRefusedError("fails"))
+
+
+@pytest.mark.parametrize(
+    ("machines", "lost", "restarts", "end"),
+    [
+        ("aab", (), 0, "Samples: a 67 %, b 33 %, if all ranks have equal batches."),
+        ("aa", (), 1, "Samples since the last restart: a 100 %."),
+        ("ab", (1,), 0, "lost ranks: 1."),
+    ],
+)
+def test_shares_of_ranks_state_their_assumption(machines, lost, restarts, end):
+    assert closing_lines(RankDetails(tuple(machines), lost, restarts), 1)[0].endswith(end)
 
 
 def test_no_lower_case_hint_follows_a_full_stop():
