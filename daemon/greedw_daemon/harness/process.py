@@ -24,7 +24,10 @@ from greedw_p2p.errors import DaemonError, Exit
 
 CALL_TIMEOUT_S: Final = 10.0
 EXIT_TIMEOUT_S: Final = 1.0
-"""Maximum wait for a process's exit to be visible after SIGKILL or a broken connection."""
+"""Maximum wait for a process's exit to be visible after a broken connection."""
+
+_KILL_TIMEOUT_S: Final = 60.0
+"""A killed process needs CPU time to exit, and may wait seconds for it on a busy host."""
 
 _POLL_S: Final = 0.02
 
@@ -161,7 +164,7 @@ class DaemonProcess:
         """Send SIGKILL, wait for the exit, and return the wall-clock time of the signal."""
         at_s = time.time()
         self.signal(signal.SIGKILL)
-        assert self.wait(EXIT_TIMEOUT_S) is not None, f"{self.name} is still running after SIGKILL"
+        assert self.wait(_KILL_TIMEOUT_S) is not None, f"{self.name} is still running after SIGKILL"
         return at_s
 
     def freeze(self, *, daemon: bool = True, worker: bool = False) -> None:
