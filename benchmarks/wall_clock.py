@@ -4,6 +4,7 @@
     python benchmarks/wall_clock.py --contenders powersgd,diloco --peer-python PYTHON
     python benchmarks/wall_clock.py --rows lora --contenders python,fastest --length 0.1
     python benchmarks/wall_clock.py --rows real-lora
+    python benchmarks/wall_clock.py --rows real-lora-equal,real-lora-unequal,real-lora-failure
     python benchmarks/wall_clock.py --rows fast4,one_slow8,slow4
     python benchmarks/wall_clock.py --rows placed2,placed4 --jobs 1
     python benchmarks/wall_clock.py --report --details
@@ -20,6 +21,12 @@ the logs instead. timed-output.txt has each line of output with its seconds sinc
 The row real-lora also has a timeline. Its hand-over is the start of the job in the daemons' logs.
 Its later steps are the mean after the job's first step, or else after the script's. The samples of
 greedw's machines come from the job's audit; those of the other contenders are fixed by the script.
+
+Three longer rows have the same script, share one cell of ``python``, and take two hours together.
+In real-lora-unequal, a cgroup limits the second machine to half a core. In real-lora-failure, its
+processes are killed after a third of the steps, and its daemon or its torchrun starts again three
+minutes later. torchrun waits for it, and resumes from the script's last checkpoint, if there is
+one. The script saves every five minutes. ``--length`` also scales these two times.
 
 Two more tables explain the cells of greedw. One counts the daemons' events after the first 20
 steps. Its rules hold if no member has fetched the state, the trees have changed at most twice, and
@@ -47,6 +54,7 @@ from contest.bursts import bursts
 from contest.cells import Results, cell_text
 from contest.diagnosis import diagnosis_tables
 from contest.measurement import Measurement
+from contest.outage import failure_table
 from contest.rows import (
     CONTENDERS,
     MINILM,
@@ -158,7 +166,12 @@ def tables(results: Results, rows: Sequence[Row]) -> str:
     """Return the tables of the stored cells."""
     # The summary and the diagnosis assume that all commands have the same global batch.
     fixed = [row for row in rows if not isinstance(row, PlacedRow)]
-    texts = results.summary(fixed), timeline_table(results, rows), throughput_table(results, rows)
+    texts = (
+        results.summary(fixed),
+        timeline_table(results, rows),
+        failure_table(results, rows),
+        throughput_table(results, rows),
+    )
     return "\n".join(filter(None, [*texts, *diagnosis_tables(results, fixed)]))
 
 

@@ -49,6 +49,26 @@ class HandOver(NamedTuple):
     seconds: float
 
 
+class Failure(msgspec.Struct):
+    """The outage of the second machine. Times count from the command's start."""
+
+    step: int
+    """The script's last step before the failure."""
+
+    killed_s: float
+    back_s: float | None = None
+    """When its daemon or its torchrun was started again."""
+
+    rejoined_s: float | None = None
+    """The end of its first step after that; None if it has computed none."""
+
+    stalled_s: float = 0.0
+    """The longest time after ``step`` in which the script has printed no new step."""
+
+    repeated_steps: int = 0
+    """The steps that the script has printed twice. ``Cell.samples`` counts them once."""
+
+
 class Cell(msgspec.Struct):
     """The measurements of one command."""
 
@@ -84,6 +104,8 @@ class Cell(msgspec.Struct):
     hand_over: HandOver | None = None
     samples: tuple[int, ...] = ()
     """The training samples of each machine. Only ``real-lora`` records them and the hand-over."""
+
+    failure: Failure | None = None
 
     @property
     def loss(self) -> float | None:

@@ -16,6 +16,7 @@ _LINE: Final = re.compile(
     r'^timestamp=(\S+) level=\S+ node=\S+ event="([^"]*)"(?: job=(\S+))?', re.MULTILINE
 )
 _ROUND: Final = re.compile(r'"event":"round","time":([\d.]+),"round":(\d+),')
+_ROUND_NODES: Final = re.compile(r'"event":"round","time":([\d.]+),.*"nodes":(\d+)')
 _JOB_ENDS: Final = frozenset({"job finished", "job stopped", "job failed", "job paused"})
 
 
@@ -83,6 +84,12 @@ def job_start_s(logs: Iterable[str], job: str) -> float | None:
     """Return the Unix time of the first report of a job's start; None without any."""
     events = (event for log in logs for event in _events(log) if event.job == job)
     return min((event.at_s for event in events if event.name == "job started"), default=None)
+
+
+def shared_rounds_s(metrics: Iterable[str]) -> list[float]:
+    """Return the Unix times of the rounds with several machines in a run's metrics files."""
+    rounds = (line for text in metrics for line in _ROUND_NODES.finditer(text))
+    return [float(line[1]) for line in rounds if int(line[2]) > 1]
 
 
 def _events(log: str) -> Iterator[_Event]:

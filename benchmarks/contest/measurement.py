@@ -10,19 +10,22 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from contest.cells import Cell, HandOver, Results
+from contest.commands import Commands
 from contest.contention import LoadMeter, Pass, parse_passes, waited_s
-from contest.counts import Counts, count_events, job_start_s, warm_up_end_s
+from contest.counts import Counts, count_events, job_start_s, shared_rounds_s, warm_up_end_s
+from contest.outage import FAILING_MACHINE, Outage, record_recovery
 from contest.placement import check_passes, with_recommended_placement
 from contest.rows import GPU_VARIABLE, MODELS, PEERS, PLACED, RealLoraRow, Row
 from contest.timeline import samples_by_machine
 from greedw_p2p.errors import DaemonError
 from network.bed import Bed
 from network.cluster import BedCluster, CommandError
-from network.peers import ROOT, clean_environment, torchrun_commands
+from network.peers import ROOT, torchrun_commands
 
 VARIABLES: Final = (
     "OMP_NUM_THREADS=1",
@@ -33,6 +36,7 @@ VARIABLES: Final = (
 GIT_S: Final = 60.0
 LINKS_S: Final = 40.0
 POLL_S: Final = 0.5
+TORCHRUN_RESTARTS: Final = 3
 START_S: Final = 20.0
 """The next command starts after this time, or after this command's first step."""
 
@@ -97,35 +101,70 @@ class Measurement:
         if self.row.has_ranks:
             cell.placement = self.row.placement
             cell.batches_per_step = self.row.batches_per_step
-        script = self.row.script(self.contender)
         if self.contender == "python":
-            command = [*bed.command_prefix(0), sys.executable, *script]
-            self._time(bed, [command], cell, on_started)
-            if isinstance(self.row, RealLoraRow):
-                cell.samples = samples_by_machine(self.row, [])
+            self._run_python(bed, cell, on_started)
         elif self.contender in PEERS:
-            commands = torchrun_commands(bed, self.peer_python, script)
-            self._time(bed, commands, cell, on_started)
-            if isinstance(self.row, RealLoraRow):
-                cell.samples = (self.row.samples // len(commands),) * len(commands)
+            self._run_torchrun(bed, cell, on_started)
         else:
-            with BedCluster(bed, encrypts=True) as cluster:
-                for machine, daemon in enumerate(cluster.daemons):
-                    daemon.prefix += self._prefix(machine)
-                    daemon.log_path = self.directory / daemon.log_path.name
-                cluster.form(LINKS_S)
-                options = self.row.run_options(self.contender)
-                command = cluster.command_line(0, "run", *options, *script)
-                started_s = self._time(bed, [command], cell, on_started)
-                cell.read_status(cluster.answer(0, "jobs"))
-                for path in cluster.daemons[0].state_dir.glob("metrics/*.jsonl"):
-                    shutil.copy(path, self.directory / f"metrics-{path.name}")
-                cell.counts = self._counts(cell, started_s)
-                if isinstance(self.row, RealLoraRow) and cell.outcome == "finished":
-                    jobs = cluster.daemons[0].call("jobs")["jobs"]
-                    audits = [cluster.answer(0, "jobs", "audit", job["id"]) for job in jobs]
-                    cell.samples = samples_by_machine(self.row, audits)
-                    cell.hand_over = self._hand_over(audits, started_s)
+            self._run_greedw(bed, cell, on_started)
+
+    def _run_python(self, bed: Bed, cell: Cell, on_started: Callable[[], None]) -> None:
+        command = [*bed.command_prefix(0), sys.executable, *self.row.script(self.contender)]
+        self._time(bed, [command], cell, on_started)
+        if isinstance(self.row, RealLoraRow):
+            cell.samples = samples_by_machine(self.row, [])
+
+    def _run_torchrun(self, bed: Bed, cell: Cell, on_started: Callable[[], None]) -> None:
+        outage = self.row.outage(self.contender)
+        script = self.row.script(self.contender)
+        restarts = TORCHRUN_RESTARTS if outage else 0
+        commands = torchrun_commands(bed, self.peer_python, script, restarts=restarts)
+        self._time(bed, commands, cell, on_started)
+        if isinstance(self.row, RealLoraRow):
+            cell.samples = (self.row.samples // len(commands),) * len(commands)
+        if outage and cell.outcome == "finished":
+            record_recovery(cell, (point.seconds for point in cell.training))
+
+    def _run_greedw(self, bed: Bed, cell: Cell, on_started: Callable[[], None]) -> None:
+        with BedCluster(bed, encrypts=True) as cluster:
+            for machine, daemon in enumerate(cluster.daemons):
+                daemon.prefix += self._prefix(machine)
+                daemon.log_path = self.directory / daemon.log_path.name
+            cluster.form(LINKS_S)
+            options = self.row.run_options(self.contender)
+            command = cluster.command_line(0, "run", *options, *self.row.script(self.contender))
+            started_s = self._time(bed, [command], cell, on_started, cluster)
+            cell.read_status(cluster.answer(0, "jobs"))
+            for path in cluster.daemons[0].state_dir.glob("metrics/*.jsonl"):
+                shutil.copy(path, self.directory / f"metrics-{path.name}")
+            cell.counts = self._counts(cell, started_s)
+            if isinstance(self.row, RealLoraRow) and cell.outcome == "finished":
+                jobs = cluster.daemons[0].call("jobs")["jobs"]
+                audits = [cluster.answer(0, "jobs", "audit", job["id"]) for job in jobs]
+                cell.samples = samples_by_machine(self.row, audits)
+                cell.hand_over = self._hand_over(audits, started_s)
+            if self.row.outage(self.contender) and cell.outcome == "finished":
+                rounds_s = shared_rounds_s(self._texts("metrics-*.jsonl"))
+                record_recovery(cell, (at_s - started_s for at_s in rounds_s))
+                if not (daemon := cluster.daemons[FAILING_MACHINE]).is_running():
+                    raise CommandError(f"the restarted daemon has exited:\n{daemon.log_tail()}")
+
+    def _outage(self, bed: Bed, commands: Commands, cluster: BedCluster | None) -> Outage | None:
+        """Return the planned outage. The machine returns with its daemon, or else its command."""
+        if (plan := self.row.outage(self.contender)) is None:
+            return None
+        if cluster is None:
+            reap = partial(commands.kill, FAILING_MACHINE)
+            restart = partial(commands.start, FAILING_MACHINE)
+        else:
+            reap = cluster.daemons[FAILING_MACHINE].kill
+            restart = cluster.daemons[FAILING_MACHINE].start
+
+        def kill() -> None:
+            bed.kill(FAILING_MACHINE)
+            reap()
+
+        return Outage(plan, kill, restart)
 
     def _hand_over(self, audits: Sequence[dict[str, Any]], started_s: float) -> HandOver | None:
         """Return the start of the first job that has computed a step, if any."""
@@ -142,7 +181,9 @@ class Measurement:
         printed = ((point.step, started_s + point.seconds) for point in cell.training)
         if (from_s := warm_up_end_s(printed, self._texts("metrics-*.jsonl"))) is None:
             return None
-        return count_events(self._texts("*.log"), from_s, started_s + cell.total_s)
+        # The rules for these counts assume constant conditions.
+        steady_s = cell.total_s if cell.failure is None else cell.failure.killed_s
+        return count_events(self._texts("*.log"), from_s, started_s + steady_s)
 
     def _texts(self, pattern: str) -> list[str]:
         paths = self.directory.glob(pattern)
@@ -165,27 +206,26 @@ class Measurement:
         return ["env", *VARIABLES, "taskset", "--cpu-list", str(cores[machine])]
 
     def _time(
-        self, bed: Bed, commands: Sequence[list[str]], cell: Cell, on_started: Callable[[], None]
+        self,
+        bed: Bed,
+        command_lines: Sequence[list[str]],
+        cell: Cell,
+        on_started: Callable[[], None],
+        cluster: BedCluster | None = None,
     ) -> float:
         """Run the commands, fill in the cell, and return the Unix time of their start."""
         project, output = bed.scratch / "project", self.directory / "output.txt"
         project.mkdir()
         for name in self.row.files(self.contender):
             shutil.copy(MODELS / name, project)
+        prefixed = [[*self._prefix(machine), *line] for machine, line in enumerate(command_lines)]
         with contextlib.ExitStack() as stack:
-            sink = stack.enter_context(output.open("ab"))
-            meter, started_s, processes = LoadMeter(bed.pids), time.time(), []
-            for machine, command in enumerate(commands):
-                process = subprocess.Popen(  # noqa: S603 - our own scripts
-                    [*self._prefix(machine), *command],
-                    cwd=project,
-                    env=clean_environment(),
-                    stdin=subprocess.DEVNULL,
-                    stdout=sink,
-                    stderr=sink,
-                )
-                processes.append(stack.enter_context(process))
-                stack.callback(process.kill)
+            commands = stack.enter_context(contextlib.closing(Commands(prefixed, project, output)))
+            outage = self._outage(bed, commands, cluster)
+            meter = LoadMeter(bed.pids)
+            started_s = time.time()
+            for machine in range(len(prefixed)):
+                commands.start(machine)
             source = stack.enter_context(output.open(encoding="utf-8", errors="replace"))
             timed = stack.enter_context(
                 (self.directory / "timed-output.txt").open("w", buffering=1, encoding="utf-8")
@@ -193,10 +233,7 @@ class Measurement:
             timed.write(f"started at {datetime.fromtimestamp(started_s, UTC).isoformat()}\n")
             rest, python_step_s = "", self._python_step_s()
             while True:
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    for process in processes:
-                        process.wait(POLL_S)
-                codes = [process.poll() for process in processes]
+                codes = commands.exit_codes(POLL_S)
                 cell.total_s = time.time() - started_s
                 *lines, rest = (rest + source.read()).split("\n")
                 for line in lines:
@@ -209,6 +246,8 @@ class Measurement:
                     on_started()
                 if self._has_ended(cell, codes, python_step_s):
                     break
+                if outage is not None:
+                    outage.advance(cell)
             cell.contention = meter.result(passes := self._passes())
             if cell.outcome == "projected" and passes:
                 extension = (self.row.steps - 1) / (cell.training[-1].step - 1)
@@ -217,11 +256,8 @@ class Measurement:
 
     def _has_ended(self, cell: Cell, codes: Sequence[int | None], python_step_s: float) -> bool:
         """Return whether the measurement is over, and then set the cell's outcome."""
-        steps, longest_step_s = self.row.steps, python_step_s * self.row.batches_per_step
+        steps = self.row.steps
         may_project = self.row.may_project and self.contender in PEERS
-        if not self.row.may_project:
-            # A ring sends each float32 gradient up to twice over the slowest link.
-            longest_step_s += 2 * 32 * self.row.workload.parameters / (self.row.mbit * 1e6)
         if any(codes):
             raise CommandError("\n".join([f"the exit codes are {codes}:", *cell.notes[-20:]]))
         if None not in codes:
@@ -236,7 +272,7 @@ class Measurement:
             cell.outcome = "finished"
         elif may_project and (total_s := cell.projected_s(steps, python_step_s)):
             cell.outcome, cell.total_s = "projected", total_s
-        elif cell.total_s > steps * longest_step_s + ALLOWANCE_S:
+        elif cell.total_s > self.row.longest_s(python_step_s) + ALLOWANCE_S:
             cell.outcome = "timed out"
         else:
             return False

@@ -24,6 +24,12 @@ QUICK_SLEEP_S: Final = 32 * 0.004
 COPY_BYTES_PER_S: Final = 10e9
 """The assumed speed of a real GPU's copies to and from its host: PCIe 3.0 with 16 lanes."""
 
+HEADLINE_STEPS: Final = 450
+"""The steps for which ``real-lora`` takes about 20 minutes under ``python``."""
+
+OUTAGE_S: Final = 180.0
+CHECKPOINT_S: Final = 300.0
+
 PLACED: Final = "ranks-placed"
 """The contender with the placement that greedw has recommended in the cell of ``ranks``."""
 
@@ -77,6 +83,16 @@ class Workload:
     def is_scale_model(self) -> bool:
         """Whether it stands for a larger training, and needs little CPU time."""
         return self.name not in {MINILM, QUICK, REAL_LORA}
+
+
+@dataclass(frozen=True, slots=True)
+class OutagePlan:
+    """The second machine is killed after a step, and is started again after some seconds."""
+
+    step: int
+    seconds: float
+    checkpoint_s: float
+    """The interval of the checkpoints from which torchrun's script resumes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +167,18 @@ class Row:
         sites = ("east", "west") if self.delay_s else ("", "")
         nodes = (Node(self.mbit, self.mbit, site=sites[n % 2]) for n in range(len(self.speeds)))
         return Topology(self.name, "", tuple(nodes))
+
+    def outage(self, contender: str) -> OutagePlan | None:
+        """Return the failure during a contender's command, if any."""
+        return None
+
+    def longest_s(self, python_step_s: float) -> float:
+        """Return the longest expected time of any contender's steps."""
+        step_s = python_step_s * self.batches_per_step
+        if not self.may_project:
+            # A ring sends each float32 gradient up to twice over the slowest link.
+            step_s += 2 * 32 * self.workload.parameters / (self.mbit * 1e6)
+        return self.steps * step_s
 
     def run_options(self, contender: str) -> tuple[str, ...]:
         """Return a contender's options of ``greedw run``."""
@@ -282,21 +310,52 @@ class PlacedRow(Row):
 
 @dataclass(frozen=True, slots=True)
 class RealLoraRow(Row):
-    """One ``Trainer`` script for all contenders, on two equal machines with a core each."""
+    """One ``Trainer`` script for all contenders, on two machines with a core each."""
 
     may_project: bool = False
     machine_speeds: tuple[float, ...] = (1.0, 1.0)
+    situation: str = ""
+    """The words that distinguish the row from others with its workload."""
+
+    has_failure: bool = False
     contenders = ("python", "greedw", "ddp")
+
+    @property
+    def title(self) -> str:
+        """The row's name in tables."""
+        link = f"{self.real_mbit / 1000:g} Gbit/s"
+        return f"{self.workload.title}, {self.situation or link}"
 
     @property
     def samples(self) -> int:
         """The samples of the whole training. A step has two batches of four."""
         return 2 * 4 * self.steps
 
+    def topology(self) -> Topology:
+        """Return the network. A slower machine has a CPU quota for all its processes."""
+        quotas = (speed if speed < 1 else 0.0 for speed in self.speeds)
+        nodes = (Node(self.mbit, self.mbit, cores=quota) for quota in quotas)
+        return Topology(self.name, "", tuple(nodes))
+
+    def outage(self, contender: str) -> OutagePlan | None:
+        """Return the failure, whose times follow the row's length. ``python`` has one machine."""
+        if not self.has_failure or contender == "python":
+            return None
+        length = self.steps / HEADLINE_STEPS
+        return OutagePlan(self.steps // 3, OUTAGE_S * length, CHECKPOINT_S * length)
+
+    def longest_s(self, python_step_s: float) -> float:
+        """Return a limit that allows for a slower machine, an outage and repeated steps."""
+        return 2 * Row.longest_s(self, python_step_s)
+
     def script(self, contender: str) -> list[str]:
         """Return the script and its arguments. Under torchrun, each rank takes one batch."""
         script = ["real_lora_trainer.py", f"--steps={self.steps}", f"--seed={self.seed}"]
-        return [*script, "--accumulation=1"] if contender in PEERS else script
+        if contender in PEERS:
+            script.append("--accumulation=1")
+            if (outage := self.outage(contender)) is not None:
+                script.append(f"--save-seconds={outage.checkpoint_s:g}")
+        return script
 
     def files(self, contender: str) -> set[str]:
         """Return the script, which needs no other file."""
@@ -306,6 +365,7 @@ class RealLoraRow(Row):
 _REAL_LORA: Final = Workload(
     REAL_LORA, "LoRA on SmolLM2-135M on two CPUs", 70, 4.2, 2_442_240, 4.2, 2_442_240, checkpoints=1
 )
+_LONG_LORA: Final = replace(_REAL_LORA, steps=HEADLINE_STEPS)
 _MINILM: Final = Workload(
     MINILM, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066, checkpoints=3
 )
@@ -326,6 +386,13 @@ ROWS: Final = {
     row.name: row
     for row in (
         RealLoraRow(REAL_LORA, _REAL_LORA, 1000),
+        RealLoraRow("real-lora-equal", _LONG_LORA, 1000, situation="equal machines"),
+        RealLoraRow(
+            "real-lora-unequal", _LONG_LORA, 1000, situation="speeds 2:1", machine_speeds=(1.0, 0.5)
+        ),
+        RealLoraRow(
+            "real-lora-failure", _LONG_LORA, 1000, situation="with a failure", has_failure=True
+        ),
         # A projection omits the evaluations, which are a fifth of this row's time.
         Row(
             "minilm",

@@ -29,14 +29,20 @@ def samples_by_machine(row: RealLoraRow, audits: Sequence[Mapping[str, Any]]) ->
 
 def timeline_table(results: Results, rows: Sequence[Row]) -> str:
     """Return a line for each finished command of ``real-lora``; nothing without any."""
-    lines = [
-        [CONTENDERS[contender], *_texts(cell)]
+    # The key gives the shared command of ``python`` a single line.
+    lines = {
+        results.directory(row, contender): [_command_text(row, contender), *_texts(cell)]
         for row in rows
         if isinstance(row, RealLoraRow)
         for contender in row.contenders
         if (cell := results.load(row, contender)) and cell.outcome == "finished"
-    ]
-    return table(_HEAD, lines) if lines else ""
+    }
+    return table(_HEAD, lines.values()) if lines else ""
+
+
+def _command_text(row: RealLoraRow, contender: str) -> str:
+    command = CONTENDERS[contender]
+    return f"{command}, {row.situation}" if row.situation and contender != "python" else command
 
 
 def _texts(cell: Cell) -> list[str]:

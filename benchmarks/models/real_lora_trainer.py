@@ -8,6 +8,7 @@ import argparse
 import gzip
 import time
 from importlib.resources import files
+from pathlib import Path
 
 import peft
 import torch
@@ -17,7 +18,10 @@ PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 BATCH = 4
 LENGTH = 32
 HELD_OUT = 16
-DEFINITIONS = 4000
+DEFINITIONS_MIN = 4000
+# Enough for a single epoch. At an epoch's end, torchrun's ranks would repeat some samples.
+DEFINITIONS_PER_STEP = 20
+OUTPUT = "finetuned"
 
 
 class LossPrinter(transformers.TrainerCallback):
@@ -30,9 +34,29 @@ class LossPrinter(transformers.TrainerCallback):
                 )
 
 
-def load_samples():
+class TimedCheckpoints(transformers.TrainerCallback):
+    def __init__(self, interval_s):
+        self.interval_s = interval_s
+        self.due_s = time.monotonic() + interval_s
+
+    def on_step_end(self, args, _state, control, **_):
+        is_due = torch.tensor(time.monotonic() >= self.due_s)
+        if args.world_size > 1:  # all ranks must save at the same step
+            torch.distributed.broadcast(is_due, 0)
+        if is_due:
+            control.should_save = True
+            self.due_s = time.monotonic() + self.interval_s
+
+
+def last_checkpoint():
+    # Trainer writes this file last, so an interrupted checkpoint lacks it.
+    complete = (str(file.parent) for file in Path(OUTPUT).glob("checkpoint-*/trainer_state.json"))
+    return max(complete, key=lambda path: int(path.rpartition("-")[2]), default=None)
+
+
+def load_samples(definitions):
     packed = files("greedw_p2p").joinpath("data/wordnet/definitions.tsv.gz").read_bytes()
-    lines = gzip.decompress(packed).decode().splitlines()[1 : 1 + DEFINITIONS]
+    lines = gzip.decompress(packed).decode().splitlines()[1 : 1 + definitions]
     tokenizer = transformers.AutoTokenizer.from_pretrained(PRETRAINED)
     encoded = tokenizer([line.split("\t")[2] + "\n" for line in lines])["input_ids"]
     tokens = [token for definition in encoded for token in definition]
@@ -42,13 +66,13 @@ def load_samples():
 
 def build(steps, seed=1, accumulation=2):
     transformers.set_seed(seed)
-    samples = load_samples()
+    samples = load_samples(max(DEFINITIONS_MIN, DEFINITIONS_PER_STEP * steps))
     model = transformers.AutoModelForCausalLM.from_pretrained(PRETRAINED, dtype=torch.float32)
     lora = peft.LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM")
     trainer = transformers.Trainer(
         model=peft.get_peft_model(model, lora),
         args=transformers.TrainingArguments(
-            "finetuned",
+            OUTPUT,
             max_steps=steps,
             per_device_train_batch_size=BATCH,
             gradient_accumulation_steps=accumulation,
@@ -73,9 +97,12 @@ if __name__ == "__main__":
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--accumulation", type=int, default=2, help="batches per process and step")
+    parser.add_argument("--save-seconds", type=float, help="save at this interval, and resume")
     options = parser.parse_args()
     trainer = build(options.steps, options.seed, options.accumulation)
-    trainer.train()
+    if options.save_seconds:
+        trainer.add_callback(TimedCheckpoints(options.save_seconds))
+    trainer.train(resume_from_checkpoint=last_checkpoint() if options.save_seconds else None)
     trainer.evaluate()
     if torch.distributed.is_initialized():
         # A rank can hang if it frees its process group right after a collective.

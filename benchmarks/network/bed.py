@@ -38,6 +38,7 @@ from network.topology import Node, Topology
 PREFIX: Final = "gbed"
 RUN_DIRECTORY: Final = Path("/run")
 PACKET_BYTES_MAX: Final = 15_000
+KILL_S: Final = 30.0
 NEEDED: Final = {
     "ip": "iproute2",
     "tc": "iproute2",
@@ -135,6 +136,23 @@ class Bed(NamespaceNetwork):
     def pids(self) -> list[int]:
         """Return the ids of the processes in all nodes."""
         return [pid for group in self._groups for pid in group.pids()]
+
+    def kill(self, number: int) -> None:
+        """Kill all processes of a node. Its link stays up, so their connections are reset.
+
+        Raises:
+            DaemonError: a process has not exited.
+        """
+        deadline_s = time.monotonic() + KILL_S
+        while pids := self._groups[number].pids():
+            if time.monotonic() > deadline_s:
+                raise DaemonError(f"the processes {pids} of node {number} have survived SIGKILL")
+            # All stop first, so that none can react to the death of another.
+            for each in (signal.SIGSTOP, signal.SIGKILL):
+                for pid in pids:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, each)
+            time.sleep(0.05)
 
     def set_node(
         self,

@@ -99,18 +99,34 @@ def _rank_commands(bed: Bed, python: str, program: str, words: Sequence[str]) ->
     return commands
 
 
-def torchrun_commands(bed: Bed, python: str, script: Sequence[str]) -> list[list[str]]:
-    """Return the torchrun command of each node, with one rank per node."""
+def torchrun_commands(
+    bed: Bed, python: str, script: Sequence[str], *, restarts: int = 0
+) -> list[list[str]]:
+    """Return the torchrun command of each node, with one rank per node.
+
+    With ``restarts``, the other nodes wait for a failed node, and all then run the script again.
+    """
     # The scripts read greedw's bundled data, and ``python`` need not have greedw installed.
-    variables = f"PYTHONPATH={ROOT}:{ROOT / 'cli'}", f"GLOO_SOCKET_IFNAME={DEVICE}"
-    torchrun = [
-        "env", *variables, python, "-m", "torch.distributed.run", f"--nnodes={bed.node_count}",
-        f"--master-addr={bed.address(0)}", f"--master-port={STORE_PORT}",
-    ]  # fmt: skip
+    variables = [f"PYTHONPATH={ROOT}:{ROOT / 'cli'}", f"GLOO_SOCKET_IFNAME={DEVICE}"]
+    if restarts:
+        # Rank 0 announces a shared store only in its first rendezvous, which a new node has missed.
+        variables.append("TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1")
+    torchrun = ["env", *variables, python, "-m", "torch.distributed.run"]
     return [
-        [*bed.command_prefix(node), *torchrun, f"--node-rank={node}", *script]
+        [*bed.command_prefix(node), *torchrun, *_rendezvous(bed, node, restarts), *script]
         for node in range(bed.node_count)
     ]
+
+
+def _rendezvous(bed: Bed, node: int, restarts: int) -> list[str]:
+    nodes = f"--nnodes={bed.node_count}"
+    if not restarts:
+        master = f"--master-addr={bed.address(0)}", f"--master-port={STORE_PORT}"
+        return [nodes, *master, f"--node-rank={node}"]
+    return [
+        nodes, f"--max-restarts={restarts}", "--rdzv-backend=c10d", f"--rdzv-id={bed.tag}",
+        f"--rdzv-endpoint={bed.address(0)}:{STORE_PORT}", f"--local-addr={bed.address(node)}",
+    ]  # fmt: skip
 
 
 def _run_open_mpi(
