@@ -36,8 +36,11 @@ from network.topology import Node, Topology
 from report import failed
 
 TOPOLOGY: Final = Topology("soak", "3 nodes at 1 Gbit/s", (Node(1000, 1000),) * MACHINES)
-BATCH_S: Final = 0.4
+BATCH_S: Final = 0.48
 """The emulated GPU's time for a whole batch."""
+
+STEADY_S: Final = 20.0
+"""The least time after a recovery, which gives the baseline of the lost time."""
 
 POLL_S: Final = 0.5
 WAIT_S: Final = 600.0
@@ -103,7 +106,7 @@ class Soak:
         with self._bed.failing(fault, self._cluster.daemons[fault.machine]):
             self.observe_until(start_s + fault.duration_s)
         self._wait_until_shared()
-        self.observe_until(start_s + interval_s)
+        self.observe_until(max(start_s + interval_s, self.elapsed_s + STEADY_S))
         self._periods.append(Period(fault, self._points[first:]))
         self._sample_usage()
 
@@ -136,10 +139,10 @@ class Soak:
         """Return the tables and the totals."""
         step_s = shared_step_s(self._points)
         last = self._points[-1]
-        lost_s = sum(period.lost_s(step_s) for period in self._periods)
+        lost_s = sum(period.lost_s for period in self._periods)
         shares = ", ".join(f"{100 * batches / last.step:.0f}" for batches in last.batches)
         return (
-            f"{fault_table(self._periods, step_s)}\n{growth_table(self._usage)}\n"
+            f"{fault_table(self._periods)}\n{growth_table(self._usage)}\n"
             f"{last.step:,} steps took {last.at_s:,.0f} s, of which the faults cost {lost_s:,.0f}. "
             f"A step on all machines takes {step_s:.3f} s.\n"
             f"The machines computed {shares} % of the samples, including discarded work.\n"

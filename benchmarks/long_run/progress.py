@@ -31,8 +31,13 @@ class Period:
     fault: Fault
     points: Sequence[Progress]
 
-    def lost_s(self, step_s: float) -> float:
-        """Return the time beyond that of the same steps without a fault."""
+    @property
+    def lost_s(self) -> float:
+        """The time beyond that of the same steps at the speed after the recovery.
+
+        The host's load varies, so the speed of the whole run would be a worse baseline.
+        """
+        step_s = shared_step_s(self.points)
         first, last = self.points[0], self.points[-1]
         return last.at_s - first.at_s - (last.step - first.step) * step_s
 
@@ -72,13 +77,13 @@ def shared_step_s(points: Sequence[Progress]) -> float:
     return median((last.at_s - first.at_s) / (last.step - first.step) for first, last in windows)
 
 
-def fault_table(periods: Sequence[Period], step_s: float) -> str:
+def fault_table(periods: Sequence[Period]) -> str:
     """Return a row for each kind of fault on the script's machine, and on the other machines."""
     rows: list[list[str]] = []
     places = {"another machine": {1, 2}, "the script's machine": {0}}
     for (place, machines), kind in itertools.product(places.items(), FaultKind):
         found = [p for p in periods if p.fault.kind is kind and p.fault.machine in machines]
-        times = [(p.fault.duration_s, p.pause_s, p.recovery_s, p.lost_s(step_s)) for p in found]
+        times = [(p.fault.duration_s, p.pause_s, p.recovery_s, p.lost_s) for p in found]
         if found:
             cells = (spread(column, "s", 0) for column in zip(*times, strict=True))
             rows.append([f"{kind}, {place}", str(len(found)), *cells])

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -26,7 +27,11 @@ ROLES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """The resources of a process, or of a whole machine with its state directory."""
+    """The resources of a process, or of a whole machine with its state directory.
+
+    The memory excludes mapped files, which the kernel evicts. A machine's includes shared memory,
+    and counts the common pages of a worker and its forked loaders once.
+    """
 
     at_s: float
     name: str
@@ -40,22 +45,30 @@ class Usage:
 def sample_machine(at_s: float, name: str, pids: Iterable[int], state_dir: Path) -> list[Usage]:
     """Return the usage of a machine, and that of each of its processes."""
     processes: list[Usage] = []
+    memory_mib = 0.0
     for pid in pids:
-        with contextlib.suppress(psutil.NoSuchProcess):
+        with contextlib.suppress(psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):
+            memory = _memory_mib(pid)
             process = psutil.Process(pid)
             role = next((ROLES[word] for word in process.cmdline() if word in ROLES), "other")
             counts = process.num_fds(), process.num_threads()
-            processes.append(Usage(at_s, role, pid, process.memory_info().rss / MIB, *counts))
+            processes.append(Usage(at_s, role, pid, memory["Anonymous"], *counts))
+            memory_mib += memory["Pss_Anon"] + memory["Pss_Shmem"]
     total = Usage(
         at_s,
         name,
         pid=None,
-        memory_mib=sum(one.memory_mib for one in processes),
+        memory_mib=memory_mib,
         descriptors=sum(one.descriptors for one in processes),
         threads=sum(one.threads for one in processes),
         disk_mib=_disk_mib(state_dir),
     )
     return [total, *processes]
+
+
+def _memory_mib(pid: int) -> dict[str, float]:
+    text = Path(f"/proc/{pid}/smaps_rollup").read_text(encoding="ascii")
+    return {name: int(kib) / 1024 for name, kib in re.findall(r"(\w+): +(\d+) kB", text)}
 
 
 def _disk_mib(directory: Path) -> float:

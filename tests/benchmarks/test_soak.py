@@ -10,7 +10,7 @@ import pytest
 
 from greedw_p2p.errors import DaemonError
 from long_run.faults import Fault, FaultKind, seeded_faults
-from long_run.progress import Period, Progress, fault_table, shared_step_s, shared_windows
+from long_run.progress import Period, Progress, fault_table, shared_windows
 from long_run.resources import Usage, growth_table, sample_machine
 from long_run.result import TOLERANCE, Project, deviation
 from soak import GrowingFile
@@ -46,7 +46,7 @@ def test_first_18_faults_cover_each_kind_machine_and_length() -> None:
 def test_fault_costs_its_pause_and_its_slower_steps() -> None:
     points = progress_of([(0, (0, 0, 0))] * 4 + [(4, (2, 2, 0))] * 18 + [TOGETHER] * 30)
     period = Period(Fault(FaultKind.KILL, 2, 10), points)
-    (row,) = fault_table([period], shared_step_s(points)).splitlines()[2:]
+    (row,) = fault_table([period]).splitlines()[2:]
     assert row == "| kill, another machine | 1 | 10 s | 4 s | 10 s | 10 s |"
 
 
