@@ -1,5 +1,6 @@
 """The record of a step's data finds changes at any size and nesting, within its budgets."""
 
+import gc
 import itertools
 import os
 from collections import UserDict
@@ -10,6 +11,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
+from greedw_p2p.adapters.guards.outdated_state import with_aliases  # noqa: E402
 from greedw_p2p.adapters.inputs import data_parts, data_records, data_rotation  # noqa: E402
 from greedw_p2p.adapters.inputs.input_records import DATA_ROOT, undone  # noqa: E402
 from greedw_p2p.adapters.inputs.input_search import InputSearch  # noqa: E402
@@ -170,7 +172,19 @@ def test_checks_and_rotations_share_two_percent_of_the_time(monkeypatch, check_s
             spent_s += check_s
         rotation.compare(step, is_kept=not step % kept_period)
 
-    assert 0.01 < spent_s / clock() < 0.02
+    assert 0.01 < spent_s / clock() < (0.02 if check_s else 0.013)
+
+
+def test_search_for_views_of_the_weights_adds_no_object_per_sample():
+    weight = torch.nn.Parameter(torch.zeros(4))
+    views = [weight.detach()[2:], weight.detach().view(torch.uint8)[3:]]
+    samples = [torch.eye(2).to_sparse(), *(torch.zeros(2) for _ in range(5000))]
+    objects = len(gc.get_objects())
+
+    found = with_aliases([("weight", weight)])
+
+    assert len(gc.get_objects()) - objects < len(samples) / 2
+    assert {id(one) for _, one in found} & set(map(id, views + samples)) == set(map(id, views))
 
 
 def test_guards_share_their_records_and_one_budget_for_copies():

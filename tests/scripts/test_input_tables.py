@@ -1,5 +1,6 @@
 """The quick comparison of a step's inputs never hides a change."""
 
+import copy
 from collections import OrderedDict
 from types import SimpleNamespace
 
@@ -8,6 +9,7 @@ import pytest
 pytest.importorskip("torch")
 
 from greedw_p2p.adapters.context.contents import parts_of
+from greedw_p2p.adapters.inputs import input_tables
 from greedw_p2p.adapters.inputs.input_records import Input
 from greedw_p2p.adapters.inputs.input_tables import InputTables
 
@@ -31,6 +33,8 @@ def recorded(*values):
 
 CHANGES = {
     "a value": ({"a": 1}, lambda one: one.update(a=2)),
+    "a type": ({"a": 1}, lambda one: one.update(a=1.0)),
+    "a copy into an empty dict": ({}, lambda one: one.update({"a": 1})),
     "a key": ({"a": 1}, lambda one: one.update(b=one.pop("a"))),
     "a first item": (OrderedDict(), lambda one: one.update(a=1)),
     "a last item": ({"a": 1}, dict.clear),
@@ -45,8 +49,11 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_only_the_changed_table_is_a_suspect(name):
-    value, change = CHANGES[name]
+@pytest.mark.parametrize("uses_versions", [True, False])
+def test_only_the_changed_table_is_a_suspect(monkeypatch, name, uses_versions):
+    if not uses_versions:
+        monkeypatch.setattr(input_tables, "has_version", lambda _: False)
+    value, change = copy.deepcopy(CHANGES[name])
     tables, inputs = InputTables(), recorded({"a": 1}, value, Plain(), (1, 2))
     assert tables.suspects(inputs) == []
     change(value)
@@ -82,3 +89,15 @@ def test_many_tables_stop_being_suspects_when_their_values_return():
         for module in modules:
             module.training = is_training
         assert tables.suspects(inputs) == ([] if is_training else inputs)
+
+
+def test_each_assignment_of_a_hot_loop_is_found():
+    owner = Plain()
+    for number in range(300):
+        tables, inputs = InputTables(), recorded(owner)
+        assert tables.suspects(inputs) == []
+        owner.undone = True
+        del owner.undone
+        assert tables.suspects(inputs) == []
+        owner.rate = number
+        assert tables.suspects(inputs) == inputs

@@ -12,7 +12,6 @@ import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from enum import Enum, auto
-from functools import partial
 from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple
 
@@ -130,14 +129,35 @@ class _Interceptor:
     """
 
     def __init__(self) -> None:
+        self.has_watched_parameters = False
         self._framework_frame: FrameType | None = None
+        self._is_installed = False
 
-    def access(self, method: Callable[..., Any], parameter: Tensor, *value: object) -> Any:  # noqa: ANN401
-        caller = sys._getframe(1)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        if caller is not self._framework_frame:
-            self._notify(caller, parameter)
-        with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - it may be watched
-            return method(parameter, *value)
+    def update(self) -> None:
+        """Replace or restore the parameters' attributes, after a change of their users."""
+        self._framework_frame = None
+        is_needed = bool(_LISTENERS) or self.has_watched_parameters
+        for name in () if is_needed == self._is_installed else _ATTRIBUTES:
+            if is_needed:
+                setattr(torch.nn.Parameter, name, self._property_for(getattr(torch.Tensor, name)))
+            else:
+                delattr(torch.nn.Parameter, name)
+        self._is_installed = is_needed
+
+    def _property_for(self, own: Any) -> property:  # noqa: ANN401
+        frame_at = sys._getframe  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        unwatched = torch._C.DisableTorchFunctionSubclass  # noqa: SLF001
+
+        def intercepted(method: Callable[..., Any]) -> Callable[..., Any]:
+            def access(*arguments: Any) -> Any:  # noqa: ANN401
+                if _LISTENERS and (caller := frame_at(1)) is not self._framework_frame:
+                    self._notify(caller, arguments[0])
+                with unwatched():
+                    return method(*arguments)
+
+            return access
+
+        return property(*map(intercepted, (own.__get__, own.__set__, own.__delete__)))
 
     def _notify(self, caller: FrameType, parameter: Tensor) -> None:
         if current_accessor() is not Accessor.FRAMEWORK:
@@ -147,24 +167,28 @@ class _Interceptor:
             self._framework_frame = caller
 
 
+_INTERCEPTOR: Final = _Interceptor()
+
+
 def listen(listener: Listener) -> None:
     """Call a function before each access to a gradient whose accessor is not ``FRAMEWORK``.
 
     The parameters keep their class, because the script may evaluate or copy its model.
     """
-    access = _Interceptor().access
-    for name in () if _LISTENERS else _ATTRIBUTES:
-        own = getattr(torch.Tensor, name)
-        get, put, delete = (partial(access, m) for m in (own.__get__, own.__set__, own.__delete__))
-        setattr(torch.nn.Parameter, name, property(get, put, delete))
     _LISTENERS.append(listener)
+    _INTERCEPTOR.update()
 
 
 def stop_listening(listener: Listener) -> None:
     """Undo ``listen``."""
     _LISTENERS.remove(listener)
-    for name in () if _LISTENERS else _ATTRIBUTES:
-        delattr(torch.nn.Parameter, name)
+    _INTERCEPTOR.update()
+
+
+def note_parameters(*, are_watched: bool) -> None:
+    """Let the gradients of watched parameters bypass ``tensor_watch.py``, which is much slower."""
+    _INTERCEPTOR.has_watched_parameters = are_watched
+    _INTERCEPTOR.update()
 
 
 @contextmanager

@@ -6,11 +6,11 @@ from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import memory_of
 from greedw_p2p.adapters.guards.gradient_access import (
     Accessor,
     current_accessor,
     listen,
+    note_parameters,
     stop_listening,
 )
 from greedw_p2p.adapters.recipes.recipe import Optimizer
@@ -50,6 +50,8 @@ class OutdatedState:
         self._moments: Any = None
         self._watched_moments: object = None
         self._without_gradient: set[int] = set()
+        """By ``object.__hash__``, because ``id`` calls the audit hooks of the process."""
+
         self._is_listening = self._is_ignoring = False
         self.are_gradients_applied = False
         """Whether the optimizer has taken its step with the watched gradients."""
@@ -61,13 +63,18 @@ class OutdatedState:
 
     def watch_gradients(self, parameters: Iterable[Tensor]) -> None:
         """Watch the gradients of exactly these parameters, until the next ``zero_grad``."""
-        self._without_gradient, self.are_gradients_applied = set(map(id, parameters)), False
-        if self.has_gradients != self._is_listening:
-            (listen if self.has_gradients else stop_listening)(self._access_gradient)
-            self._is_listening = self.has_gradients
+        self._without_gradient = set(map(object.__hash__, parameters))
+        self.are_gradients_applied = False
+        self._update_listener()
+
+    def _update_listener(self) -> None:
+        is_needed = self.has_gradients and not self._is_ignoring
+        if is_needed != self._is_listening:
+            (listen if is_needed else stop_listening)(self._access_gradient)
+            self._is_listening = is_needed
 
     def _access_gradient(self, parameter: Tensor) -> None:
-        if self._is_ignoring or id(parameter) not in self._without_gradient:
+        if (key := object.__hash__(parameter)) not in self._without_gradient:
             return
         match current_accessor():
             case Accessor.FRAMEWORK:
@@ -75,7 +82,7 @@ class OutdatedState:
             case Accessor.FRAMEWORK_RESET:
                 self._without_gradient.clear()
             case Accessor.SCRIPT_RESET if self.are_gradients_applied:
-                self._without_gradient.remove(id(parameter))
+                self._without_gradient.remove(key)
             case Accessor.SCRIPT | Accessor.SCRIPT_RESET:
                 self._on_use(GRADIENTS)
                 return
@@ -85,14 +92,18 @@ class OutdatedState:
     @contextmanager
     def ignoring_gradients(self) -> Generator[None]:
         """Return a context for greedw's own backward passes."""
-        was_ignoring, self._is_ignoring = self._is_ignoring, True
+        was_ignoring = self._is_ignoring
+        self._is_ignoring = True
+        self._update_listener()
         try:
             yield
         finally:
             self._is_ignoring = was_ignoring
+            self._update_listener()
 
     def lock(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
         """Watch some tensors, and the optimizer's state."""
+        note_parameters(are_watched=True)
         for name, tensor in tensors:
             if id(tensor) not in self._locked:
                 self._locked[id(tensor)] = name, tensor
@@ -109,6 +120,7 @@ class OutdatedState:
 
     def unlock(self) -> None:
         """Stop watching, except for the gradients."""
+        note_parameters(are_watched=False)
         for _, tensor in self._locked.values():
             unwatch(tensor, self._use_tensor)
         if self._moments is not None and self._optimizer.state is self._watched_moments:
@@ -135,7 +147,20 @@ class OutdatedState:
 
 def with_aliases(tensors: list[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
     """Add the other tensors in the same memory, such as those of a ``state_dict``."""
-    names = {memory_of(tensor): name for name, tensor in tensors}
+    names = {_storage_address(tensor): name for name, tensor in tensors}
     others: list[Any] = [one for one in gc.get_objects() if type(one) is torch.Tensor]
-    aliases = ((names.get(memory), one) for one in others if (memory := memory_of(one)))
+    aliases = ((names.get(memory), one) for one in others if (memory := _storage_address(one)))
     return [*tensors, *((name, one) for name, one in aliases if name and one.grad_fn is None)]
+
+
+def _storage_address(tensor: Tensor) -> int:
+    """Return the address of a tensor's storage; 0 if it has none.
+
+    ``untyped_storage`` would attach a lasting Python object to each tensor of the data set, and
+    these objects would cause a full garbage collection.
+    """
+    try:
+        first = int(tensor.data_ptr())
+        return first and first - int(tensor.storage_offset() * tensor.element_size())
+    except (RuntimeError, ValueError):  # it is sparse or lazy
+        return 0

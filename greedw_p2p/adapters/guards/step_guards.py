@@ -7,6 +7,7 @@ what the script has changed, or "".
 import math
 import os
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from typing import Final
 
 from greedw_p2p.adapters.context.contents import MISSING
@@ -116,9 +117,13 @@ class InputGuard:
         read = names.attributes, names.methods, *names.globals.values()
         return any("environ" in some or "getenv" in some for some in read)
 
+    def charging(self) -> AbstractContextManager[None]:
+        """Return a context whose time counts toward the guards' budget."""
+        return self._rotation.charging()
+
     def changes(self, *, is_thorough: bool = True) -> list[InputChange]:
         """Return the changed inputs."""
-        with self._rotation.charging():
+        with self.charging():
             return self._relevant(self.inputs.changes(is_thorough=is_thorough))
 
     def _relevant(self, found: Iterable[InputChange]) -> list[InputChange]:
@@ -183,7 +188,7 @@ class InputGuard:
 
         hides = [place for place, _ in unused.values()]
         if own_step is None:
-            with self._rotation.charging():
+            with self.charging():
                 probe = self._probe.compute(observe, hides)
         else:
             probe = self._probe.record(own_step, observe, hides)
@@ -223,7 +228,7 @@ class InputGuard:
         """Take the tensors that have come from the job as the expected ones."""
         known = set(map(id, loaded))
         self.inputs.renew([one for one in self.inputs.data() if id(one.value) in known])
-        with self._rotation.charging():
+        with self.charging():
             self._probe.record(step)
 
 

@@ -2,8 +2,9 @@
 
 Small data, large data and large weights have one rotation each, so that none delays another. Most
 scripts make their changes at kept steps, where all small data and a few parts of the rest are
-compared. These uses have fixed shares of the time, 1 % in total. The checks that no step can omit
-are charged to the other 1 %, and the rotations get its remainder at the kept steps.
+compared. These uses have guaranteed shares, so that a change is found in a bounded time. They
+are charged to one budget, as are the checks that no step can omit. The rotations get its remainder
+at the kept steps.
 """
 
 import time
@@ -20,7 +21,10 @@ from greedw_p2p.pytorch.tensors import torch
 _FIXED_SHARE: Final = 0.0025
 """The share of each rotation between kept steps, and of the minimum at kept steps."""
 
-_COMMON_SHARE: Final = 0.01
+_COMMON_SHARE: Final = 0.0125
+"""The budget. The rest of the 2 % is for work in pieces that are too short to be timed, such as the
+watch on each gradient."""
+
 _ADVANCE_S: Final = 1.5
 """The initial credit for the minimum at kept steps, so that a short run also compares its data."""
 
@@ -170,8 +174,9 @@ class DataRotation:
         elif is_kept:
             self._compare_at_kept_step(step, changed)
         else:
-            for one in earlier:
-                one.credit.spend(partial(one.advance, step, changed))
+            with self.charging():
+                for one in earlier:
+                    one.credit.spend(partial(one.advance, step, changed))
         rotations = earlier.items() if changed else ()
         return {one: since for some, since in rotations for one in some.inputs if one in changed}
 
@@ -186,7 +191,7 @@ class DataRotation:
         unfinished = list(self._large)
         if self._minimum_credit.balance_s > 0:
             # CPU time, so that a busy machine compares as much as an idle one.
-            with self._minimum_credit.charging(self._cpu_clock):
+            with self.charging(), self._minimum_credit.charging(self._cpu_clock):
                 self._small.compare_all(step, changed)
                 for one in self._large:
                     one.sample(step, changed)

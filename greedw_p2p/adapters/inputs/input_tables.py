@@ -1,18 +1,19 @@
 """Finds the few inputs that may have changed among the thousands that each step compares.
 
-Most inputs are *tables*: plain containers, and the attributes of objects. All of their keys and
-values are compared by identity in native loops, which only rule inputs out. If they find a
-difference in a group of inputs, that group is divided again, and the inputs that differ are left to
-the full comparison.
+Most inputs are *tables*: plain containers, and the attributes of objects. Native loops compare the
+versions of the dicts, and the items of other tables by identity, and only rule inputs out. If they
+find a difference in a group of inputs, that group is divided again, and the inputs that differ are
+left to the full comparison.
 """
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain, repeat
-from operator import attrgetter, is_
+from itertools import chain, compress, repeat
+from operator import attrgetter, is_, ne
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.contents import has_only_attributes, parts_of
+from greedw_p2p.adapters.inputs.dict_versions import dict_version, has_version
 from greedw_p2p.adapters.inputs.input_records import Input
 from greedw_p2p.programs.type_guards import attributes_of
 
@@ -44,7 +45,7 @@ class _Group:
         self._inputs: list[Input] = []
         self._suspects: list[Input] = []
         self._differing: list[Input] = []
-        self._index = _Index({})
+        self._index = _Index({}, {})
 
     def suspects(self, inputs: Sequence[Input]) -> Sequence[Input]:
         if inputs != self._inputs or not self._index.is_unchanged() or self._have_settled():
@@ -58,18 +59,22 @@ class _Group:
 
     def _divide(self, inputs: Sequence[Input]) -> None:
         tables = {one: table for one in inputs if (table := _table_of(one)) is not None}
+        # The versions precede the comparison, because another thread may write meanwhile.
+        versions = {one: dict_version(table) for one, table in tables.items() if has_version(table)}
         self._differing = [one for one, table in tables.items() if not _is_unchanged(one, table)]
         for one in self._differing:
             del tables[one]
         self._inputs = list(inputs)
         self._suspects = [one for one in inputs if one not in tables]
-        self._index = _Index(tables)
+        self._index = _Index(tables, versions)
 
 
 class _Index:
-    """Some live tables, and their recorded keys and values in flat lists."""
+    """Some live tables, and their recorded versions, keys and values in flat lists."""
 
-    def __init__(self, tables: Mapping[Input, Any]) -> None:
+    def __init__(self, tables: Mapping[Input, Any], versions: Mapping[Input, int]) -> None:
+        self._dicts: Final = {one: table for one, table in tables.items() if one in versions}
+        self._versions = [versions[one] for one in self._dicts]
         self._inputs: Final = list(tables)
         self._recorded: Final = list(map(_PARTS, tables))
         self._owners: Final[list[object]] = []
@@ -85,10 +90,10 @@ class _Index:
                 self._attributes.append(table)
             if found.empty_tables:
                 self._empty.extend(found.empty_tables.values())
-            if found.parts:
-                self._add(table, found.parts)
-            else:
+            if not found.parts:
                 self._empty.append(table)
+            elif found not in versions:
+                self._add(table, found.parts)
 
     def is_unchanged(self) -> bool:
         attributes = map(object.__getattribute__, self._owners, repeat("__dict__"))
@@ -98,7 +103,17 @@ class _Index:
             and not any(self._empty)
             and list(map(len, self._tables)) == self._lengths
             and all(map(is_, chain.from_iterable(self._views), self._items))
+            and self._has_same_dicts()
         )
+
+    def _has_same_dicts(self) -> bool:
+        versions = list(map(dict_version, self._dicts.values()))
+        if versions != self._versions:  # a write may have been undone
+            written = compress(self._dicts.items(), map(ne, versions, self._versions))
+            if not all(_is_unchanged(*pair) for pair in written):
+                return False
+            self._versions = versions
+        return True
 
     def _add(self, table: Any, parts: Mapping[Any, Any]) -> None:  # noqa: ANN401
         self._tables.append(table)

@@ -14,11 +14,13 @@ def gradient_norm(loss: Tensor, model: Module, optimized: Sequence[Tensor]) -> f
     norms: list[Tensor] = []
 
     def measure(parameter: Tensor) -> None:
-        gradient, parameter.grad = parameter.grad, None
-        if gradient is not None:
-            values = gradient.coalesce().values() if gradient.is_sparse else gradient
-            dtype = torch.float32 if values.element_size() < 8 else None
-            norms.append(torch.linalg.vector_norm(values, dtype=dtype))
+        with torch._C.DisableTorchFunction():  # noqa: SLF001 - the checks' modes are slow
+            gradient = parameter.grad
+            parameter.grad = None
+            if gradient is not None:
+                values = gradient.coalesce().values() if gradient.is_sparse else gradient
+                dtype = torch.float32 if values.element_size() < 8 else None
+                norms.append(torch.linalg.vector_norm(values, dtype=dtype))
 
     parameters = {id(one): one for one in (*model.parameters(), *optimized)}
     trained = set(map(id, optimized))

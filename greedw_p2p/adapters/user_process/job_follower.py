@@ -155,7 +155,7 @@ class JobFollower:
         )
         text = text or self._check_inputs(is_thorough=is_thorough, is_paused=is_paused)
         if not text and is_kept and not is_paused:
-            with self._outdated.ignoring_gradients():
+            with self._outdated.ignoring_gradients(), self._inputs.charging():
                 self._outcomes.prepare(self.step)
         return Divergence(text) if text else None
 
@@ -296,8 +296,12 @@ class JobFollower:
 
     def _state_digests(self) -> dict[str, int]:
         moments = flatten_arguments(list(self._recipe.optimizer.state.values()))
-        groups = {name: [tensor] for name, tensor in self._recipe.state_tensors()}
-        return _digests_of(groups | {"the optimizer's state": [*moments]}) | self._average_digests()
+        groups: dict[str, list[Any]] = {
+            name: [tensor] for name, tensor in self._recipe.state_tensors()
+        }
+        groups["the optimizer's state"] = [*moments]
+        with self._inputs.charging():
+            return _digests_of(groups) | self._average_digests()
 
     def _average_digests(self) -> dict[str, int]:
         averages = ((number, self.weights.averages[number][0]) for number in self.weights.rules)
