@@ -35,6 +35,9 @@ def loss(model, batch):
 def after_step(number):
     if number == 27 and "change" in options:
         native.prec = 1
+    if number == 27 and os.path.exists("crash"):
+        os.remove("crash")
+        os.kill(os.getpid(), 9)
     if os.path.exists(os.environ.get("PACE_FILE", "")):
         time.sleep(1)
 
@@ -87,10 +90,14 @@ def run_together(greedw, pair):
     return run
 
 
-def assert_has_pythons_result(*options):
+def assert_has_pythons_weights(*options):
     Reference.start("scheduled.py", "alone", *options).output()
     found, expected = (json.loads(Path(f"{one}.json").read_text()) for one in ("out", "alone"))
     assert found == pytest.approx(expected, abs=1e-5)
+
+
+def assert_has_pythons_result(*options):
+    assert_has_pythons_weights(*options)
     assert Path("out.steps").read_text() == Path("alone.steps").read_text()
 
 
@@ -116,3 +123,15 @@ def test_script_leaves_its_job_at_the_first_step_with_another_rate(run_together)
     errors = run_together("greedw", "change")
 
     assert "after step 29 the script has changed its schedule of lr" in errors
+
+
+def test_restarted_script_follows_the_job_with_its_own_schedule(greedw, pair):
+    Path("crash").touch()
+    words = "run", "--state-dir", pair.first.state_dir
+    assert greedw(*words, "--together", "scheduled.py", "out", "greedw", limit_s=WAIT_S).code
+
+    done = greedw(*words, "--attach", newest_job(pair.first)["id"], limit_s=WAIT_S)
+
+    assert done.code == 0, done
+    assert "continues on this machine" not in done.err
+    assert_has_pythons_weights("greedw")
