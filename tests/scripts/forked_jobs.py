@@ -136,6 +136,9 @@ class ForkedJob:
         self.steps_read.add(step)
         return self.losses[step]
 
+    def wait_for_norm(self, _step):
+        pass
+
     def values_of(self, step):
         return self.outcomes.get(step, {})
 

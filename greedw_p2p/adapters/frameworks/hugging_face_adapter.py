@@ -215,7 +215,9 @@ class _TrainerAdapter:
         ):
             remote_training.diverge("changed the gradient accumulation or the clipping")
         index = step % settings.steps_per_epoch * settings.accumulate + self._batches_done
-        loss, batches = remote_training.begin_batch(index), settings.batches_in(step)
+        needs_norm = self._values.logs_next_step(settings.steps_per_epoch)
+        loss = remote_training.begin_batch(index, needs_norm=needs_norm)
+        batches = settings.batches_in(step)
         if self._scalers and not self._batches_done:
             self.use_own_scalers(are_used=loss is None)
         self._batches_done += 1
