@@ -24,7 +24,7 @@ def test_check_reports_training_requirements_without_a_cluster(
     assert answer.pop("memory_bytes") > 10_000_000
     assert answer.pop("batch_ms") > 0
     notes = answer.pop("notes")
-    assert [note.partition("==")[0] for note in notes] == ["every member needs numpy"]
+    assert [note.partition("==")[0] for note in notes] == ["every machine needs numpy"]
     assert len(bytes.fromhex(answer.pop("digest"))) == 16
     assert answer == {
         "schema": 1,
@@ -45,7 +45,7 @@ def test_check_prints_readable_summary_and_lists_extra_files(
     done = run_greedw("check", path, "--with", path.parent / "table.tsv")
     assert done.returncode == 0, done.stderr
     assert "4 parameters, 192 B to send per round; 22 samples, 8 held out" in done.stdout
-    assert "sent to the members: train_it.py, table.tsv" in done.stdout
+    assert "sent to the other machines: train_it.py, table.tsv" in done.stdout
     assert "copy" not in done.stdout
 
 

@@ -183,4 +183,4 @@ def test_check_names_the_device(make_program: MakeProgram, run_greedw: RunComman
     done = run_greedw("check", make_program(ON_DEVICE + CNN), "--batch", 8)
     assert done.returncode == 0, done.stderr
     assert "\ndevice: strict:0 (test device, 17.2 GB)\n" in done.stdout
-    assert "every member needs torch" in done.stdout
+    assert "every machine needs torch" in done.stdout

@@ -106,7 +106,7 @@ def check_program(
     result = _run_round(program, packed, options, optimizer, state_dir)
     notes, files = [*program.data.notes, *result.notes], program.files
     if packages:
-        notes.append(f"every member needs {formatting.listing([str(one) for one in packages])}")
+        notes.append(f"every machine needs {formatting.listing([str(one) for one in packages])}")
     if as_json:
         fields = {
             name: getattr(result, name)
@@ -138,6 +138,6 @@ def check_program(
     )
     if result.device:
         print_line(f"device: {result.device}")
-    print_line(f"sent to the members: {program.summary()}")
+    print_line(f"sent to the other machines: {program.summary()}")
     for note in notes:
         print_line(f"note: {note}")

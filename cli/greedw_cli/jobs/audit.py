@@ -69,7 +69,7 @@ def _select_job(jobs: Sequence[JobDetails], given: str | None) -> JobDetails:
 
 
 def _other_member_hint(job: str) -> str:
-    return f"run greedw jobs audit {job} on another member"
+    return f"run greedw jobs audit {job} on another machine"
 
 
 def audit_lines(report: AuditReport, terms: JobTerms = TRAINING) -> Iterator[str]:

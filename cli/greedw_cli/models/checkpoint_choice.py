@@ -175,12 +175,12 @@ def outdated_warnings(
     job, rounds = saved.spec.id, saved.next_round
     later = dropwhile(lambda one: one.id != job, jobs)
     known = next(later, None)
-    elsewhere = "run this command on a member that took part until the end"
+    elsewhere = "run this command on a machine that took part until the end"
     if known is None or known.state in {JobStage.INTERRUPTED, JobStage.WAITING}:
         if saved.phase is JobPhase.RUNNING and rounds < saved.spec.rounds:
             yield (
                 f"these weights are from round {rounds:,} of {saved.spec.rounds:,}, and this "
-                f"machine has not seen the end of {job}; other members may have newer ones"
+                f"machine has not seen the end of {job}; other machines may have newer ones"
             )
     elif known.round > rounds:
         advice = f"to wait for it: greedw jobs {job}" if known.state.is_busy else elsewhere

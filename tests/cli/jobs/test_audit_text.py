@@ -106,7 +106,7 @@ def test_audit_is_unknown_without_an_audit_trail() -> None:
     lines = list(audit_lines(audit(unknown, str)))
     assert len(lines) == 3
     assert lines[0].startswith("audit       unknown")
-    assert "on another member" in lines[2]
+    assert "on another machine" in lines[2]
 
 
 @pytest.fixture
@@ -138,5 +138,5 @@ def test_command_exits_with_1_unless_the_audit_is_complete(
     assert "missing     rounds 3" in text.out
     unknown_job = greedw("jobs", "audit", "mnist-9", *here)
     assert unknown_job.code == Exit.FAILED
-    assert "run greedw jobs audit mnist-9 on another member" in " ".join(unknown_job.err.split())
+    assert "run greedw jobs audit mnist-9 on another machine" in " ".join(unknown_job.err.split())
     assert greedw("jobs", *here).out.splitlines()[1].startswith("mnist-2nn-3f09ac  finished  12/12")

@@ -212,7 +212,7 @@ def _clean_up(runs: ClusterRuns, directory: Path, report: Report) -> None:
         runs.stop(directory)
         if copies := runs.remove(directory):
             advice = f"to remove them, run there: greedw clean --yes {' '.join(copies)}"
-            text = "the other members still have the test's checkpoints"
+            text = "the other machines still have the test's checkpoints"
             report(Finding(Verdict.OK, "cleanup", text, advice))
     except DaemonError as error:
         advice = "greedw jobs lists them; use greedw stop and greedw clean"
