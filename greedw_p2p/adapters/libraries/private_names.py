@@ -185,6 +185,7 @@ def _has_autocast_forward(trainer: Any) -> bool:
 def _autograd_rows() -> Iterator[PrivateName]:
     yield from _rows(_module("torch"), _READS, _SCRIPTS, "_C.DisableTorchFunction")
     yield from _rows(_module("torch"), _READS, _SCRIPTS, "_C.DisableTorchFunctionSubclass")
+    yield from _rows(_module("torch"), _READS, _SCRIPTS, "_C._dynamo.guards.dict_version")
     yield from _rows(_module("torch"), _READS, _RANKS, "_C._current_graph_task_id")
     yield from _rows(
         _module("torch"), _REPLACES, _RANKS, "_C.Future.then", "_C.Future.add_done_callback"
