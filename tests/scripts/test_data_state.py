@@ -242,6 +242,12 @@ def test_restart_with_persistent_workers_continues_the_dropout(run, framework, s
     assert run(script, step, save_and_restart)[0] == run(script)[0]
 
 
+def test_restart_says_that_persistent_validation_workers_can_shift_the_dropout(run):
+    _, notes, _ = run("lightning persistent-validation dropout", 9, restart_with_notes)
+
+    assert sum("persistent_workers=False" in one for one in notes) == 1
+
+
 def test_loaders_warning_shows_the_line_that_python_shows():
     loader = torch.utils.data.DataLoader([0], pin_memory=True, pin_memory_device="other")
 

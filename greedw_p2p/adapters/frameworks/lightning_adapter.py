@@ -247,7 +247,8 @@ class _FitAdapter:
         observe_loader(session, recipe, hooks, prefetched=0)
         is_full = session.resume_point is not None and session.restart_checkpoint is None
         has_jumped = is_full or self.restarts.step > 0
-        is_resumed = resume_loader(session, recipe, has_jumped=has_jumped)
+        others = flatten_arguments(self._trainer.val_dataloaders)
+        is_resumed = resume_loader(session, recipe, has_jumped=has_jumped, other_loaders=others)
 
         def enter_first_epoch(fetcher: Any) -> None:  # noqa: ANN401
             done = 0 if self.restarts.step else loop.epoch_loop.batch_progress.current.ready

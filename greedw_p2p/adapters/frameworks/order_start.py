@@ -2,6 +2,7 @@
 
 import zipfile
 import zlib
+from collections.abc import Iterable
 from functools import partial
 
 from greedw_p2p.adapters.context.side_effects import generator_states
@@ -41,12 +42,20 @@ def observe_loader(
     orders.observe(hooks.watch, recipe.settings.first_step // recipe.settings.steps_per_epoch)
 
 
-def resume_loader(session: ScriptSession, recipe: Recipe, *, has_jumped: bool) -> bool:
+def resume_loader(
+    session: ScriptSession,
+    recipe: Recipe,
+    *,
+    has_jumped: bool,
+    other_loaders: Iterable[object] = (),
+) -> bool:
     """Continue an earlier process's order, and return whether the loader must open its epoch again.
 
     Unless the script ``has_jumped`` to a resume point, its set-up repeats a recorded order.
     """
-    is_persistent = base_of(recipe.loader).persistent_workers
+    # Any persistent loader draws its seed again, which shifts later draws such as dropout.
+    loaders = base_of(recipe.loader), *other_loaders
+    is_persistent = any(getattr(one, "persistent_workers", False) for one in loaders)
     if has_jumped and resume_sampler(
         session.restart_checkpoint, recipe, is_persistent=is_persistent
     ):
@@ -68,7 +77,7 @@ def resume_sampler(
 ) -> bool:
     """Continue a checkpoint's order, and return whether it has one; raises CheckpointError.
 
-    ``is_persistent`` says that the loader's workers serve all epochs.
+    ``is_persistent`` says that the workers of one of the training's loaders serve all epochs.
     """
     if checkpoint is None or not checkpoint.has(SCRIPT_ORDER):
         return False
@@ -100,7 +109,8 @@ def resume_sampler(
 def _report_new_worker_seeds(recipe: Recipe, *, is_persistent: bool) -> None:
     """Say so if the loader's new workers cannot continue the generators of the earlier ones."""
     settings = recipe.settings
-    if not base_of(recipe.loader).num_workers or settings.first_step == settings.steps:
+    has_workers = is_persistent or base_of(recipe.loader).num_workers > 0
+    if not has_workers or settings.first_step == settings.steps:
         return
     is_within_epoch = settings.first_step % settings.steps_per_epoch > 0
     if is_persistent:

@@ -136,7 +136,11 @@ def lightning_fit():
         def configure_optimizers(self):
             return optimizer
 
-    pl.Trainer(accelerator="cpu", max_epochs=4, barebones=True).fit(Task(), loader)
+    validation = None
+    if "persistent-validation" in OPTIONS:
+        Task.validation_step = lambda _self, _batch: None
+        validation = DataLoader([0], num_workers=1, persistent_workers=True)
+    pl.Trainer(accelerator="cpu", max_epochs=4, barebones=True).fit(Task(), loader, validation)
 
 
 def trainer_train():
