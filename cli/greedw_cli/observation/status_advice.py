@@ -98,7 +98,7 @@ def _eviction_advice(offline: Sequence[MemberStatus], health: str) -> str:
     minutes = EVICT_AFTER_US // 60_000_000
     return (
         f"The cluster continues without {pronoun}. A member that is offline for {minutes} min is "
-        f"evicted,\nand rejoins when it returns (to evict {pronoun} now: {evict})"
+        f"evicted,\nand rejoins when it returns. To ban {pronoun} permanently: {evict}"
     )
 
 
