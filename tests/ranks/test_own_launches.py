@@ -379,11 +379,13 @@ def test_stage_after_a_self_launching_one_runs_as_ranks(run, condition, other_co
     assert logged() == ["10", "11", "20", "21"]
 
 
-def test_rank_with_an_unused_launch_can_wait_for_the_files_of_the_others(run):
+@pytest.mark.parametrize("rank", ["os.environ['RANK']", "os.getenv('RANK', '0')"])
+def test_rank_with_an_unused_launch_can_wait_for_the_files_of_the_others(run, rank):
     shutil.copy(SAMPLES / "plain_sums.py", os.curdir)
     Path("start.py").write_text(
         f"import os, time\n{UNUSED_SPAWN}"
-        "open('part' + os.environ['RANK'], 'w').close()\n"
+        "import pickle; assert pickle.loads(pickle.dumps(time.sleep)) is time.sleep\n"
+        f"open('part' + {rank}, 'w').close()\n"
         "while not os.path.exists('part1'): time.sleep(0.05)\n"
         "import plain_sums"
     )

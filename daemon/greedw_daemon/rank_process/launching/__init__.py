@@ -7,7 +7,7 @@ the command, run their one process, and meet the parent in a barrier.
 - ``launch_search``: finds the launches in a command's source, before any rank starts.
 - ``shell_stages``: decides whether a shell script must run on every rank.
 - ``orders``, ``transfer``: the orders, and the description of a launch.
-- ``parent``, ``spawning``: the hooks in the parent.
+- ``parent``, ``spawning``, ``polling``: the hooks in the parent.
 - ``undo_log``: restores the files before a command starts again as a rank.
 - ``process_count``: decides whether a launcher may get another number of processes.
 - ``follower``, ``spawn_arguments``: the processes of the other ranks.

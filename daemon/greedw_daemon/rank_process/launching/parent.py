@@ -36,6 +36,7 @@ from greedw_daemon.rank_process.launching.orders import (
     ScriptLaunches,
     place_of,
 )
+from greedw_daemon.rank_process.launching.polling import WatchedSleep
 from greedw_daemon.rank_process.launching.transfer import (
     LaunchRequest,
     LaunchTransfer,
@@ -242,6 +243,16 @@ class LaunchingProcess:
             self.files.add(LaunchOrder.RUN_AS_RANK)
             self.role = LaunchRole.RANK
 
+    def _end_polling(self) -> None:
+        """Start the ranks for whose files the script may be waiting."""
+        if self.role is LaunchRole.PARENT and not self.files.orders():
+            self.warn(
+                "the script has read its rank and seems to wait for the other ranks, so they run "
+                "it too. To start them at once: greedw run torchrun SCRIPT"
+            )
+            self.restart_if_misled()
+            self._start_other_ranks()
+
     def _changes_in(self, variables: Mapping[str, str]) -> dict[str, bytes | None]:
         initial = {os.fsdecode(name): one for name, one in self._hook.variable_hashes.items()}
         changes: dict[str, bytes | None] = dict.fromkeys(initial.keys() - variables.keys())
@@ -259,6 +270,8 @@ class LaunchingProcess:
 
     def _watch_variables(self) -> None:
         base: Any = type(os.environ)
+        sleep = WatchedSleep(self._end_polling)
+        vars(time)["sleep"] = sleep
 
         def get(variables: object, key: str, default: object = None) -> Any:
             return default if self._hides(key) else base.get(variables, key, default)
@@ -266,6 +279,8 @@ class LaunchingProcess:
         def look_up(variables: object, key: str) -> Any:
             if self._proves_rank(key):  # it may wait for the other ranks' files before a collective
                 self._start_other_ranks()
+            if key in RANK_VARIABLES and key not in self.assigned:
+                sleep.note_lookup()
             return base.__getitem__(variables, key)
 
         def contains(variables: object, key: str) -> Any:
