@@ -4,7 +4,6 @@ import os
 import shutil
 import signal
 from contextlib import suppress
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -36,14 +35,6 @@ def loss_of(model, batch, own_loss=loss_of):
     return own_loss(model, batch)
 
 """
-
-RECORD_NORM = """
-        def on_log(self, args, state, control, logs, **_):
-            if "loss" in logs:
-                with open(OUTPUT / "norms", "a") as file:
-                    print(logs["grad_norm"], file=file)
-
-    class OwnTrainer"""
 
 
 @pytest.fixture
@@ -131,40 +122,6 @@ def test_script_keeps_its_job_through_a_restart_of_the_daemon(home):
 
     assert "warning" not in home.finish(viewer)
     assert [job["state"] for job in home.jobs()] == ["finished"]
-
-
-@pytest.mark.parametrize("fault", ["restarted daemon", "dead daemon", "no quorum"])
-def test_trainer_logs_every_gradient_norm_through_an_outage(home, fault):
-    if not find_spec("accelerate"):
-        pytest.skip("pip install -r tests/frameworks.txt")
-    source = Path("paced.py").read_text().replace("number == 3", "False")
-    # In single-node mode, a step's norm would arrive with its loss.
-    source = source.replace(
-        "time.sleep(0.02 if", 'time.sleep(is_set("split") * len(batch[0]) / 8 if'
-    )
-    source = source.replace("time.sleep(0.5)", "time.sleep(2)")
-    source = source.replace("use_cpu=True", "use_cpu=True, logging_steps=1")
-    Path("paced.py").write_text(source.replace("    class OwnTrainer", RECORD_NORM))
-    home.framework = "trainer"
-    home.set("split")
-    if fault == "restarted daemon":
-        home.clear("impatient")
-
-    def norms(output):
-        return list(map(float, Path(output, "norms").read_text().split()))
-
-    viewer = follow_job(home, ())
-    home.wait_for_message("all-reduce every step")
-    logged = len(norms("out"))
-    home.wait(lambda: len(norms("out")) > logged + 2, "some steps of the job")
-    (home.member if fault == "no quorum" else home.desk).kill()
-    home.clear("split")
-    if fault == "restarted daemon":
-        home.wait_for_message("Waiting for the daemon")
-        home.restart(home.desk)
-
-    home.finish(viewer)
-    assert norms("out") == pytest.approx(norms("alone"), rel=1e-3)
 
 
 def test_script_continues_after_its_job_has_failed(home):

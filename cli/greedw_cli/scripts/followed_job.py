@@ -223,17 +223,19 @@ class RemoteJob:
         if GRADIENT_NORM in self._layout.decode(self._row_of(step), lambda: None):
             return
         is_kept = self.settings.keeps(step)
+        # A script that can compute the step itself gets the norm even if the next step fails.
+        may_end = is_kept or not self._may_leave
 
         def is_over() -> bool | None:
             self._check_not_left()
             has_state = is_kept and step in self.stored_steps()
-            is_last = self._has_ended and self._steps_done <= step
+            is_last = may_end and self._has_ended and self._steps_done <= step
             return has_state or is_last or self._files.loss_of(step + 1) is not None or None
 
         if is_kept:
             self._wait_for(StepResult.STATE, step, is_over)
         else:
-            self._wait_for(StepResult.LOSS, step + 1, is_over, may_end=True)
+            self._wait_for(StepResult.LOSS, step + 1, is_over, may_end=may_end)
 
     def _gradient_norm(self, step: int) -> float | None:
         """Return the norm of a data-parallel step, which the next row and the state have."""

@@ -44,7 +44,7 @@ class ScriptJob(Protocol):
         ...
 
     def wait_for_norm(self, step: int) -> None:
-        """Wait until these values have the gradient norm, unless the job has ended without it."""
+        """Wait for the gradient norm among these values, which may arrive with the next step."""
         ...
 
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
