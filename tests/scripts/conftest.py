@@ -7,8 +7,10 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
+from typing import ClassVar
 
 import pytest
 
@@ -35,7 +37,8 @@ def project(tmp_path, monkeypatch):
     (directory / "data" / "points.txt").write_text("\n".join(lines))
     monkeypatch.chdir(directory)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    return directory
+    yield directory
+    Reference.processes.close()
 
 
 @pytest.fixture(scope="module")
@@ -69,12 +72,16 @@ class Reference:
 
     process: subprocess.Popen
     directory: Path
+    processes: ClassVar[ExitStack] = ExitStack()
+    """Ends the processes after a test, or a failure's leftovers would fail an unrelated test."""
 
     @classmethod
     def start(cls, script, directory, *options):
         command = [sys.executable, script, directory, *options]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        return cls(subprocess.Popen(command, text=True, **pipes), Path(directory))
+        process = cls.processes.enter_context(subprocess.Popen(command, text=True, **pipes))
+        cls.processes.callback(process.kill)
+        return cls(process, Path(directory))
 
     def output(self):
         out, err = self.process.communicate(timeout=WAIT_S)
