@@ -310,6 +310,16 @@ class JobSpec(Record, frozen=True):
         assert self.task is not None, f"a job of kind {self.kind} has no settings"
         return msgspec.structs.replace(self, task=msgspec.structs.replace(self.task, **changes))
 
+    def after_steps(self, steps: int) -> Self:
+        """Return a pending job's spec for a start after this many steps of its script."""
+        assert self.program is not None, "a pending job has a program"
+        assert self.program.findings is not None, "the program is inspected"
+        assert self.script is not None, "the program is a script"
+        script = msgspec.structs.replace(self.script, first_step=steps)
+        findings = msgspec.structs.replace(self.program.findings, script=script)
+        program = msgspec.structs.replace(self.program, findings=findings)
+        return msgspec.structs.replace(self, first_round=steps).with_task(program=program)
+
     @property
     def seed(self) -> int:
         """The seed of the initial parameters and of the sample order."""

@@ -3,8 +3,6 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from msgspec.structs import replace
-
 from greedw_p2p.config import Config
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.description.spec import JobSpec
@@ -44,16 +42,6 @@ COPIED_BYTES_PER_US: Final = 50
 PUBLICATION_US_MIN: Final = 10_000_000
 SERVING_US_PER_MIB: Final = 500_000
 """Time between a script's published states per MiB and member. Serving them takes 1 % of it."""
-
-
-def after_steps(spec: JobSpec, steps: int) -> JobSpec:
-    """Return a pending job's spec for a start after this many steps of its script."""
-    program, script = spec.program, spec.script
-    assert program is not None, "a pending job has a program"
-    assert program.findings is not None, "the program is inspected"
-    assert script is not None, "the program is a script"
-    findings = replace(program.findings, script=replace(script, first_step=steps))
-    return replace(spec, first_round=steps).with_task(program=replace(program, findings=findings))
 
 
 def scaled_time(reference: StepTime, alone_us: int) -> StepTime:

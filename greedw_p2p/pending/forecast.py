@@ -44,7 +44,7 @@ def plan_job(answers: Answers, step: int | None, alone_us: int, facts: Facts) ->
     me = facts.me.node
     if me not in facts.config.nodes:
         return None
-    spec = loaded.spec if step is None else hand_over.after_steps(loaded.spec, step)
+    spec = loaded.spec if step is None else loaded.spec.after_steps(step)
     ready = answers.loaded if has_quorum(answers, facts) else {}
     times = {node: one.step_time for node, one in ready.items() if node in facts.config.nodes}
     times[me] = own_time

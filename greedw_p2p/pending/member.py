@@ -21,7 +21,7 @@ from enum import Enum, auto
 from typing import Final
 
 from greedw_p2p.ids import MemberId
-from greedw_p2p.log.hand_over import after_steps, planned_job
+from greedw_p2p.log.hand_over import planned_job
 from greedw_p2p.log.history import RunState
 from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
@@ -208,7 +208,7 @@ class MemberJob:
             return []
         spec = loaded.spec
         if self._state is not None:
-            spec = after_steps(spec, self._state.step)
+            spec = spec.after_steps(self._state.step)
         times = dict.fromkeys(nodes, loaded.step_time)
         spec, _ = planned_job(spec, facts.view, facts.config, times, {}, me)
         self.phase = MemberPhase.STARTING
