@@ -16,6 +16,7 @@ from greedw_p2p.adapters.inputs import data_parts, data_records, data_rotation  
 from greedw_p2p.adapters.inputs.input_records import DATA_ROOT, undone  # noqa: E402
 from greedw_p2p.adapters.inputs.input_search import InputSearch  # noqa: E402
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs  # noqa: E402
+from greedw_p2p.adapters.user_process.kept_states import KeptState  # noqa: E402
 
 
 class Sample:
@@ -185,6 +186,23 @@ def test_search_for_views_of_the_weights_adds_no_object_per_sample():
 
     assert len(gc.get_objects()) - objects < len(samples) / 2
     assert {id(one) for _, one in found} & set(map(id, views + samples)) == set(map(id, views))
+
+
+def test_kept_steps_search_all_objects_again_only_if_a_foreign_buffer_changes(monkeypatch):
+    buffer = torch.tensor([3.25, -17.5])
+    searches = []
+    monkeypatch.setattr(gc, "get_objects", lambda: searches.append(None) or [buffer])
+
+    def lost_after(change):
+        state = SimpleNamespace(
+            _stored=[SimpleNamespace(name="teacher.mean")],
+            _tensors={},
+            _values_of=lambda _: buffer + change,
+            _is_outside_step=lambda _: False,
+        )
+        return KeptState.lost_tensor(state), len(searches)
+
+    assert list(map(lost_after, (0, 0, 1))) == [("", 1), ("", 1), ("teacher.mean", 2)]
 
 
 def test_guards_share_their_records_and_one_budget_for_copies():

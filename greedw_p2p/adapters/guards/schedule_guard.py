@@ -1,7 +1,7 @@
 """Checks that a script's optimizer settings are those that the members would use."""
 
 from collections.abc import Callable, Mapping
-from operator import attrgetter
+from operator import attrgetter, is_
 from typing import Any, Final, Protocol
 
 from greedw_p2p.adapters.context.contents import SCALARS, is_a
@@ -47,10 +47,12 @@ class ScheduleGuard:
         )
         self._names: Final = [set[str](group) for group in recipe.optimizer.param_groups]
         self._used: Mapping[str, float] = {}
-        self._parameters: Final = [*recipe.model.parameters(), *recipe.optimized]
+        self._optimized: Final = recipe.optimized
+        self._parameters: Final = list(
+            dict.fromkeys((*recipe.model.parameters(), *self._optimized))
+        )
         self.trainable: Final = [(one, one.requires_grad) for one in self._parameters]
         self._flags: Final = [flag for _, flag in self.trainable]
-        self._optimized: Final = list(map(id, recipe.optimized))
         self._hooks: Final = gradient_hooks(recipe.optimized)
         self._others = self._other_settings()
         self._has_skipped = False
@@ -78,7 +80,8 @@ class ScheduleGuard:
             is_refrozen = list(map(attrgetter("requires_grad"), self._parameters)) != self._flags
         if is_refrozen:
             return "frozen or unfrozen a parameter"
-        if list(map(id, self._recipe.optimized)) != self._optimized:
+        optimized = self._recipe.optimized
+        if len(optimized) != len(self._optimized) or not all(map(is_, optimized, self._optimized)):
             return "changed the optimizer's parameters"
         if self._observed is not None and (name := self._observed.variables.changed_variable()):
             return f"changed {name} in its learning rate schedule"

@@ -36,7 +36,7 @@ def numeric_settings(groups: Groups) -> dict[str, list[float]]:
     settings: dict[str, list[float]] = {}
     for group in groups:
         for name, value in group.items():
-            if name not in _UNCOMPARED and (numbers := _numbers(value)):
+            if value is not None and name not in _UNCOMPARED and (numbers := _numbers(value)):
                 settings.setdefault(name, []).extend(numbers)
     return settings
 
@@ -79,5 +79,7 @@ def _numbers(value: Any) -> list[float]:  # noqa: ANN401
     if isinstance(value, (float, int)):
         return [float(value)]
     parts: Any = value if is_list_or_tuple(value) else [value]
+    if set(map(type, parts)) == {float}:
+        return list(parts)
     scalars = (one for one in parts if not torch.is_tensor(one) or one.numel() == 1)
     return [float(one) for one in scalars if hasattr(one, "__float__")]

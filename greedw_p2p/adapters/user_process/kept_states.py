@@ -7,7 +7,7 @@ from collections.abc import Container
 from functools import cached_property
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import is_a
+from greedw_p2p.adapters.context.contents import is_a, is_dense
 from greedw_p2p.adapters.recipes.recipe import Recipe, named_tensors
 from greedw_p2p.adapters.user_process.script_job import ScriptJob
 from greedw_p2p.programs.buffers import decode_buffer
@@ -22,6 +22,10 @@ from greedw_p2p.snapshot import no_progress
 
 _FIRST_AVERAGE: Final = 3
 """The index of the first weight average among the parts of ``ScriptProgram._optimizer``."""
+
+_HOLDERS: Final[dict[str, Tensor]] = {}
+"""The tensor that has last had the values of a small buffer outside the recipe's module. A search
+visits all objects, including those of the data set."""
 
 
 class KeptState:
@@ -67,20 +71,20 @@ class KeptState:
         is unchanged if any tensor of this process has its values.
         """
         foreign = {s.name: self._values_of(s) for s in self._stored if s.name not in self._tensors}
-        if not foreign:
+        unknown = {n: one for n, one in foreign.items() if not _has_values(_HOLDERS.get(n), one)}
+        if not (used := [name for name in unknown if not self._is_outside_step(name)]):
             return ""
         own = {id(one) for values in foreign.values() for one in (values, values._base)}  # noqa: SLF001
-        shapes, kinds = {one.shape for one in foreign.values()}, {torch.Tensor, torch.nn.Parameter}
+        shapes = {unknown[name].shape for name in used}
+        kinds = {torch.Tensor, torch.nn.Parameter}
         tensors: list[Any] = [o for o in gc.get_objects() if type(o) in kinds and id(o) not in own]
-        candidates = [
-            one.detach().to("cpu", torch.float32)
-            for one in tensors
-            if one.layout == torch.strided
-            and not (one.is_meta or one.is_quantized or one.is_nested)
-            if one.shape in shapes and not one.is_complex()
-        ]
-        lost = (n for n, one in foreign.items() if not any(are_same(one, c) for c in candidates))
-        return next((name for name in lost if not self._is_outside_step(name)), "")
+        candidates = [one for one in tensors if _is_comparable(one) and one.shape in shapes]
+        for name in used:
+            holder = next((one for one in candidates if _has_values(one, unknown[name])), None)
+            if holder is None:
+                return name
+            _HOLDERS[name] = holder
+        return ""
 
     def _is_outside_step(self, name: str) -> bool:
         """Return whether a buffer belongs to a second model that only the script's loop changes."""
@@ -101,3 +105,13 @@ class KeptState:
         if not stored.is_trained:
             values = torch.from_numpy(decode_buffer(values.numpy()))
         return values.view(stored.shape)
+
+
+def _is_comparable(value: Any) -> bool:  # noqa: ANN401
+    return is_dense(value) and not (value.is_nested or value.is_complex())
+
+
+def _has_values(tensor: Any, values: Tensor) -> bool:  # noqa: ANN401
+    if not _is_comparable(tensor) or tensor.shape != values.shape:
+        return False
+    return are_same(values, tensor.detach().to("cpu", torch.float32))
