@@ -176,6 +176,21 @@ def test_checks_and_rotations_share_two_percent_of_the_time(monkeypatch, check_s
     assert 0.01 < spent_s / clock() < (0.02 if check_s else 0.013)
 
 
+@pytest.mark.parametrize("check_s", [0, 0.02])
+def test_small_data_waits_for_the_kept_step_if_the_checks_use_up_the_budget(check_s):
+    inputs = StepInputs(search_of(data := np.zeros(2**18)))
+    now_s = 0
+    rotation = data_rotation.DataRotation(inputs.data(), 0, lambda: now_s)
+    now_s += 1
+    with rotation.charging():
+        now_s += check_s
+
+    data[7] = 1
+
+    assert bool(rotation.compare(1, is_kept=False)) == (not check_s)
+    assert rotation.compare(2, is_kept=True)
+
+
 def test_search_for_views_of_the_weights_adds_no_object_per_sample():
     weight = torch.nn.Parameter(torch.zeros(4))
     views = [weight.detach()[2:], weight.detach().view(torch.uint8)[3:]]

@@ -175,7 +175,7 @@ class DataRotation:
             self._compare_at_kept_step(step, changed)
         else:
             with self.charging():
-                for one in earlier:
+                for one in filter(self._is_due, earlier):
                     one.credit.spend(partial(one.advance, step, changed))
         rotations = earlier.items() if changed else ()
         return {one: since for some, since in rotations for one in some.inputs if one in changed}
@@ -186,6 +186,11 @@ class DataRotation:
         for one in self._small, *self._large:
             one.compared_step = step
             one.credit.clear()
+
+    def _is_due(self, rotation: _Rotation) -> bool:
+        """Small data yields to an exhausted budget, if the next kept step compares all of it."""
+        can_wait = rotation is self._small and self._minimum_credit.balance_s > 0
+        return not can_wait or self._common_credit.balance_s > 0
 
     def _compare_at_kept_step(self, step: int, changed: set[Input]) -> None:
         unfinished = list(self._large)
