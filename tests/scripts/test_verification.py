@@ -361,12 +361,13 @@ def test_module_never_sees_absent_gradients(compare, name):
 
 
 @pytest.mark.boundary
-def test_trainer_that_begins_to_clip_in_its_step_computes_those_steps(compare):
-    methods = """
+@pytest.mark.parametrize("clip", ["clip_grad_value_", "clip_grad_norm_"])
+def test_trainer_that_begins_to_clip_in_its_step_computes_those_steps(compare, clip):
+    methods = f"""
     def training_step(self, model, *arguments):
         value = super().training_step(model, *arguments)
         if self.state.global_step >= 6:
-            self.accelerator.clip_grad_value_(model.parameters(), 0.001)
+            self.accelerator.{clip}(model.parameters(), 0.001)
         return value
     """
     warnings, jobs = compare(TRAINER.format(methods), "transformers.trainer")

@@ -17,6 +17,7 @@ from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrain
 from greedw_p2p.adapters.frameworks.order_start import observe_loader, resume_loader
 from greedw_p2p.adapters.frameworks.trainer_scaler import StoredScaler
 from greedw_p2p.adapters.frameworks.trainer_values import TrainerValues
+from greedw_p2p.adapters.guards.gradient_access import skipping_absent
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks
 from greedw_p2p.adapters.loaders.reading import Loader, check_loader
@@ -157,6 +158,9 @@ class _TrainerAdapter:
             floating_point_ops=operations.count,
         )
         self.replacements.enter_context(methods)
+        accelerator = self._trainer.accelerator
+        clip = skipping_absent(accelerator.clip_grad_norm_, self._is_outdated)
+        self.replacements.enter_context(assigned(accelerator, clip_grad_norm_=clip))
         self.replacements.enter_context(self._stored_scaler.installed())
         self._restarts.prepare(self.replacements)
 

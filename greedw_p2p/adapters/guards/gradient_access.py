@@ -157,7 +157,9 @@ class _Interceptor:
 
             return access
 
-        return property(*map(intercepted, (own.__get__, own.__set__, own.__delete__)))
+        return property(
+            intercepted(own.__get__), intercepted(own.__set__), intercepted(own.__delete__)
+        )
 
     def _notify(self, caller: FrameType, parameter: Tensor) -> None:
         if current_accessor() is not Accessor.FRAMEWORK:
@@ -189,6 +191,18 @@ def note_parameters(*, are_watched: bool) -> None:
     """Let the gradients of watched parameters bypass ``tensor_watch.py``, which is much slower."""
     _INTERCEPTOR.has_watched_parameters = are_watched
     _INTERCEPTOR.update()
+
+
+def skipping_absent(
+    clip: Callable[..., object], are_absent: Callable[[], bool]
+) -> Callable[..., object]:
+    """Wrap a clipping function, so that the framework does not visit each absent gradient."""
+
+    def call(parameters: object, *args: object, **kwargs: object) -> object:
+        is_needless = are_absent() and current_accessor() is Accessor.FRAMEWORK
+        return clip([] if is_needless else parameters, *args, **kwargs)
+
+    return call
 
 
 @contextmanager
