@@ -67,7 +67,7 @@ def _is_disk_full(error: StateDirError) -> bool:
     return isinstance(cause, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
-def read_file(path: Path) -> bytes | None:
+def read_file(path: Path, nbytes_max: int = _FILE_BYTES_MAX) -> bytes | None:
     """Return a file's content, or None if it does not exist.
 
     Raises:
@@ -75,12 +75,12 @@ def read_file(path: Path) -> bytes | None:
     """
     try:
         with path.open("rb") as file:
-            data = file.read(_FILE_BYTES_MAX + 1)
+            data = file.read(nbytes_max + 1)
     except FileNotFoundError:
         return None
     except OSError as error:
         raise StateDirError(f"cannot read {path}: {error.strerror}") from error
-    if len(data) > _FILE_BYTES_MAX:
+    if len(data) > nbytes_max:
         raise damaged_file_error(path, "far too large")
     return data
 

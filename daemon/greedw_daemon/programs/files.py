@@ -31,7 +31,7 @@ from greedw_p2p.errors import Cause, DataSetError, MalformedMessageError, StateD
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.record import DIGEST_BYTES
 from greedw_p2p.record import unpack as unpack_record
-from greedw_p2p.shipping.bundle import Bundle, digest_of, unpack, write
+from greedw_p2p.shipping.bundle import PACKED_BYTES_MAX, Bundle, digest_of, unpack, write
 from greedw_p2p.shipping.file_layout import translate_bundle
 from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
 from greedw_p2p.shipping.manifest import MANIFEST_FILE
@@ -124,7 +124,7 @@ class ProgramFiles:
     def read_packed(self, digest: ContentDigest) -> bytes | None:
         """Return a stored packed program, or None if it is missing or damaged."""
         try:
-            packed = read_file(self._path(digest, PACKED))
+            packed = read_file(self._path(digest, PACKED), PACKED_BYTES_MAX)
         except StateDirError as error:
             log.warning("program cannot be read", reason=str(error))
             return None
