@@ -1,6 +1,7 @@
 """Undoing the changes of a command's first start."""
 
 import os
+import posix
 import shutil
 import sqlite3
 import subprocess
@@ -26,7 +27,7 @@ def files(tmp_path, monkeypatch):
 
 def run_and_undo(files, source):
     recorder = undo_log.UndoRecorder(files, lambda _: True)
-    names = {one.__name__: one for one in (os, shutil, sqlite3, subprocess, Path)}
+    names = {one.__name__: one for one in (os, posix, shutil, sqlite3, subprocess, Path)}
     interceptor.add(recorder)
     try:
         exec(source, names | {"write": lambda path: Path(path).write_text("new")})  # noqa: S102
@@ -55,6 +56,12 @@ def project():
         "for _ in range(2): write('new'); os.replace('new', 'b')",
         "os.mkdir('x'); shutil.move('b', 'x'); shutil.rmtree('x')",
         "os.rename('b', 'b')",
+        "os.remove('b'); os.link('old/a', 'b')",
+        "os.remove('b'); posix.link('old/a', 'b')",
+        "os.link('b', 'c'); write('c')",
+        "os.mkdir('x'); write('x/a'); shutil.rmtree('x'); os.symlink('old', 'x')",
+        "write('old/c'); os.rename('old', 'x'); os.symlink(os.path.abspath('x'), 'old')",
+        "write('old/c'); os.rename('old', 'x'); write('old')",
         "os.system('mkdir -p x/y; echo 1 >> b; rm old/a*'); subprocess.run(['touch', 'c'])",
     ],
 )
@@ -68,6 +75,12 @@ def test_files_of_the_first_start_are_kept_also_from_unknown_programs(files):
     text = run_and_undo(files, "os.mkdir('x'); os.system('cd x; echo 1 > y'); write('b')")
     assert text == "The first start's files have moved to kept."
     assert (Path("kept/x/y").read_text(), Path("kept/b").read_text()) == ("1\n", "new")
+
+
+def test_undo_does_not_follow_an_unobserved_link(files):
+    source = "os.mkdir('x'); write('x/a'); shutil.rmtree('x'); posix.symlink('old', 'x')"
+    assert "x has become a link" in run_and_undo(files, source)
+    assert Path("old/a").read_text() == "a"
 
 
 def test_empty_directories_are_not_kept(files):

@@ -14,12 +14,12 @@ import os
 import posix
 import shutil
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import StrEnum, auto
 from itertools import count
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from greedw_daemon.rank_process.files.homes import hidden_entry
 from greedw_daemon.rank_process.launching.orders import LaunchFiles
@@ -41,6 +41,15 @@ class _Change(StrEnum):
     SAVED = auto()
     RENAMED = auto()
     UNRECORDED = auto()
+
+
+class _Entry(NamedTuple):
+    """A line of the log. ``other`` is a new name, or the copy of the file with this ``inode``."""
+
+    change: _Change
+    path: str
+    other: str
+    inode: int
 
 
 class UndoRecorder(FilePolicy):
@@ -65,6 +74,8 @@ class UndoRecorder(FilePolicy):
         result = proceed(*arguments)
         if last.function in {"os.rename", "os.replace"}:
             self._record_rename(*paths)
+        elif last.function == "os.link":  # a write to the new name changes an earlier file
+            self._recorded.discard(paths[-1])
         return result
 
     def locate_operand(self, operand: Operand) -> None:
@@ -86,31 +97,37 @@ class UndoRecorder(FilePolicy):
         return not top or top == hidden_entry(_resolved(os.curdir, None, follows=True))
 
     def _before(self, path: str, use: Use) -> None:
-        if path in self._recorded or not self._concerns(path):
+        if not self._concerns(path):
             return
         try:
             status = posix.lstat(path)
         except FileNotFoundError:
+            if use is Use.REMOVE:
+                return
+            # Each creation counts, because a link may take the place of a file or a directory.
             self._before(os.path.dirname(path), Use.MAKE_DIRECTORY)  # as in mkdir -p
             self._recorded.add(path)
             self._add(_Change.CREATED, path)
         except OSError:  # the function fails too
             return
         else:
+            if path in self._recorded:
+                return
             has_content = stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)
             is_removed_directory = stat.S_ISDIR(status.st_mode) and use is Use.REMOVE
             if is_removed_directory or (has_content and use < Use.CREATE):
                 self._recorded.add(path)
-                self._save(path, status.st_size + 4 * KIB)
+                self._save(path, status)
 
-    def _save(self, path: str, nbytes: int) -> None:
+    def _save(self, path: str, status: os.stat_result) -> None:
+        nbytes = status.st_size + 4 * KIB
         copy = f"{self._files.undo_log}-{os.urandom(8).hex()}"
         self._free_bytes -= nbytes
         if self._free_bytes >= 0:
             with suppress(OSError):
                 require_room(self._files.undo_log.parent, nbytes)
                 _copy_entry(path, copy)
-                self._add(_Change.SAVED, path, copy)
+                self._add(_Change.SAVED, path, copy, status.st_ino)
                 return
         self._add(_Change.UNRECORDED, path)
 
@@ -122,10 +139,10 @@ class UndoRecorder(FilePolicy):
         if os.path.isdir(new):
             self._recorded.clear()
 
-    def _add(self, change: _Change, path: str, other: str = "") -> None:
+    def _add(self, change: _Change, path: str, other: str = "", inode: int = 0) -> None:
         # The scratch directory is gone if the process has outlived the run.
         with suppress(FileNotFoundError), self._files.undo_log.open("ab", buffering=0) as file:
-            file.write(json.dumps([change, path, other]).encode() + b"\n")
+            file.write(json.dumps(_Entry(change, path, other, inode)).encode() + b"\n")
 
 
 def undo_changes(files: LaunchFiles, kept: Path) -> str:
@@ -135,15 +152,15 @@ def undo_changes(files: LaunchFiles, kept: Path) -> str:
         A sentence for the user about these files; empty if there are none.
     """
     lines = files.undo_log.read_bytes().split(b"\n")[:-1] if files.undo_log.exists() else []
-    entries = [(_Change(kind), path, other) for kind, path, other in map(json.loads, lines)]
-    for change, path, _ in entries:
+    entries = [_Entry(_Change(kind), *rest) for kind, *rest in map(json.loads, lines)]
+    for change, path, *_ in entries:
         if change is _Change.UNRECORDED:
             return f"The first start's files remain, because its change of {path} cannot be undone."
     try:
         with suppress(OSError):  # empty directories need no place
             kept.mkdir(mode=0o700)
-        for change, path, other in reversed(entries):
-            _undo(change, path, other, kept)
+        for entry in reversed(entries):
+            _undo(entry, kept)
     except OSError as error:
         return f"Only some of the first start's files have moved to {kept.name}: {error}."
     with suppress(OSError):
@@ -151,41 +168,54 @@ def undo_changes(files: LaunchFiles, kept: Path) -> str:
     return f"The first start's files have moved to {kept.name}." if kept.exists() else ""
 
 
-def _undo(change: _Change, path: str, other: str, kept: Path) -> None:
+def _undo(entry: _Entry, kept: Path) -> None:
+    change, path, other, inode = entry
+    if os.path.realpath(parent := os.path.dirname(path)) != parent:
+        # An unobserved program has made this link, and the path now names another file.
+        raise OSError(f"{parent} has become a link")
     if change is _Change.RENAMED and (path == other or not os.path.lexists(other)):
         return
     if change is _Change.SAVED and _is_directory(path) and _is_directory(other):
         return
     name = os.path.relpath(path, kept.parent)
-    place = os.path.join(kept, path.lstrip(os.sep) if name.startswith(os.pardir) else name)
-    if change is _Change.SAVED and all(map(_is_file, (path, other))):
-        _copy_entry(path, _unused(place))  # the file keeps its links and its open descriptors
+    name = path.lstrip(os.sep) if name.startswith(os.pardir) else name
+    is_same_file = all(map(_is_file, (path, other))) and posix.lstat(path).st_ino == inode
+    if change is _Change.SAVED and is_same_file and os.access(path, os.W_OK):
+        _copy_entry(path, _unused(kept, name))  # the file keeps its links and its open descriptors
     else:
-        _move_aside(path, place)
+        _move_aside(path, kept, name)
     if change is _Change.RENAMED:
-        os.makedirs(os.path.dirname(path), exist_ok=True)
+        os.makedirs(parent, exist_ok=True)
         os.rename(other, path)
     elif change is _Change.SAVED:
-        os.makedirs(os.path.dirname(path), exist_ok=True)
+        os.makedirs(parent, exist_ok=True)
         _copy_entry(other, path)
 
 
-def _move_aside(path: str, place: str) -> None:
+def _move_aside(path: str, kept: Path, name: str) -> None:
     if _is_directory(path):
-        for name in os.listdir(path):
-            _move_aside(os.path.join(path, name), os.path.join(place, name))
+        for child in os.listdir(path):
+            _move_aside(os.path.join(path, child), kept, os.path.join(name, child))
         os.rmdir(path)
     elif _is_file(path) or os.path.islink(path):
-        shutil.move(path, _unused(place))
+        shutil.move(path, _unused(kept, name))
     elif os.path.lexists(path):  # a socket or a pipe
         os.unlink(path)
 
 
-def _unused(place: str) -> str:
-    """Return a free name in an existing directory. A path can have had several files."""
-    os.makedirs(os.path.dirname(place), exist_ok=True)
-    names = (f"{place}.{number}" if number else place for number in count())
-    return next(one for one in names if not os.path.lexists(one))
+def _unused(kept: Path, name: str) -> str:
+    """Return a free place below ``kept``. A name can have had entries of several kinds."""
+    *directories, last = name.split(os.sep)
+    parent = str(kept)
+    for directory in directories:
+        names = _numbered(os.path.join(parent, directory))
+        parent = next(one for one in names if _is_directory(one) or not os.path.lexists(one))
+    os.makedirs(parent, exist_ok=True)
+    return next(one for one in _numbered(os.path.join(parent, last)) if not os.path.lexists(one))
+
+
+def _numbered(path: str) -> Iterator[str]:
+    return (f"{path}.{number}" if number else path for number in count())
 
 
 def _copy_entry(source: str, target: str) -> None:
