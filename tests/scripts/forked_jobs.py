@@ -32,6 +32,7 @@ from greedw_p2p.adapters.member.member_guard import MemberGuard
 from greedw_p2p.adapters.recipes.checked_outcome import compute_outcome
 from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipes.recipe import named_tensors, step_schedulers
+from greedw_p2p.adapters.recipes.recipe_summary import setting_names
 from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS
 from greedw_p2p.adapters.recipes.used_settings import fingerprints_of
 from greedw_p2p.adapters.recipes.weight_averages import AverageUpdates
@@ -65,9 +66,12 @@ def train(recipe):
         )
         for rule in recipe.average_rules
     ]
+    reported = setting_names(recipe)
     for step in range(settings.first_step + 1, settings.steps + 1):
         recipe.zero_grad()
-        outcomes[step] = fingerprints_of(recipe.optimizer.param_groups, step - 1)
+        outcomes[step] = (
+            fingerprints_of(recipe.optimizer.param_groups, step - 1) if reported else {}
+        )
         if is_checked(settings, step - 1):
             outcomes[step] |= dict(
                 zip(OUTCOME_FIELDS, compute_outcome(recipe, step - 1), strict=True)

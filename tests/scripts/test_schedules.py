@@ -201,7 +201,8 @@ def test_row_shows_one_members_other_rate_in_the_smallest_of_many_groups(factor,
 @pytest.mark.parametrize(("rate", "agrees"), [(1.0, True), (0.9, False)])
 def test_state_is_compared_if_its_step_has_no_row(rate, agrees):
     guard = ScheduleGuard(recipe_with(REPEATABLE["function"]))
-    state = SimpleNamespace(used_settings=fingerprints_of([{"lr": rate}], 0))
+    used = fingerprints_of([{"lr": rate}], 0)
+    state = SimpleNamespace(used_settings=used, optimizer={"param_groups": [{"momentum": 0}]})
 
     assert guard.compare_step(1, lambda _: {}) == ""
     assert guard.agrees_with(state) == agrees

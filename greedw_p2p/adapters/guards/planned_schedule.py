@@ -105,9 +105,13 @@ class ObservedSchedule:
             used = numeric_settings(self._recipe.optimizer.param_groups)
             self._fixed |= {k: one for k, one in used.items() if k in self._scheduled}
 
+    def has_fixed_settings(self, groups: Groups) -> bool:
+        """Compare the settings of the next step that no scheduler can have changed."""
+        return _have_settings(groups, self._fixed)
+
     def allows(self, groups: Groups) -> bool:
         """Return whether the schedulers alone may have given parameter groups their numbers."""
-        if not _have_settings(groups, self._fixed):
+        if not self.has_fixed_settings(groups):
             return False
         if not (self._due and self._records_rates):
             return True

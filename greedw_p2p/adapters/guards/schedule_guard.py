@@ -40,8 +40,8 @@ class ScheduleGuard:
 
     def __init__(self, recipe: Recipe) -> None:
         self._recipe = recipe
-        is_standard = is_standard_schedule(recipe.schedulers)
-        self._observed: Final = None if is_standard else ObservedSchedule(recipe)
+        self.is_standard: Final = is_standard_schedule(recipe.schedulers)
+        self._observed: Final = None if self.is_standard else ObservedSchedule(recipe)
         self._planned: Final[ObservedSchedule | PlannedSchedule] = (
             self._observed or PlannedSchedule(recipe)
         )
@@ -121,8 +121,11 @@ class ScheduleGuard:
 
     def agrees_with(self, state: StoredSchedule) -> bool:
         """Check the state after the newest step. With local SGD, only the states are compared."""
+        groups = state.optimizer["param_groups"]
         if self._observed is None:
-            return self._planned.allows(state.optimizer["param_groups"])
+            return self._planned.allows(groups)
+        if not self._observed.has_fixed_settings(groups):  # the optimizer has written to one
+            return False
         return not differing_setting(self._observed.names, self._used, state.used_settings)
 
     def advance(self, steps_done: int) -> None:

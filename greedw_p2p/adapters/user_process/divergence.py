@@ -41,7 +41,7 @@ class Divergence(NamedTuple):
 
 CHANGED_HOOKS: Final = Divergence("changed the hooks on its gradients", is_lasting=True)
 OTHER_SCHEDULE: Final = Divergence.unverified(
-    f"its learning rate schedule gives other values on them. {SCHEDULE_REMEDY}"
+    f"its optimizer or its learning rate schedule gives other values on them. {SCHEDULE_REMEDY}"
 )
 
 

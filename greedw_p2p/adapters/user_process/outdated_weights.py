@@ -5,17 +5,22 @@ from collections.abc import Container, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p.adapters.context.contents import MISSING, are_equal
 from greedw_p2p.adapters.context.side_effects import same_groups
 from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_finite_gradient
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import are_close
-from greedw_p2p.adapters.recipes.used_settings import numeric_settings
+from greedw_p2p.adapters.recipes.used_settings import Groups, numeric_settings
 from greedw_p2p.adapters.recipes.weight_averages import load_average, tensors_of
 from greedw_p2p.adapters.restart.start_state import place_moments
 from greedw_p2p.adapters.user_process.kept_states import KeptState
 from greedw_p2p.pytorch.state.paged_state import clear_moments, retained_moments
 from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
+
+_ASSIGNED_SETTINGS: Final = frozenset({"lr", "momentum", "betas", "weight_decay", "eps"})
+"""Scripts assign these, with Lightning even during ``step``. An optimizer such as Prodigy keeps its
+own state in other entries of its groups."""
 
 
 class Rollback(NamedTuple):
@@ -38,6 +43,10 @@ class OutdatedWeights:
         self._groups: list[list[dict[str, Any]]] = []
         """The optimizer's settings in each step since the loaded one."""
 
+        self._before_step: list[dict[str, Any]] = []
+        self._script_groups: list[dict[str, Any]] = []
+        """The script's own dicts, which ``catch_up`` takes out of the optimizer."""
+
         self._own_settings: Final = set(numeric_settings(recipe.optimizer.param_groups))
         """A kept state must not replace these, because its schedulers are one step ahead."""
 
@@ -48,10 +57,19 @@ class OutdatedWeights:
         self.updates: list[tuple[int, int]] = []
         """The step and the average of each update since the loaded step, except those at it."""
 
+    def begin_step(self) -> None:
+        """Record the groups of an optimizer that may change them even without gradients."""
+        self._before_step = list(map(_copy_group, self._recipe.optimizer.param_groups))
+
     def count_step(self) -> None:
         """Record an optimizer step that the script has taken without gradients."""
         self.step += 1
-        self._groups.append([_copy_group(group) for group in self._recipe.optimizer.param_groups])
+        self._script_groups = list(self._recipe.optimizer.param_groups)
+        groups = list(map(_copy_group, self._script_groups))
+        for index, (before, after) in enumerate(zip(self._before_step, groups, strict=False)):
+            groups[index] = before | {k: one for k, one in after.items() if k in _ASSIGNED_SETTINGS}
+        self._before_step = []
+        self._groups.append(groups)
 
     def has_used_settings(self, step: int, groups: Sequence[dict[str, Any]]) -> bool:
         """Return whether the script has taken one of these steps with the groups' numbers."""
@@ -141,13 +159,35 @@ class OutdatedWeights:
         """Compute the lacking steps. The caller restores the parameter groups."""
         recipe, optimizer = self._recipe, self._recipe.optimizer
         batches = StepBatches(recipe, recipe.orders.batches)
-        for step, groups in enumerate(self._groups, self.loaded_step):
-            optimizer.param_groups = groups
+        writes = _GroupWrites()
+        for step, recorded in enumerate(self._groups, self.loaded_step):
+            optimizer.param_groups = list(map(_copy_group, recorded))
+            writes.apply(optimizer.param_groups)
             recipe.zero_grad()
             torch.clear_autocast_cache()  # an outer autocast context would keep the old weights
             compute_finite_gradient(recipe, step, batches.of(step))
             optimizer.step()
+            writes = _GroupWrites(recorded, optimizer.param_groups)
             self._update_averages(step + 1)
+        writes.apply(self._script_groups)
+
+
+class _GroupWrites(NamedTuple):
+    """An optimizer's writes to its groups, which the script's steps without gradients lack."""
+
+    recorded: Groups = ()
+    computed: Groups = ()
+
+    def apply(self, later: Groups) -> None:
+        """Update the groups of the following step, except for the script's own assignments."""
+        for recorded, computed, group in zip(self.recorded, self.computed, later, strict=False):
+            for name, value in computed.items():
+                old = recorded.get(name, MISSING)
+                is_assigned = name in _ASSIGNED_SETTINGS and not are_equal(
+                    old, group.get(name, old)
+                )
+                if not (is_assigned or are_equal(old, value)):
+                    group[name] = value
 
 
 def _host_copies(tensors: Iterable[Tensor]) -> list[Tensor]:

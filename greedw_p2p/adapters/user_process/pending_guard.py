@@ -10,11 +10,12 @@ from typing import Final, NamedTuple
 
 from greedw_p2p.adapters.context.contents import digest_of
 from greedw_p2p.adapters.guards.sample_digests import SampleDigests
-from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
+from greedw_p2p.adapters.guards.schedule_guard import SCHEDULE_REMEDY, ScheduleGuard
 from greedw_p2p.adapters.guards.step_guards import InputGuard
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import hyperparameters_of
 from greedw_p2p.adapters.recipes.sample_undo import restoring_samples
+from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule
 from greedw_p2p.adapters.recipes.weight_averages import averages_of, tensors_of
 from greedw_p2p.adapters.user_process.divergence import CHANGED_HOOKS, Divergence
 from greedw_p2p.adapters.user_process.job_follower import lasting_divergence
@@ -26,6 +27,11 @@ CHANGED_SAMPLES: Final = Divergence.unverified(
     "of the data set"
 )
 """A later job would lack the change too, and its admission compares only a few samples."""
+
+_REPLACED_SCHEDULE: Final = Divergence.unverified(
+    f"it has replaced a function of its learning rate schedule. {SCHEDULE_REMEDY}"
+)
+"""The members still have the standard schedule, whose settings they do not report."""
 
 
 class HandOverState(NamedTuple):
@@ -57,12 +63,8 @@ class PendingGuard:
 
         Its check takes a pass only if an input has changed.
         """
-        if divergence := self.obstacle():
+        if divergence := self.obstacle() or self._check_optimizer():
             return divergence
-        if text := self.schedule.check():
-            return Divergence(text)
-        if self.schedule.has_other_hooks():
-            return CHANGED_HOOKS
         changes = [
             one for one in self.inputs.changes() if not (is_paused and one.key == "training")
         ]
@@ -72,6 +74,13 @@ class PendingGuard:
             if self.inputs.check_samples() or self.samples.have_changed():
                 return CHANGED_SAMPLES
         return None
+
+    def _check_optimizer(self) -> Divergence | None:
+        if text := self.schedule.check():
+            return Divergence(text)
+        if self.schedule.is_standard and not is_standard_schedule(self._recipe.schedulers):
+            return _REPLACED_SCHEDULE
+        return CHANGED_HOOKS if self.schedule.has_other_hooks() else None
 
     def check_hand_over(self, steps_done: int, saved: HandOverState | None) -> Divergence | None:
         """Compare everything just before the job's first step, also the state that it gets."""

@@ -106,7 +106,10 @@ class RemoteTraining:
         self._watch_updates()
 
     def _watch_updates(self) -> None:
-        self._hooks.enter_context(self._recipe.optimizer.register_step_post_hook(self._after_step))
+        optimizer = self._recipe.optimizer
+        self._hooks.enter_context(optimizer.register_step_post_hook(self._after_step))
+        if not optimizer.__module__.startswith("torch.optim."):  # those never write to their groups
+            self._hooks.enter_context(optimizer.register_step_pre_hook(self._before_step))
         for number, average, _ in averages_of(self._recipe.optimized):
             INTERCEPTORS[id(average)] = partial(self._defers_update, number)
             self._hooks.callback(INTERCEPTORS.pop, id(average), None)
@@ -357,10 +360,16 @@ class RemoteTraining:
 
     # -- changing between the job and the script's own steps ---------------------------------------
 
+    def _is_step_of_script(self) -> bool:
+        is_repeated = isinstance(self._starts.role, roles.CatchingUp)
+        return not (is_repeated or _is_inner_step(self._recipe.optimizer))
+
+    def _before_step(self, *_: object) -> None:
+        if self._follower is not None and self._is_step_of_script():
+            self._follower.weights.begin_step()
+
     def _after_step(self, *_: object) -> None:
-        if isinstance(self._starts.role, roles.CatchingUp) or _is_inner_step(
-            self._recipe.optimizer
-        ):
+        if not self._is_step_of_script():
             return
         self.step += 1
         self._left = None
