@@ -58,6 +58,7 @@ def project():
         "os.rename('b', 'b')",
         "os.remove('b'); os.link('old/a', 'b')",
         "os.remove('b'); posix.link('old/a', 'b')",
+        "os.symlink('c', 'old/new'); write('old/new')",
         "os.link('b', 'c'); write('c')",
         "os.mkdir('x'); write('x/a'); shutil.rmtree('x'); os.symlink('old', 'x')",
         "write('old/c'); os.rename('old', 'x'); os.symlink(os.path.abspath('x'), 'old')",

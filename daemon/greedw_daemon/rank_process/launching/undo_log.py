@@ -243,6 +243,8 @@ def _resolved(path: str, dir_fd: int | None, *, follows: bool) -> str:
         found = resolved_path(path, follows=follows)  # realpath would share each directory
     except FileNotFoundError:
         parent, name = os.path.split(path.rstrip(os.sep))
+        if follows and stat.S_ISLNK(_mode(path)):  # a write creates the link's target
+            return _resolved(os.path.join(parent, posix.readlink(path)), None, follows=True)
         base = _resolved(parent or os.curdir, None, follows=True) if path != os.curdir else ""
         return base and os.path.normpath(os.path.join(base, name))
     except (OSError, ValueError):
