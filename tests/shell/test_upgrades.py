@@ -229,16 +229,37 @@ def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
     assert stop_and_audit(greedw, cluster, job)
 
 
+def add_own_schedule(sample, release):
+    """Give a sample's script a lambda as its schedule, and compute its expected results again."""
+    script = sample / "project" / "train.py"
+    schedule = "torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.99**step)"
+    start, end = script.read_text().split("epochs=epochs")
+    script.write_text(f"{start}epochs=epochs, scheduler={schedule}{end}")
+    expected = sample / "expected" / "running"
+    output = subprocess.check_output(
+        [sys.executable, script, expected, str(RUN_EPOCHS["running"])],
+        cwd=script.parent,
+        env=os.environ | {"PYTHONPATH": str(release / "code")},
+        timeout=TRAIN_S,
+    )
+    expected.with_suffix(".txt").write_bytes(output)
+
+
 @pytest.mark.boundary(cases=1)
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-@pytest.mark.parametrize("version", ["0.5.0", "0.4.0", "0.3.0"])
+@pytest.mark.parametrize(
+    ("version", "schedule"),
+    [("0.5.0", "none"), ("0.5.0", "own"), ("0.4.0", "none"), ("0.3.0", "none")],
+)
 def test_upgrade_keeps_a_running_script_and_its_job(
-    prepare, greedw, pytestconfig, tmp_path, version
+    prepare, greedw, pytestconfig, tmp_path, version, schedule
 ):
     release = unpack(version, pytestconfig)
     # Cached kernels are named by their source, so the release reuses those that have not changed.
     add_current_kernels(release)
     sample = archives.unpack(STORED / "runs" / f"{version}.tar.xz", tmp_path / "sample")
+    if schedule == "own":
+        add_own_schedule(sample, release)
     # greedw run would send the release's code with the script from any other directory.
     installed, pauses = tmp_path / "site-packages", tmp_path / "pauses"
     installed.symlink_to(release / "code")
@@ -274,6 +295,7 @@ def test_upgrade_keeps_a_running_script_and_its_job(
         finally:
             run.kill()
     assert run.returncode == 0
+    assert round_at(a, job["id"]) == job["rounds"]
     archives.assert_same_output(sample, "running", output, first_epoch=1)
     archives.assert_same_weights(sample, "running", sample / "project" / "running.npz")
     assert a.call("audit", job=job["id"])["audit"]["complete"]
