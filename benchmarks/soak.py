@@ -208,6 +208,7 @@ def run(options: argparse.Namespace, directory: Path) -> None:
     # The schedule outlasts the run at any speed, also if the last recovery is slow.
     arguments = [f"--steps={math.ceil((duration_s + 2 * WAIT_S) * MACHINES / BATCH_S)}"]
     with FaultyBed(TOPOLOGY, slot=options.slot) as bed, BedCluster(bed, encrypts=True) as cluster:
+        bed.prioritize()
         soak = Soak(bed, cluster, directory)
         soak.start(arguments)
         faults = seeded_faults(options.seed)

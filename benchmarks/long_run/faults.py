@@ -19,6 +19,7 @@ DURATIONS_S: Final = ((3, 30), (65, 90))
 """A script waits a minute for its daemon or a quorum, so only a long fault ends its job."""
 
 _EXIT_S: Final = 60.0
+_PRIORITY: Final = 6
 
 
 class FaultKind(StrEnum):
@@ -55,6 +56,13 @@ def seeded_faults(seed: int) -> Iterator[Fault]:
 
 class FaultyBed(Bed):
     """A testbed whose machines can fail."""
+
+    def prioritize(self) -> None:
+        """Prefer the machines to other programs, whose load could make one machine the fastest."""
+        for group, name in itertools.product(self._groups, ("cpu.shares", "cpu.weight")):
+            if (path := group.path / name).exists():
+                weight = _PRIORITY * int(path.read_text(encoding="ascii"))
+                path.write_text(str(weight), encoding="ascii")
 
     def pids_of(self, machine: int) -> list[int]:
         """Return the ids of a machine's processes."""
