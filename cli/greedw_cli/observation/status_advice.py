@@ -25,8 +25,15 @@ def advice(node: NodeDetails, health: str) -> str:
     """Return the advice for a node that is a member."""
     if health in {"frozen", "waiting", "degraded"}:
         return _unhealthy_advice(node, health)
-    run = running_ranks(node) or run_of_newest_job(node)
+    run = running_ranks(node) or _run_with_own_steps(node) or run_of_newest_job(node)
     return _job_advice(node) if run is None else _run_advice(run)
+
+
+def _run_with_own_steps(node: NodeDetails) -> RunStatus | None:
+    """Return a script that trains by itself, which matters more than an ended job."""
+    if (job := newest_job(node)) is not None and not job.state.has_ended:
+        return None
+    return next((run for run in node.runs if run.own_steps and not run.has_ended), None)
 
 
 def _run_advice(run: RunStatus) -> str:
