@@ -1,8 +1,11 @@
 """Only a job's true slowness may discourage the script's next job."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from greedw_cli.scripts.script_clock import JobPace
+from greedw_cli.scripts import script_clock
+from greedw_cli.scripts.script_clock import ForecastCorrection, JobPace
 from greedw_p2p.node.status import ModeStatus
 
 BOTH = {"desk", "attic"}
@@ -38,3 +41,13 @@ def test_pace_is_unknown_while_a_machine_of_the_job_is_missing(status):
 
     pace.observe("desk", BOTH, mode("desk", 500, 300))
     assert pace.step_us == 300_000
+
+
+@pytest.mark.parametrize(("slow_jobs", "minutes"), [(1, 5), (2, 10), (5, 80)])
+def test_correction_expires_later_after_each_slow_job(monkeypatch, slow_jobs, minutes):
+    times_s = iter([0, 60 * minutes - 1, 60 * minutes + 1])
+    monkeypatch.setattr(script_clock, "time", SimpleNamespace(monotonic=lambda: next(times_s)))
+    correction = ForecastCorrection(400_000, slow_jobs)
+
+    assert correction.step_us == 400_000
+    assert correction.step_us == 0

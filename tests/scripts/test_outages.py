@@ -26,12 +26,16 @@ FAULTS = """
 if GATES and not IS_MEMBER and is_set("impatient"):
     from greedw_cli.jobs import script_waits
     script_waits.OUTAGE_S_MAX = 8.0
+    from greedw_cli.scripts import script_clock
+    script_clock._CORRECTION_S = 10.0
 
 def loss_of(model, batch, own_loss=loss_of):
     if IS_MEMBER and is_set("broken"):
         raise OSError("a sample is missing")
     if IS_MEMBER and is_set("crawl"):
         time.sleep(1)
+    if is_set("device"):
+        time.sleep(len(batch[0]) / 8 + 3 * (is_set("busy") and "second" in Path.cwd().parts))
     return own_loss(model, batch)
 
 """
@@ -88,6 +92,21 @@ def test_script_continues_without_a_quorum_and_a_job_takes_over_when_it_returns(
 
     assert home.finish(viewer).count("warning: ") == 1
     home.check_export()
+
+
+def test_script_returns_to_a_cluster_that_was_slow_for_a_while(home):
+    home.clear("pace")
+    home.set("device")
+    viewer = follow_job(home, ("busy",))
+    home.wait_for_message("because the cluster is not faster")
+    home.clear("busy")
+
+    home.wait(lambda: home.messages().count("Files sent") == 2, "the second offer")
+    home.wait(lambda: home.desk.status()["runs"][0]["own_steps"], "the script's own steps")
+    assert "greedw run --attach" in home.greedw("status").out
+    home.wait(lambda: len(HANDED_OVER.findall(home.messages())) == 2, "the second hand-over")
+    home.clear("device")
+    home.finish(viewer)
 
 
 def test_script_ends_without_its_daemon_which_later_stops_the_job(home):

@@ -32,8 +32,26 @@ from greedw_p2p.node.status import JobStatus, JobTiming, ModeStatus, TimeCompari
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.garbage import fewer_collections
 
+_CORRECTION_S: Final = 150.0
 _REASON_FILE: Final = "alone"
 _SHARES_FILE: Final = "shares"
+
+
+class ForecastCorrection:
+    """The time by which a job's steps were slower than its forecast, for the next job's forecast.
+
+    The cause may pass, such as another program's load, and only a new job can show that. The
+    correction therefore expires, twice as late after each job that was slower than the script.
+    """
+
+    def __init__(self, error_us: int = 0, slow_jobs: int = 0) -> None:
+        self._error_us: Final = error_us
+        self._end_s: Final = time.monotonic() + _CORRECTION_S * (1 << slow_jobs)
+
+    @property
+    def step_us(self) -> int:
+        """The time to add to a forecast step now."""
+        return self._error_us if time.monotonic() < self._end_s else 0
 
 
 class JobPace:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.scripts.interrupts import interruptible
+from greedw_cli.scripts.script_clock import ForecastCorrection
 from greedw_cli.scripts.script_process.pending_notices import PendingNotices
 from greedw_cli.scripts.script_process.start_client import start_client
 from greedw_cli.scripts.script_process.submission import JobDraft, PackedJob
@@ -102,9 +103,7 @@ class RemotePendingJob:
         self.reason = ""
         """Why the job does not take over, with the remedy; empty while it is being loaded."""
 
-        self.error_us = 0
-        """The time by which an earlier job's steps were slower than its forecast."""
-
+        self.correction = ForecastCorrection()
         self.summary: RecipeSummary | None = None
         """None until the job is offered."""
 
@@ -430,7 +429,7 @@ class RemotePendingJob:
             self._worker is _Worker.AWAITED and self._progress[0] == self._update.steps_done
         )
         state = (0, 0) if is_at_start else (self.status.transfer_us, self._update.state_bytes)
-        times_us = forecast.alone_us, forecast.step_us + self.error_us
+        times_us = forecast.alone_us, forecast.step_us + self.correction.step_us
         if is_loaded:
             return is_worthwhile(*times_us, steps, *state)
         return is_worth_loading(*times_us, steps, *state, forecast.loading_loss_us)
@@ -442,7 +441,8 @@ class RemotePendingJob:
             return ""
         if self._promises_gain(is_loaded=False):
             return "" if self._has_room else self._notices.explain_memory(status)
-        is_faster = is_worthwhile(forecast.alone_us, forecast.step_us + self.error_us, 2**40, 0, 0)
+        step_us = forecast.step_us + self.correction.step_us
+        is_faster = is_worthwhile(forecast.alone_us, step_us, 2**40, 0, 0)
         return self._notices.explain_forecast(status, forecast, is_faster=is_faster)
 
 

@@ -21,7 +21,7 @@ from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.sample_shares import mean_step_samples
 from greedw_cli.scripts.followed_job import RemoteJob
-from greedw_cli.scripts.script_clock import ScriptClock
+from greedw_cli.scripts.script_clock import ForecastCorrection, ScriptClock
 from greedw_cli.scripts.script_process.final_weights import describe_training, store_weights
 from greedw_cli.scripts.script_process.pending_job import RemotePendingJob
 from greedw_cli.scripts.script_process.pending_notices import PendingNotices
@@ -251,7 +251,9 @@ class TrainingCall:
         elif self._is_restartable:
             write_file(changes_path(directory, settings.result_offset), changes)
         measured_us = next((job.pace.step_us for job in reversed(self._run.jobs)), 0)
-        pending.error_us = max(measured_us - self._forecast_us, 0) if self._forecast_us else 0
+        error_us = max(measured_us - self._forecast_us, 0) if self._forecast_us else 0
+        slow_jobs = sum(job.return_step is not None for job in self._run.jobs)
+        pending.correction = ForecastCorrection(error_us, slow_jobs)
         self._begin_own_steps(recipe)
         self._announce(pending, recipe, waits=waits)
         pending.offer(self._submission().draft(recipe, summary, changes), summary, waits=waits)
