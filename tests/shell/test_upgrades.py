@@ -295,7 +295,8 @@ def test_upgrade_keeps_a_running_script_and_its_job(
         finally:
             run.kill()
     assert run.returncode == 0
-    assert round_at(a, job["id"]) == job["rounds"]
+    (ended,) = a.call("jobs")["jobs"]  # the first listing may precede the job's length
+    assert round_at(a, job["id"]) == ended["rounds"] > 0
     archives.assert_same_output(sample, "running", output, first_epoch=1)
     archives.assert_same_weights(sample, "running", sample / "project" / "running.npz")
     assert a.call("audit", job=job["id"])["audit"]["complete"]
