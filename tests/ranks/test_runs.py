@@ -99,12 +99,18 @@ def test_a_second_rank_on_a_node_adds_no_traffic(run, trio):
 @pytest.mark.slow
 @pytest.mark.parametrize("rank", [0, 2])
 def test_a_rank_that_runs_out_of_memory_names_a_placement_and_a_restart_moves_it(run, trio, rank):
-    named = run(trio, "--ranks", "a=2,b=1", SCRIPT, 4, f"full-{rank}")
-    moved = run(trio, "--ranks", 3, "--without", "c", "--max-restarts", 1, SCRIPT, 4, "full-0")
+    # An earlier run provides equal speeds, because a benchmark's result depends on the host's load.
+    Path("times").write_text('{"a": 1000000000, "b": 1000000000}')
+    assert run(trio, "--ranks", "a=1,b=1", SCRIPT, 8, "full-0").code == 0
+
+    named = run(trio, "--ranks", "a=2,b=1", SCRIPT, 8, f"full-{rank}")
+    moved = run(trio, "--ranks", 3, "--without", "c", "--max-restarts", 1, SCRIPT, 8, "full-0")
 
     assert named.code == 1, named
     assert "This needs less of it: --ranks a=1,b=1" in " ".join(named.err.split())
     assert moved.code == 0, moved
+    assert "Measuring" not in moved.err
+    assert rank == 0 or "restart 1 of 1" in moved.err  # with rank 0, the same command has failed
     assert "Finished in" in moved.err
     assert "3 ranks on a and b (2)" in moved.err.partition("Finished in")[2]
 

@@ -36,6 +36,8 @@ SLOWDOWN = 300.0
 EXAMPLES = Path(__file__).parents[2] / "examples"
 REQUEST = {"epochs": 100_000, "batch": 60, "reduction": "exact", "learning_rate": 0.05}
 OPTIONS = ("--epochs", 100_000, "--batch", 60, "--reduction", "exact", "--lr", 0.05)
+TOGETHER = (*OPTIONS, "--together")
+"""For tests that wait until c computes. On a busy host, the planner may prefer it on standby."""
 
 FAULT = """
 plain, calls = gradient, 0
@@ -88,7 +90,7 @@ def test_program_runs_where_it_is_allowed_and_matches_a_single_process_bit_for_b
     cluster: LocalCluster, program: Path, tmp_path: Path, greedw: Run
 ) -> None:
     a, b, c = cluster.daemons.values()
-    command = ("train", program, *OPTIONS, "--detach", "--state-dir", a.state_dir)
+    command = ("train", program, *TOGETHER, "--detach", "--state-dir", a.state_dir)
 
     refused = greedw(*command)
     assert refused.code == 6, refused
@@ -188,7 +190,7 @@ def test_machine_joins_the_running_job_once_programs_are_allowed(
     c.kill()
     late = program.with_name("late.py")
     late.write_text(TINY + "# of yet another digest\n")
-    started = greedw("train", late, *OPTIONS, "--detach", "--state-dir", a.state_dir)
+    started = greedw("train", late, *TOGETHER, "--detach", "--state-dir", a.state_dir)
     assert started.code == 0, started
     job = Training(cluster, started.out.strip())
     job.wait_for_rounds((a, b), 5, WAIT_S)
@@ -220,7 +222,7 @@ def test_failing_program_ends_its_job_with_the_users_traceback_and_daemons_survi
     noise.write_bytes(os.urandom(200_000))
     answer = greedw("train", path, "--with", noise, "--state-dir", cluster.first.state_dir)
     assert answer.code == 1, answer
-    assert "broken.py, noise.bin (20" in answer.err
+    assert "broken.py, noise.bin; 200.9 kB in total" in answer.err
     assert "ValueError: too late" in answer.err
     assert 'File "broken.py", line ' in answer.err
     assert "greedw_p2p" not in answer.err
