@@ -50,7 +50,7 @@ def sample_machine(at_s: float, name: str, pids: Iterable[int], state_dir: Path)
         with contextlib.suppress(psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):
             memory = _memory_mib(pid)
             process = psutil.Process(pid)
-            role = next((ROLES[word] for word in process.cmdline() if word in ROLES), "other")
+            role = _role_of(process)
             counts = process.num_fds(), process.num_threads()
             processes.append(Usage(at_s, role, pid, memory["Anonymous"], *counts))
             memory_mib += memory["Pss_Anon"] + memory["Pss_Shmem"]
@@ -64,6 +64,13 @@ def sample_machine(at_s: float, name: str, pids: Iterable[int], state_dir: Path)
         disk_mib=_disk_mib(state_dir),
     )
     return [total, *processes]
+
+
+def _role_of(process: psutil.Process) -> str:
+    words = process.cmdline()
+    if (parent := process.parent()) is not None and parent.cmdline() == words:
+        return "fork"  # such as a worker's loader
+    return next((ROLES[word] for word in words if word in ROLES), "other")
 
 
 def _memory_mib(pid: int) -> dict[str, float]:
