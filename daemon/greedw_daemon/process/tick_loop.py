@@ -5,6 +5,8 @@ Otherwise an exception would end the loop, leaving a daemon that looks healthy b
 """
 
 import asyncio
+import gc
+import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
@@ -23,6 +25,30 @@ PERIODIC_TICKS: Final = 8
 STALLED_BACKLOG: Final = 1024
 """Event backlog at which the node counts as stalled and the service manager's watchdog is not fed.
 """
+
+_COLLECTION_INTERVAL_S: Final = 60.0
+_COLLECTION_FACTOR: Final = 10_000
+"""Collections take at most a ten-thousandth of the time, because they block the event loop."""
+
+
+class GarbageCollector:
+    """Frees closed TLS connections, whose reference cycles hold about 0.5 MB each.
+
+    Python starts a full collection only after the number of objects has grown, which is rare here.
+    """
+
+    def __init__(self, clock_s: Callable[[], float] = time.monotonic) -> None:
+        self._clock_s: Final = clock_s
+        self._due_s = clock_s() + _COLLECTION_INTERVAL_S
+
+    def collect_if_due(self) -> None:
+        """Run a full collection if its interval has passed."""
+        if self._clock_s() < self._due_s:
+            return
+        started_s = time.thread_time()
+        gc.collect()
+        affordable_s = _COLLECTION_FACTOR * (time.thread_time() - started_s)
+        self._due_s = self._clock_s() + max(_COLLECTION_INTERVAL_S, affordable_s)
 
 
 class TickLoop:
@@ -50,6 +76,7 @@ class TickLoop:
         }
         self._periodic_tasks = {
             "reporting the node's status": self._publish_status,
+            "collecting garbage": GarbageCollector().collect_if_due,
             **periodic_tasks,
         }
         self._ticks = 0
