@@ -27,9 +27,10 @@ def has_version(table: object) -> bool:
 @cache
 def _sees_attribute_writes() -> bool:
     """Test the interpreter, whose optimized writes to attributes might bypass the dict."""
-    owner: Any = type("Owner", (), {})()
+    kind: Any = type("Owner", (), {})
+    owner = kind()
     owner.number = -1
-    table = vars(owner)
+    table: object = owner.__dict__
     versions = {dict_version(table)}
     for number in range(_TRIALS):
         owner.number = number

@@ -271,7 +271,8 @@ class LaunchingProcess:
     def _watch_variables(self) -> None:
         base: Any = type(os.environ)
         sleep = WatchedSleep(self._end_polling)
-        vars(time)["sleep"] = sleep
+        time_module: Any = time
+        time_module.sleep = sleep
 
         def get(variables: object, key: str, default: object = None) -> Any:
             return default if self._hides(key) else base.get(variables, key, default)

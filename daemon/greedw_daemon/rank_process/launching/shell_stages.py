@@ -75,7 +75,8 @@ def _simple_commands(text: str) -> Iterator[list[str]]:
     tokens.whitespace = " \t\r"
     tokens.whitespace_split = True
     tokens.commenters = ""
-    for is_command, words in groupby(filter(None, tokens), lambda w: bool(w.strip(_SEPARATORS))):
+    nonempty = [token for token in tokens if token]
+    for is_command, words in groupby(nonempty, lambda w: bool(w.strip(_SEPARATORS))):
         if is_command and (command := list(dropwhile(_PREFIX.fullmatch, words))):
             yield command
 
