@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from greedw_daemon.worker import run_queue
@@ -26,6 +27,13 @@ def schedstat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (path := tmp_path / "schedstat").write_text("0 0 0\n")
     monkeypatch.setattr(run_queue, "schedstat_path", lambda *_: path)
     return path
+
+
+def test_discarded_counter_closes_its_file(schedstat: Path) -> None:
+    waits = RunQueueWait()
+    assert str(schedstat) in [file.path for file in psutil.Process().open_files()]
+    del waits
+    assert str(schedstat) not in [file.path for file in psutil.Process().open_files()]
 
 
 def test_thread_run_queue_wait_excludes_sleep_time(

@@ -6,6 +6,7 @@ times the computation's duration.
 
 import os
 import time
+import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -32,6 +33,8 @@ class RunQueueWait:
         if is_counted:
             with suppress(OSError):
                 self._schedstat = os.open(schedstat_path(), os.O_RDONLY | os.O_CLOEXEC)
+                # Exit handlers still read the wait.
+                weakref.finalize(self, os.close, self._schedstat).atexit = False
 
     def begin(self) -> int:
         """Mark the start of some work, and return the time from ``time.perf_counter_ns``."""
