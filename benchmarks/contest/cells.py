@@ -26,7 +26,7 @@ PROJECTION_S: Final = 10.0
 _STORED_STEPS: Final = 40
 _NOT_MEASURED: Final = "not measured"
 _LOSS_LINE: Final = re.compile(r"step (\d+) (training|held-out) (\S+) at (\d+\.\d{3})")
-_ESTIMATE: Final = re.compile(r"Estimate for .+ alone: (\d+\.\d) s\.")
+_ESTIMATE: Final = re.compile(r"Estimate for .+ alone: (?:(\d+):(\d+):)?(\d+(?:\.\d)?)")
 _DETAILS: Final = (
     "command", "total", "first step", "held-out loss", "CPU time",
     "other load", "waited",
@@ -149,7 +149,8 @@ class Cell(msgspec.Struct):
         elif line.strip():
             self.notes.append(line.rstrip())
             if found := _ESTIMATE.search(line):
-                self.estimate_s = float(found[1])
+                hours, minutes, seconds = map(float, found.groups("0"))
+                self.estimate_s = 3600 * hours + 60 * minutes + seconds
 
     def read_status(self, status: dict[str, Any]) -> None:
         """Record the output of ``greedw jobs --json``."""

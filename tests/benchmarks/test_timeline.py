@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from contest.cells import Cell, HandOver, Point, Results
 from contest.counts import job_start_s
 from contest.rows import ROWS
@@ -43,3 +45,10 @@ def test_later_steps_omit_the_own_steps_and_the_hand_over(tmp_path: Path) -> Non
         "`greedw run`", "25.0 s", "40.0 s, after step 3", "2.50 s", "60.0 s", "3.5000",
         "36 (75 %), 12 (25 %)", "0123abcd",
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("172.5 s", 172.5), ("1:21:30", 4890)])
+def test_estimate_of_the_closing_line_is_read_in_both_units(text, seconds) -> None:
+    cell = Cell()
+    cell.read_line(f"Estimate for node-0 alone: {text}. greedw was 1.6 times as fast.", 0)
+    assert cell.estimate_s == seconds

@@ -82,6 +82,15 @@ def test_slow_rounds_count_as_evaluation_only_after_a_kept_step():
     }  # fmt: skip
 
 
+def test_loss_of_a_machine_after_a_kept_step_is_no_evaluation():
+    log = Log(kept=[10, 13])
+    for _ in range(10):
+        log.commit(ROUND, 100, [100, 100])
+    for timeout_us in [5_000] + [0] * 5:
+        log.commit(ROUND, 200 + timeout_us, [200])
+    assert log.parts() == {"computing": 2_200, "communicating": 5_000}
+
+
 TIME = st.integers(0, 1_000)
 ENTRY = st.tuples(
     st.sampled_from(EntryKind), TIME, st.lists(TIME, max_size=3), st.integers(0, 3), TIME, TIME

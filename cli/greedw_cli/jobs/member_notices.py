@@ -39,6 +39,7 @@ class MemberNotices:
     def __init__(self) -> None:
         self._known: set[str] = set()
         self._mode = ""
+        self._most_machines = 0
         self._mode_times_s = deque([-math.inf] * _MODE_LINES, maxlen=_MODE_LINES)
         self._is_installing = False
         self.step_limit: StepLimit | None = None
@@ -64,6 +65,10 @@ class MemberNotices:
         parts = None if self.step_limit is None else self.step_limit.parts
         # A trial round of single-node mode is no change.
         mode = machines_text(replace(job, timing=replace(job.timing, parallel_rounds=0)), parts)
+        self._most_machines = max(self._most_machines, len(job.timing.machines))
+        if len(job.timing.machines) == 1 < self._most_machines:
+            # A line for the last machine's change of mode would delay that for the others' return.
+            (mode,) = job.timing.machines
         if mode == self._mode or time.monotonic() - self._mode_times_s[0] < _MODE_PERIOD_S:
             return
         self._mode = mode

@@ -51,7 +51,7 @@ def comparison_text(timing: TimeComparison | None) -> str:
     if timing is None:
         return ""
     subject = "Training time, without the restarted script" if timing.training_only else "Time"
-    text = f"{subject}: {_duration(timing.seconds)}"
+    text = f"{subject}: {_duration(timing.seconds, beside_s=timing.alone_seconds)}"
     if timing.queued_seconds >= 1:
         text += f", after {_duration(timing.queued_seconds)} in the queue"
     if not timing.best:
@@ -61,7 +61,7 @@ def comparison_text(timing: TimeComparison | None) -> str:
         verdict = f"{ratio:.1f} times as fast"
     elif ratio < 1 / _SAME_RATIO:
         verdict = f"slower, by {_duration(timing.seconds - timing.alone_seconds)}"
-    alone = _duration(timing.alone_seconds)
+    alone = _duration(timing.alone_seconds, beside_s=timing.seconds)
     text += f". Estimate for {timing.best} alone: {alone}. greedw was {verdict}."
     return text + _overhead_text(timing)
 
@@ -82,5 +82,6 @@ def _overhead_text(timing: TimeComparison) -> str:
     return f" {name} took {_duration(seconds)}." if is_large else ""
 
 
-def _duration(seconds: float) -> str:
-    return f"{seconds:.1f} s" if seconds < 1_000 else formatting.duration(seconds)
+def _duration(seconds: float, beside_s: float = 0.0) -> str:
+    """Format a time, in the same unit as the time with which it is compared."""
+    return f"{seconds:.1f} s" if max(seconds, beside_s) < 1_000 else formatting.duration(seconds)

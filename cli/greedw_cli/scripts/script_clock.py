@@ -5,7 +5,7 @@ time for the same steps. The script's loading, evaluations and saving therefore 
 Left out are greedw's imports and checks, the submission, the script's loop between kept steps,
 whose batches the step time includes, and the script's waits for a CPU core and for the GPU, which
 it shares with the worker. This machine's time per step is that of the script's own steps, if it has
-computed some.
+computed enough of them.
 
 The run's time budget is the sum of its jobs' budgets. Its start-up lasts until the first job has
 been submitted, and its end has the rest. A script that has left a job or has had several also works
@@ -35,6 +35,9 @@ from greedw_p2p.programs.garbage import fewer_collections
 _CORRECTION_S: Final = 150.0
 _REASON_FILE: Final = "alone"
 _SHARES_FILE: Final = "shares"
+_OWN_STEPS_MIN: Final = 20
+"""Fewer own steps can only lower the job's estimate. The first ones run beside the checks and a
+loading worker, and can be 10 % slower even without their waits."""
 
 
 class ForecastCorrection:
@@ -167,7 +170,8 @@ class ScriptClock:
             / 1e3
         )
         best = fastest.best
-        if self.step_s and (best == self.machine or 1e3 * self.step_s <= fastest.alone_step_ms):
+        is_best_measured = best == self.machine and self._own_steps >= _OWN_STEPS_MIN
+        if self.step_s and (is_best_measured or 1e3 * self.step_s <= fastest.alone_step_ms):
             best, alone_s = self.machine, sum(count for _, count in steps) * self.step_s
         elif self.step_s and not is_restart:  # the best machine would also take the own steps
             alone_s -= self._own_steps * (self.step_s - fastest.alone_step_ms / 1e3)

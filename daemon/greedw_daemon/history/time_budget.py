@@ -24,7 +24,7 @@ from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import TimeParts
 
 USUAL_ROUNDS: Final = 64
-"""The usual round is the median of this many recent ones."""
+"""The usual round is the median of this many recent ones with the same number of participants."""
 
 SLOW_PERCENT: Final = 125
 """A round is slow if it takes longer than this, relative to the usual round."""
@@ -50,6 +50,7 @@ class BudgetCounter:
         self._held_us = self._transfers_us = self._evaluations_us = 0
         self._rounds, self._recent = _RoundTimes(), deque[_RoundTimes](maxlen=USUAL_ROUNDS)
         self._rounds_near_kept_step = 0
+        self._participants = 0
         self._solo_us = self._solo_busy_us = self._solo_round_us = self._solo_evaluations = 0
 
     def add_hold(self, elapsed_us: int) -> None:
@@ -81,6 +82,9 @@ class BudgetCounter:
         held_us = min(held_us, max(elapsed_us - max(busy_us), 0))  # holds are only sampled
         self._transfers_us += held_us
         times = _RoundTimes(elapsed_us - held_us, sum(busy_us) // len(busy_us), max(busy_us))
+        if len(reports) != self._participants:  # the loss of a machine also slows rounds down
+            self._participants = len(reports)
+            self._recent.clear()
         if rounds == 1:
             times = self._without_evaluation(times)
         self._rounds = _RoundTimes(*(a + b for a, b in zip(self._rounds, times, strict=True)))

@@ -10,7 +10,7 @@ import pytest
 from msgspec import structs
 from packaging.requirements import Requirement
 
-from greedw_cli.jobs import program_start
+from greedw_cli.jobs import member_notices, program_start
 from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.jobs.program_environment import _missing_or_old
 from greedw_cli.jobs.rank_text import closing_lines
@@ -168,6 +168,18 @@ def test_mode_line_names_a_late_machine_and_skips_frequent_changes(capsys):
     first, second = capsys.readouterr().err.splitlines()
     assert "Not ready yet: shed." in first
     assert second == "Machines: desk and shed. Mode: all-reduce every step."
+
+
+def test_return_of_the_second_machine_is_printed_at_once(monkeypatch, capsys):
+    notices = MemberNotices()
+    both = structs.replace(TIMING, machines=("desk", "shed"))
+    one = structs.replace(TIMING, machines=("desk",))
+    solo = structs.replace(one, single_node=True)
+    for now_s, timing in [(80, both), (300, one), (420, solo), (500, both)]:
+        monkeypatch.setattr(member_notices, "time", SimpleNamespace(monotonic=lambda s=now_s: s))
+        notices.print_mode(structs.replace(job_with(state="running"), timing=timing))
+    printed = re.findall(r"Machines: (.*?)\.", capsys.readouterr().err)
+    assert printed == ["desk and shed", "desk", "desk and shed"]
 
 
 @pytest.mark.parametrize(("steps", "speedup"), [(100, None), (1000, 2)])

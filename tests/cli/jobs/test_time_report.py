@@ -102,6 +102,24 @@ def test_budget_of_a_run_adds_up_to_its_time(
     assert sum(astuple(times.parts)) == times.total_us
 
 
+def test_compared_times_have_the_same_unit():
+    timing = replace(TIMING, seconds=906, alone_seconds=1_272, queued_seconds=0)
+    assert comparison_text(timing).startswith("Time: 0:15:06. Estimate for desk alone: 0:21:12.")
+
+
+@pytest.mark.parametrize(
+    ("own_steps", "own_step_s", "estimated_step_s"), [(8, 1.25, 1), (8, 0.5, 0.5), (40, 1.25, 1.25)]
+)
+def test_few_own_steps_do_not_raise_the_estimate(own_steps, own_step_s, estimated_step_s):
+    clock = script_clock.ScriptClock()
+    clock.machine = "desk"
+    clock.note_own_steps(own_steps, own_step_s, delay_s=0)
+    job = SimpleNamespace(id="job", timing=TIMING)
+    times = clock.times([job], [("job", 100)], is_restart=False)
+    alone_s = times.alone_us / SECOND_US + own_steps * own_step_s
+    assert alone_s == (own_steps + 100) * estimated_step_s
+
+
 def test_start_up_counts_once_if_the_script_leaves_its_job(monkeypatch, tmp_path, capsys):
     spent_s = [25]  # the set-up, and the job's start of 10 s
     now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
