@@ -30,11 +30,10 @@ PANELS: Final = {
         "LoRA; torchrun saves every 5 minutes",
     ),
     "minilm": ("Large gradients, short steps", "Full fine-tune of MiniLM"),
-    "real-lora": ("A short run on equal machines", "LoRA on SmolLM2-135M"),
 }
 """The heading and the workload of each row that emulates no device."""
 
-HEADLINE: Final = ("real-lora-equal", "real-lora-unequal", "real-lora-failure", "minilm")
+HEADLINE: Final = tuple(PANELS)
 BARS: Final = {"python": "python", "ddp": "torchrun", "greedw": "greedw run"}
 LOSS_PERCENT_MAX: Final = 0.5
 """Times are comparable only at the same loss. With dropout, it differs slightly."""
