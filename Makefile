@@ -81,10 +81,12 @@ fuzz:
 	GREEDW_FUZZ=20 $(PYTHON) -m pytest tests/wire/test_mutated_frames.py tests/node/test_message_fuzzing.py
 
 # The oldest releases that docs/scripts.md names. The download is too large for .ci/run. The test
-# device needs a newer PyTorch.
+# device needs a newer PyTorch. The other pins work with these releases, and Triton imports setuptools.
 oldest:
 	$(PYTHON) -m uv run --isolated --no-project --with-editable '.[test]' --with torch==2.6.0 \
-		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate --with trl --with lmdb \
+		--with transformers==4.57.1 --with lightning==2.4.0 --with pytorch-lightning==2.4.0 \
+		--with accelerate==1.16.0 --with peft==0.18.1 --with sentence-transformers==5.7.0 \
+		--with trl==1.20.0 --with lmdb --with setuptools \
 		python -m pytest -m "slow or not slow" tests/scripts tests/ranks --ignore-glob '*/test_device*' \
 		-k 'not test_device_tensors'
 
