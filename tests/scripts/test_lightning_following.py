@@ -47,7 +47,7 @@ def fit(lightning, monkeypatch):
     def unchanged_weights(recipe):
         steps = range(recipe.settings.steps + 1)
         state = {}, recipe.optimizer.state_dict(), []
-        return dict.fromkeys(steps, 1.0), dict.fromkeys(steps, state), {}
+        return dict.fromkeys(steps, 1.0), dict.fromkeys(steps, state), {step: {} for step in steps}
 
     monkeypatch.setattr("tests.scripts.forked_jobs.train", unchanged_weights)
     monkeypatch.setattr("tests.scripts.forked_jobs.in_fork", lambda function: function())

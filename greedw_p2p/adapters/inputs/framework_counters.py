@@ -24,6 +24,8 @@ _COUNTERS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "peft": {"*": _GENERATION},
     "sentence_transformers": {
         "*": ("_similarity", "_similarity_fn_name", "_similarity_pairwise", "model_card_data"),
+        "BaseTrainer": ("_globalstep_last_logged",),  # only for the logged parts of a loss
+        "SentenceTransformerTrainer": ("_globalstep_last_logged",),  # before that base class
     },
     "trl": {"*": ("_metrics", "_stored_metrics", "_total_train_tokens")},
     "lightning": {"LightningModule": ("_current_fx_name", "_metric_attributes")},
