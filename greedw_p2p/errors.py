@@ -90,6 +90,9 @@ class Cause(StrEnum):
     STATE_LOST = "state-lost"
     """No machine has the job's state, and it cannot roll back to a checkpoint."""
 
+    NEEDS_RESTART = "needs-restart"
+    """greedw has been replaced since the machine's daemon started, as during an upgrade."""
+
     NO_CHECKPOINT = "no-checkpoint"
     QUEUE_FULL = "queue-full"
     UNSPECIFIED = ""
@@ -103,6 +106,11 @@ class Cause(StrEnum):
     def is_unsuitable(self) -> bool:
         """Whether the machine can never compute the job, although other machines may."""
         return self in {Cause.NOT_ADMITTED, Cause.UNSUITABLE_DEVICE}
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether a script offers its job again after a refusal with this cause."""
+        return self in {Cause.NO_ROOM, Cause.NEEDS_RESTART}
 
     @property
     def leaves_member_out(self) -> bool:

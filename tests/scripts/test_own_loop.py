@@ -173,8 +173,9 @@ def test_queued_job_outlasts_its_script_which_then_takes_its_steps_back(home):
     assert "the script has reached step 320" in home.greedw("export", "-o", "older.pt").err
 
 
+@pytest.mark.parametrize("is_installed_first", [False, True])
 def test_job_takes_over_after_an_upgrade_while_it_was_pending(
-    fork_scripts, project, prepare, tmp_path, greedw, start_greedw
+    fork_scripts, project, prepare, tmp_path, greedw, start_greedw, is_installed_first
 ):
     installed, gates = tmp_path / "installed", tmp_path / "gates"
     gates.mkdir()
@@ -188,17 +189,22 @@ def test_job_takes_over_after_an_upgrade_while_it_was_pending(
     cluster.form()
     home = Home(cluster, gates, greedw, start_greedw)
     home.set("pace", "second")
+    if is_installed_first:
+        install_next(installed)
     viewer = home.submit()
     try:
-        home.wait_for_message("Files sent with the job")
+        home.wait_for_message("greedw was replaced" if is_installed_first else "Files sent with")
         home.set("hold")
         build = home.desk.status()["build"]
-        install_next(installed)
+        if not is_installed_first:
+            install_next(installed)
         target = home.greedw("upgrade", "--json").json()["target"]
         assert home.desk.status()["build"] == home.member.status()["build"] == target != build
         home.clear("second", "hold")
         home.wait_for_message("The job continues the training")
-        assert "warning" not in home.finish(viewer)
+        # Either order lets a worker start between the installation and its daemon's restart.
+        warnings = [line for line in home.finish(viewer).splitlines() if "warning" in line]
+        assert all("greedw was replaced" in line for line in warnings), warnings
     finally:
         home.run.stop()
 

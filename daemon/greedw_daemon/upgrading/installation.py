@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.errors import Cause, DaemonError, Exit
 from greedw_p2p.node.status import HealthWarning
 
 DISTRIBUTION: Final = "greedw-p2p"
@@ -64,7 +64,10 @@ class Installation:
         """
         if self.has_changed():
             raise DaemonError(
-                self.refusal_message(), hint=RESTART_HINT, exit_code=Exit.INCOMPATIBLE
+                self.refusal_message(),
+                hint=RESTART_HINT,
+                exit_code=Exit.INCOMPATIBLE,
+                cause=Cause.NEEDS_RESTART,
             )
 
     def refusal_message(self) -> str:

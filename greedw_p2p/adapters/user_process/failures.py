@@ -77,7 +77,7 @@ def kind_of(error: Exception) -> FailureKind:
     if exit_code in {Exit.NOT_RUNNING, Exit.UNREACHABLE}:
         return FailureKind.OUTAGE
     is_refusal = isinstance(error, ProgramError) or exit_code == Exit.INCOMPATIBLE
-    if is_refusal and cause_and_subject(error)[0] is not Cause.NO_ROOM:
+    if is_refusal and not cause_and_subject(error)[0].is_temporary:
         return FailureKind.LASTING
     return FailureKind.TEMPORARY
 

@@ -44,7 +44,7 @@ from greedw_p2p.adapters.user_process.failures import (
     kind_of,
 )
 from greedw_p2p.description.program_settings import ScriptSettings
-from greedw_p2p.errors import Cause, DaemonError, Exit, StateDirError
+from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.log.hand_over import LOADING_US, is_worth_loading, is_worthwhile
 from greedw_p2p.log.history import OwnSteps
 from greedw_p2p.programs.device_turn import DEVICE_TURN
@@ -370,7 +370,8 @@ class RemotePendingJob:
         status = self.status
         if status.refusal:
             causes = status.refusal_causes
-            kind = FailureKind.TEMPORARY if Cause.NO_ROOM in causes else FailureKind.LASTING
+            is_temporary = any(cause.is_temporary for cause in causes)
+            kind = FailureKind.TEMPORARY if is_temporary else FailureKind.LASTING
             self.failure = ScriptFailure(RANK_ADVICE.added_to_refusal(status.refusal, causes), kind)
         self._notices.print_warnings(status.warnings)
         self.reason = self._notices.explain_cluster(status) or self._explain_forecast(status)

@@ -57,6 +57,7 @@ from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.errors import (
+    Cause,
     CheckpointError,
     DataSetError,
     GreedwError,
@@ -256,7 +257,7 @@ class Worker:
         try:
             installation = installation_of_process()
             if installation.has_changed():
-                raise WorkerError(installation.refusal_message())
+                raise WorkerError(installation.refusal_message(), cause=Cause.NEEDS_RESTART)
             worker = cls(job, listener, memory, resolve_threads(threads), resources)
         except OSError as error:
             if configured.python is not None and error.filename == configured.python:
