@@ -15,13 +15,17 @@ from greedw_cli.jobs.time_text import machines_text
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.jobs.replies import StepLimit
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.status import Activity
+from greedw_p2p.node.status import Activity, JobStage
 
 _INTERVAL_S: Final = 3.0
 
 _MODE_LINES: Final = 2
 _MODE_PERIOD_S: Final = 300.0
 """A job may try several modes, so only this many are printed within this time."""
+
+_UNKNOWN_MACHINES: Final = (
+    "note: after the daemon's restart, only greedw status shows changes of this job's machines"
+)
 
 _submission_warnings: Final[set[str]] = set()
 """The warnings that this process has printed before it began to follow a job."""
@@ -58,6 +62,9 @@ class MemberNotices:
 
     def print_mode(self, job: JobDetails) -> None:
         """Print the job's machines and its mode, at first and after each change."""
+        if job.timing is None and self._mode and job.state is JobStage.RUNNING:
+            self._mode = ""  # a restarted daemon does not time the job, so the last line goes stale
+            print_stderr(_UNKNOWN_MACHINES)
         # Until a script's first round, the machines include those that are still loading.
         is_starting = job.run is not None and job.round <= job.first_round
         if job.timing is None or (is_starting and not job.timing.single_node):

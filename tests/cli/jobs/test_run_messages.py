@@ -170,6 +170,15 @@ def test_mode_line_names_a_late_machine_and_skips_frequent_changes(capsys):
     assert second == "Machines: desk and shed. Mode: all-reduce every step."
 
 
+def test_end_of_the_mode_lines_after_a_daemons_restart_is_noted_once(capsys):
+    notices = MemberNotices()
+    for timing in None, TIMING, None, None:
+        notices.print_mode(structs.replace(job_with(state="running"), timing=timing))
+    mode, note = capsys.readouterr().err.splitlines()
+    assert mode.startswith("Machines: ")
+    assert "only greedw status shows" in note
+
+
 def test_return_of_the_second_machine_is_printed_at_once(monkeypatch, capsys):
     notices = MemberNotices()
     both = structs.replace(TIMING, machines=("desk", "shed"))
