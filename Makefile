@@ -87,8 +87,7 @@ oldest:
 		--with transformers==4.57.1 --with lightning==2.4.0 --with pytorch-lightning==2.4.0 \
 		--with accelerate==1.16.0 --with peft==0.18.1 --with sentence-transformers==5.7.0 \
 		--with trl==1.20.0 --with lmdb --with setuptools \
-		python -m pytest -m "slow or not slow" tests/scripts tests/ranks --ignore-glob '*/test_device*' \
-		-k 'not test_device_tensors'
+		python -m pytest -m "not device" tests/scripts tests/ranks
 
 # The newest supported PyTorch, and the newest releases of the frameworks that .ci/run pins.
 newest:

@@ -21,6 +21,7 @@ print(*benchmark.measure("auto"), strict_device.COPIES.to_host)
 
 
 @pytest.mark.slow
+@pytest.mark.device
 def test_a_gpu_is_timed_until_its_result_and_states_its_own_memory():
     pytest.importorskip("torch")
     support = Path(__file__).parents[1] / "support"

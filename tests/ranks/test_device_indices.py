@@ -11,7 +11,7 @@ import pytest
 from tests.support.device_runs import run_on_device
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.device]
 
 
 def map_indices():

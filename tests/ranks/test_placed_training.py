@@ -46,7 +46,7 @@ def run_torchrun():
 
 
 @pytest.mark.boundary
-@pytest.mark.parametrize("device", ["cpu", "strict"])
+@pytest.mark.parametrize("device", ["cpu", pytest.param("strict", marks=pytest.mark.device)])
 def test_a_placement_of_two_to_one_equals_torchrun(
     trio, greedw, tmp_path, monkeypatch, device, reference
 ):

@@ -68,6 +68,7 @@ def test_collectives_and_training_loops_equal_gloo(run):
         assert text in errors[name]
 
 
+@pytest.mark.device
 def test_device_tensors_equal_cpu_tensors_and_a_disagreement_is_named(run):
     done = run("--ranks", 2, "bash", "-c", "python -m torch.distributed.run device_loop.py")
 

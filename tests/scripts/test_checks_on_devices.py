@@ -24,7 +24,7 @@ from tests.support.scripts.submission import in_new_process, submit
 
 # ruff: noqa: E402
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.device]
 
 SCRIPT = """
 import torch, greedw

@@ -11,7 +11,7 @@ from tests.scripts.conftest import WAIT_S, newest_job, waiting_options
 from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.device]
 
 
 @pytest.fixture(scope="module")

@@ -16,6 +16,7 @@ from tests.support.device_runs import peak_bytes
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.device,
     pytest.mark.timeout(1200),
     pytest.mark.skipif(not find_spec("peft"), reason="pip install transformers accelerate peft"),
     pytest.mark.usefixtures("fork_scripts"),

@@ -70,6 +70,7 @@ def test_script_with_short_epochs_keeps_to_the_limit_of_disk_writes(form, greedw
 
 
 @pytest.mark.usefixtures("gpu_turns")
+@pytest.mark.device
 def test_script_gets_the_gpu_of_a_worker_that_is_suspended_with_its_daemon(greedw, start_greedw):
     Path("train.py").write_text(LEAVING)
     with device_cluster(greedw, "gpu") as machines:

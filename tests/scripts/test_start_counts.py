@@ -93,6 +93,7 @@ def test_file_that_only_the_first_step_reads_is_sent(pair, events, start_greedw)
 
 
 @pytest.mark.parametrize("member", ["equal-member", "small-member"])
+@pytest.mark.device
 def test_hand_over_on_a_gpu_takes_one_turn_and_uses_a_smaller_member(
     gpus, events, start_greedw, member
 ):
@@ -109,6 +110,7 @@ def test_hand_over_on_a_gpu_takes_one_turn_and_uses_a_smaller_member(
     events.assert_result_of_python("loop")
 
 
+@pytest.mark.device
 def test_no_worker_starts_beside_a_script_that_fills_its_gpu(gpus, events, start_greedw):
     words = *events.option, with_device("counted.py"), "out", "loop", "full"
 
