@@ -131,6 +131,8 @@ def test_shell_script_around_one_launching_stage_is_a_parent(search_shell, capsy
         "python own.py; cat <<END\nit's done\nEND",
     ],
 )
+# setuptools warns at a search for pip, if an earlier test has imported distutils.
+@pytest.mark.filterwarnings("ignore:Setuptools is replacing distutils")
 def test_shell_script_with_other_stages_runs_on_every_rank(search_shell, capsys, text):
     assert search_shell(text) is None
     assert "run as under torchrun" in capsys.readouterr().out
