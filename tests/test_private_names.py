@@ -39,7 +39,7 @@ UNRELATED = {
     },
     "greedw": {
         "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_draw", "_own_modules",
-        "_notebook", "_undone_variables", "_dataset", "_drawn_samples", "_generators", "_record",
+        "_notebook", "_undone_variables", "_drawn_samples", "_generators", "_record",
         "_replay", "_seeded",
     },
     "no object, as parts of longer names": {

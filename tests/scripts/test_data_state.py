@@ -123,6 +123,15 @@ def test_job_gets_only_the_changes_that_persistent_workers_get(run, framework, c
     assert ("persistent workers" in warnings[-1]) == (count == 1)
 
 
+@pytest.mark.parametrize("options", ["shared", "shared persistent", "shared-array"])
+def test_prefetching_workers_do_not_see_the_values_of_repeated_steps(run, options):
+    script = f"trainer workers {options} attribute:6"
+    weights, warnings, _ = run(f"{script} slow-worker", 2)
+
+    assert "computed again" in warnings[0]
+    assert weights == pytest.approx(run(script)[0], abs=1e-6)
+
+
 @pytest.mark.parametrize("framework", PACKAGES)
 @pytest.mark.parametrize(
     ("change", "own_steps", "waits"),

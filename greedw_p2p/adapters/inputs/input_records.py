@@ -17,6 +17,7 @@ from greedw_p2p.adapters.context.contents import (
     set_content,
     set_part,
 )
+from greedw_p2p.adapters.inputs.busy_workers import wait_for_readers
 from greedw_p2p.adapters.inputs.data_parts import bytes_of
 from greedw_p2p.adapters.inputs.data_records import COPIED_ARRAY_BYTES_MAX, DataRecord, DataStore
 from greedw_p2p.adapters.inputs.placeholders import Place
@@ -167,6 +168,8 @@ def assign(owner: object, key: object, value: object) -> None:
 @contextmanager
 def undone(changes: Iterable[InputChange]) -> Generator[None]:
     """Return a context in which the changed inputs have their recorded values, where possible."""
+    changes = list(changes)
+    wait_for_readers([one.input.value for one in changes if one.input.parts is None])
     with ExitStack() as stack:
         for change in changes:
             if (old := change.old_value()) is not None or change.key is not MISSING:

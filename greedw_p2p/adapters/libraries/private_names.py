@@ -259,6 +259,12 @@ def _loader_rows() -> Iterator[PrivateName]:
         iterator, _REPLACES, _SCRIPTS,
         "_dataset_fetcher.collate_fn", "_dataset_fetcher.dataset", "_dataset_fetcher.fetch",
     )
+    parallel = "_MultiProcessingDataLoaderIter"
+    yield from _rows(torch, _READS, _SCRIPTS, f"utils.data.dataloader.{parallel}")
+    yield from _rows(
+        _instance("torch", parallel), _READS, _SCRIPTS,
+        "_data_queue", "_dataset", "_tasks_outstanding", "_workers",
+    )
 
 
 def _compiler_rows() -> Iterator[PrivateName]:

@@ -5,6 +5,7 @@ import json
 import multiprocessing
 import random
 import sys
+import time
 from pathlib import Path
 
 import numpy as np
@@ -37,11 +38,15 @@ class Points(Dataset):
         self.factors = [1.0]
         self.is_open = False
         self.scale = torch.ones(()).share_memory_() if "shared" in OPTIONS else 1.0
+        if "shared-array" in OPTIONS:
+            self.scale = np.frombuffer(multiprocessing.RawArray("f", [1.0]), np.float32)
 
     def __len__(self):
         return len(self.points)
 
     def __getitem__(self, index):
+        if "slow-worker" in OPTIONS and multiprocessing.current_process().daemon:
+            time.sleep(0.03)
         point = self.points[index]
         row = self.rows[index]
         if "opened" in OPTIONS and not self.is_open:
@@ -87,6 +92,8 @@ class LayerCollator:
 
 def loss(model, batch):
     target = rng.random() if "noise" in OPTIONS else 1.0
+    if "slow-worker" in OPTIONS:
+        time.sleep(0.02)  # the worker reads during a repeated step
     if "in-loss" in OPTIONS:
         batch = loss_jitter([batch])[0]
     if "global-draws" in OPTIONS or "dropout" in OPTIONS:

@@ -1,0 +1,55 @@
+"""Keeps the temporary values of shared memory out of the batches that loader workers prefetch.
+
+A worker gets its tasks from the script's thread. Once it has completed them, it reads nothing
+until that thread asks for another batch.
+"""
+
+# ruff: noqa: SLF001 - PyTorch has no public access to the progress of its workers
+
+import gc
+import multiprocessing
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+from greedw_p2p.adapters.inputs.shared_ranges import SharedRanges
+from greedw_p2p.programs.host import print_warning
+from greedw_p2p.pytorch.tensors import torch
+
+_WAIT_S: Final = 120.0
+_POLL_S: Final = 0.01
+
+
+def wait_for_readers(data: Sequence[object]) -> None:
+    """Wait for all prefetched batches, if worker processes would see a write to this data."""
+    if not (data and multiprocessing.active_children() and _may_be_shared(data)):
+        return
+    kind = torch.utils.data.dataloader._MultiProcessingDataLoaderIter
+    iterators = [one for one in gc.get_objects() if issubclass(type(one), kind)]
+    deadline_s = time.monotonic() + _WAIT_S
+    while any(map(_is_busy, iterators)):
+        if time.monotonic() > deadline_s:
+            print_warning(
+                "the loader's workers are still reading while greedw restores earlier values in "
+                "shared memory, so their next batches can differ from those of python"
+            )
+            return
+        time.sleep(_POLL_S)
+
+
+def _may_be_shared(data: Sequence[object]) -> bool:
+    try:
+        return any(map(SharedRanges().includes, data))
+    except OSError:
+        return True
+
+
+def _is_busy(iterator: Any) -> bool:  # noqa: ANN401
+    # An iterator has no tasks during its construction.
+    if not (tasks := getattr(iterator, "_tasks_outstanding", 0)):
+        return False
+    # A stream is never a job's data, and its workers drop their tasks at its end.
+    if isinstance(iterator._dataset, torch.utils.data.IterableDataset):
+        return False
+    is_running = set(iterator._workers).issubset(multiprocessing.active_children())
+    return is_running and bool(iterator._data_queue.qsize() < tasks)
