@@ -311,24 +311,26 @@ class SumChannel:
         future.then, future.add_done_callback = map(watched, (then, future.add_done_callback))
 
     def _serve(self) -> None:
-        earlier: _Task | None = None
+        open_task: _Task | None = None
         while True:
-            task = None if earlier and self._tasks.empty() else self._tasks.get()
-            if earlier and (self._has_callbacks or not (task and task.can_overlap(earlier))):
-                self._run_queued(earlier)
-                earlier = None
-            is_open = task is not None and self._run_queued(task)
-            if earlier:
-                self._is_next_open = is_open
-                self._run_queued(earlier)
-                self._is_next_open = False
-            earlier = task if is_open else None
-            del task  # its tensors must not wait for the next collective
+            open_task, completed = self._advance(open_task)
+            # Only now are the tasks' tensors freed, during which the process must not exit.
+            for _ in range(completed):
+                self._tasks.task_done()
 
-    def _run_queued(self, task: _Task) -> bool:
-        if not (is_open := self._run(task)):
-            self._tasks.task_done()
-        return is_open
+    def _advance(self, earlier: _Task | None) -> tuple[_Task | None, int]:
+        """Finish an open task and begin the next. Return the open one, and how many have ended."""
+        task = None if earlier and self._tasks.empty() else self._tasks.get()
+        count = (earlier is not None) + (task is not None)
+        if earlier and (self._has_callbacks or not (task and task.can_overlap(earlier))):
+            self._run(earlier)
+            earlier = None
+        is_open = task is not None and self._run(task)
+        if earlier:
+            self._is_next_open = is_open
+            self._run(earlier)
+            self._is_next_open = False
+        return (task, count - 1) if is_open else (None, count)
 
     def _run(self, task: _Task) -> bool:
         """Run a collective's next phase, and return whether another one follows."""
