@@ -7,6 +7,7 @@ which a daemon uses to start its workers.
 """
 
 import atexit
+import contextlib
 import ctypes
 import gc
 import importlib
@@ -219,7 +220,8 @@ def _load_all(name: str) -> None:
     directories = getattr(importlib.import_module(name), "__path__", ())
     for found in pkgutil.iter_modules(directories):
         if not found.name.startswith("__"):
-            importlib.import_module(f"{name}.{found.name}")
+            with contextlib.suppress(ModuleNotFoundError):  # it needs an optional dependency
+                importlib.import_module(f"{name}.{found.name}")
 
 
 def _load_main(name: str) -> ModuleType:
