@@ -33,8 +33,8 @@ SINCE ?= HEAD
 affected:
 	$(PYTHON) -m tests.affected '$(SINCE)'
 
-# All tests. Each part takes less than 30 minutes on two cores, and `make -k` continues after a
-# failure. A missing browser, SSH server or Slurm fails a test instead of skipping it.
+# All tests. `make -k` continues after a failure. A missing browser, SSH server or Slurm fails a test
+# instead of skipping it.
 PARTS = part-quick part-scripts part-shell part-core part-other
 everything: $(PARTS)
 $(PARTS): export TESTS_NEED_BROWSER = 1
