@@ -1,6 +1,7 @@
 """The search for the calls with which a script starts its own ranks."""
 
 import os
+import sys
 
 import pytest
 
@@ -131,9 +132,10 @@ def test_shell_script_around_one_launching_stage_is_a_parent(search_shell, capsy
         "python own.py; cat <<END\nit's done\nEND",
     ],
 )
-# setuptools warns at a search for pip, if an earlier test has imported distutils.
-@pytest.mark.filterwarnings("ignore:Setuptools is replacing distutils")
-def test_shell_script_with_other_stages_runs_on_every_rank(search_shell, capsys, text):
+def test_shell_script_with_other_stages_runs_on_every_rank(search_shell, capsys, text, monkeypatch):
+    # After a search for pip, the finder of setuptools would break that package for later tests.
+    finders = [one for one in sys.meta_path if one.__module__ != "_distutils_hack"]
+    monkeypatch.setattr(sys, "meta_path", finders)
     assert search_shell(text) is None
     assert "run as under torchrun" in capsys.readouterr().out
 

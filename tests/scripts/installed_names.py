@@ -86,6 +86,7 @@ def main():
         is_submodule = row.owner.kind is OwnerKind.PACKAGE
         import_module(f"{row.owner.module}.{row.path}" if is_submodule else row.owner.module)
     objects = [
+        iter(torch.utils.data.DataLoader([0], num_workers=1)),
         *torch_objects(),
         *lightning_objects("lightning.pytorch", "lightning.fabric"),
         *lightning_objects("pytorch_lightning", "lightning_fabric"),

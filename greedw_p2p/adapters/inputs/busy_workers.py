@@ -7,7 +7,6 @@ until that thread asks for another batch.
 # ruff: noqa: SLF001 - PyTorch has no public access to the progress of its workers
 
 import gc
-import multiprocessing
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -22,7 +21,7 @@ _POLL_S: Final = 0.01
 
 def wait_for_readers(data: Sequence[object]) -> None:
     """Wait for all prefetched batches, if worker processes would see a write to this data."""
-    if not (data and multiprocessing.active_children() and _may_be_shared(data)):
+    if not (data and _may_be_shared(data)):
         return
     kind = torch.utils.data.dataloader._MultiProcessingDataLoaderIter
     iterators = [one for one in gc.get_objects() if issubclass(type(one), kind)]
@@ -51,5 +50,5 @@ def _is_busy(iterator: Any) -> bool:  # noqa: ANN401
     # A stream is never a job's data, and its workers drop their tasks at its end.
     if isinstance(iterator._dataset, torch.utils.data.IterableDataset):
         return False
-    is_running = set(iterator._workers).issubset(multiprocessing.active_children())
+    is_running = all(worker.exitcode is None for worker in iterator._workers)
     return is_running and bool(iterator._data_queue.qsize() < tasks)
