@@ -24,7 +24,7 @@ UNRELATED = {
     "the standard library": {
         "_TemporaryFileCloser", "_StringGlobber", "_asdict", "_exit", "_fields", "_find_and_load",
         "_collections_abc", "_frozen_importlib", "_getframe", "_make", "_replace", "_typeshed",
-        "_thread",
+        "_thread", "_obj", "_wrapper",
     },
     "numba": {"_cache", "_load_data", "_rebuild", "_reduce"},
     "typer": {"_usage_display_name"},

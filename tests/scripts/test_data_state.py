@@ -112,7 +112,15 @@ def test_checks_leave_a_generator_that_the_script_creates_later(run, place, step
 @pytest.mark.parametrize("framework", ["lightning", "trainer"])
 @pytest.mark.parametrize(
     ("change", "count"),
-    [("attribute:6", 1), ("global:6", 1), ("shared attribute:6", 2), ("loss:6", 2)],
+    [
+        ("attribute:6", 1),
+        ("global:6", 1),
+        ("shared attribute:6", 2),
+        ("shared-array attribute:6", 2),
+        ("shared-view cell:6", 2),
+        ("Value cell:6", 2),
+        ("loss:6", 2),
+    ],
 )
 def test_job_gets_only_the_changes_that_persistent_workers_get(run, framework, change, count):
     script = f"{framework} workers persistent {change}"
@@ -121,6 +129,30 @@ def test_job_gets_only_the_changes_that_persistent_workers_get(run, framework, c
     assert weights == pytest.approx(run(script)[0], abs=1e-6)
     assert len(jobs) == count
     assert ("persistent workers" in warnings[-1]) == (count == 1)
+
+
+@pytest.mark.parametrize("framework", PACKAGES)
+@pytest.mark.parametrize(
+    "change", ["Value cell:7", "RawValue workers cell:6", "Array cell:7", "Structure cell:7"]
+)
+def test_change_of_a_multiprocessing_value_ends_the_job_at_once(run, framework, change):
+    weights, (warning,), jobs = run(f"{framework} {change}", 2)
+
+    assert weights == pytest.approx(run(f"{framework} {change}")[0], abs=1e-6)
+    assert f"after step {change[-1]} the script has changed dataset.cells.0 of the data" in warning
+    assert max(jobs[-1]) == 24
+
+
+@pytest.mark.parametrize("framework", PACKAGES)
+def test_constant_multiprocessing_value_needs_one_job(run, framework):
+    assert run(f"{framework} Value workers", 3)[1:] == ([], [set(range(4, 25))])
+
+
+@pytest.mark.parametrize("framework", PACKAGES)
+def test_restart_restores_a_multiprocessing_value(run, framework):
+    script = f"{framework} Value cell:3"
+
+    assert run(script, 7, save_and_restart)[0] == run(script)[0]
 
 
 @pytest.mark.parametrize("options", ["shared", "shared persistent", "shared-array"])

@@ -12,9 +12,11 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache, partial
+from multiprocessing.heap import BufferWrapper
 from pathlib import PurePath
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import xxhash
@@ -52,6 +54,11 @@ _HASHED_BYTES_MAX: Final = 2**32
 """A larger array may map a file, so only evenly spaced rows are hashed. Records divide it first."""
 
 _COPIED_BYTES_MAX: Final = 2**24
+
+SHARED_BYTES: Final = "shared bytes"
+"""The key of the array with the memory of a ``multiprocessing.Value`` or ``Array``."""
+
+_SHARED_ARRAYS: Final = WeakKeyDictionary[BufferWrapper, Any]()
 
 
 def is_a(value: object, kinds: Any) -> bool:  # noqa: ANN401
@@ -95,6 +102,8 @@ def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401, PLR0911
     if kind is FunctionType:
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         return {"__defaults__": value.__defaults__, **value.__dict__, **dict(cells)}
+    if kind is BufferWrapper:
+        return {SHARED_BYTES: _array_of(value)}
     names: tuple[str, ...] = ()
     if kind in _FIELDS or hasattr(kind, "__slots__"):
         names = _FIELDS.get(kind) or _slots_of(kind)
@@ -105,6 +114,13 @@ def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401, PLR0911
     return parts
 
 
+def _array_of(block: BufferWrapper) -> object:
+    """Return the same view in each call, because parts are compared by identity first."""
+    if block not in _SHARED_ARRAYS:
+        _SHARED_ARRAYS[block] = np.asarray(block.create_memoryview())
+    return _SHARED_ARRAYS[block]
+
+
 def has_only_attributes(value: object) -> bool:
     """Return whether all parts of a value are in its ``__dict__``."""
     kind: Any = type(value)
@@ -113,7 +129,9 @@ def has_only_attributes(value: object) -> bool:
 
 @lru_cache(1024)
 def _has_only_attributes(kind: type) -> bool:
-    is_special = kind in _FIELDS or issubclass(kind, (*CONTAINERS, type, FunctionType))
+    is_special = kind in _FIELDS or issubclass(
+        kind, (*CONTAINERS, type, FunctionType, BufferWrapper)
+    )
     return not (is_special or _slots_of(kind))
 
 

@@ -11,6 +11,7 @@ from greedw_p2p.adapters.context.contents import (
     ARRAYS,
     CONTAINERS,
     MISSING,
+    SHARED_BYTES,
     copy_content,
     is_a,
     parts_of,
@@ -193,6 +194,8 @@ def resolve(roots: Mapping[str, object], path: Path) -> Any:  # noqa: ANN401
 def name_of(path: Path) -> str:
     """Return a path as the script's author would name it."""
     hidden = {"_modules", "_parameters", "_buffers", "__self__", "__func__", "cell_contents"}
+    if path[-1] == SHARED_BYTES:
+        hidden |= {"_obj", "_wrapper", SHARED_BYTES}
     keys = [str(key) for key in path[1:] if is_a(key, str | int) and key not in hidden]
     if path[0] in sys.modules:
         return ".".join(keys if path[0] == "__main__" else [path[0], *keys])

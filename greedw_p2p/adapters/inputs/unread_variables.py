@@ -12,6 +12,7 @@ code names on some branch therefore stays an input, and so do the settings of a 
 
 from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from multiprocessing.heap import BufferWrapper
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.context.contents import (
@@ -141,6 +142,8 @@ class UnreadSelection:
             keys = [key for key in own if key in assigned or self._has_state(table[key])]
         else:
             return []
+        # ctypes reads a shared value's memory by its address, which no watch sees.
+        keys = [key for key in keys if not is_a(table.get(key), BufferWrapper)]
         return [key for key in keys if type(key) is str and not key.startswith("__")]
 
     def _is_untrained(self, value: Any) -> bool:  # noqa: ANN401

@@ -19,6 +19,7 @@ from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.contents import (
+    ARRAYS,
     CONTAINERS,
     MISSING,
     digest_of,
@@ -30,6 +31,7 @@ from greedw_p2p.adapters.context.contents import (
 from greedw_p2p.adapters.context.own_code import ReadNames, is_own_module
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, Path, name_of, resolve
 from greedw_p2p.adapters.inputs.input_rules import class_of
+from greedw_p2p.adapters.inputs.shared_ranges import SharedRanges
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.unread_variables import StepReach
 from greedw_p2p.adapters.loaders.loader_layers import base_of
@@ -290,7 +292,12 @@ def _is_plain(key: Any) -> bool:  # noqa: ANN401
 def is_in_shared_memory(change: InputChange) -> bool:
     """Return whether running worker processes see a change."""
     value = change.input.value
-    return is_dense(value) and bool(value.is_cpu and value.is_shared())
+    if is_dense(value) and value.untyped_storage().resizable():  # PyTorch owns the memory
+        return bool(value.is_cpu and value.is_shared())
+    try:
+        return is_a(value, ARRAYS) and SharedRanges().includes(value)
+    except OSError:
+        return False
 
 
 def _digest(change: InputChange) -> int:

@@ -1,5 +1,6 @@
 """augmented.py OUTPUT FRAMEWORK OPTION...: a training whose data and loss have their own state."""
 
+import ctypes
 import functools
 import json
 import multiprocessing
@@ -23,6 +24,19 @@ shift = 0.0
 loss_factor = 1.0
 
 
+class Record(ctypes.Structure):
+    _fields_ = (("value", ctypes.c_double),)
+
+
+CELLS = {
+    "Structure": lambda: multiprocessing.Value(Record, 1),
+    "Value": lambda: multiprocessing.Value("i", 1),
+    "RawValue": lambda: multiprocessing.RawValue("d", 1),
+    "Array": lambda: multiprocessing.Array("d", [1]),
+    "shared-view": lambda: torch.frombuffer(multiprocessing.RawArray("d", [1]), dtype=torch.double),
+}
+
+
 @functools.cache
 def memoized_weight(_index):
     return torch.rand(()).item()
@@ -40,6 +54,7 @@ class Points(Dataset):
         self.scale = torch.ones(()).share_memory_() if "shared" in OPTIONS else 1.0
         if "shared-array" in OPTIONS:
             self.scale = np.frombuffer(multiprocessing.RawArray("f", [1.0]), np.float32)
+        self.cells = [make() for name, make in CELLS.items() if name in OPTIONS]
 
     def __len__(self):
         return len(self.points)
@@ -67,6 +82,8 @@ class Points(Dataset):
             weight = 1 / self.reads
         if "global-draws" in OPTIONS:
             weight = torch.rand(()).item() + random.random()  # noqa: S311
+        for cell in self.cells:
+            weight = cell.value if hasattr(cell, "value") else cell[0]
         if "per-sample" in OPTIONS:
             return self.jitter([point])[0]
         return torch.tensor(point) * weight * self.scale * self.factors[0] + shift
@@ -105,6 +122,10 @@ def after_step(step):
     global shift, loss_factor  # noqa: PLW0603
     if f"attribute:{step}" in OPTIONS:
         data.scale *= 2
+    if f"cell:{step}" in OPTIONS and hasattr(data.cells[0], "value"):
+        data.cells[0].value += 1
+    elif f"cell:{step}" in OPTIONS:
+        data.cells[0][0] += 1
     if f"list:{step}" in OPTIONS:
         data.factors[0] /= 2
     if f"global:{step}" in OPTIONS:
