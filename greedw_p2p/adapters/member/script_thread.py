@@ -58,8 +58,8 @@ class ScriptThread:
         disable_cuda_graphs()  # the set-up may already call the model
         # A worker has a permanent overlay, but greedw export also runs scripts.
         with temporary_overlay(self._directory):
-            threading.Thread(target=self._run, name="script", daemon=True).start()
-            recipe = self._wait()
+            thread = threading.Thread(target=self._run, name="script", daemon=True)
+            recipe = self._next_event(thread.start)
         assert recipe is not None, "a recipe precedes the first optimizer step"
         self._hook.remove()
         if self._default_device.type != "cpu":  # each thread has its own
@@ -73,18 +73,18 @@ class ScriptThread:
         """
         assert not self._may_continue.is_set(), "the thread stays suspended after its first step"
         self._watch_optimizer(optimizer)
-        self._may_continue.set()
         try:
-            self._wait()
+            self._next_event(self._may_continue.set)
         finally:
             self._hook.remove()
         batches, self._batches = self._batches, []
         return batches
 
-    def _wait(self) -> Recipe | None:
+    def _next_event(self, resume: Callable[[], None]) -> Recipe | None:
         # The signal handlers and the number of threads belong to the worker.
         threads = torch.get_num_threads()
         with assigned(signal, signal=partial(_set_in_child, signal.signal, os.getpid())):
+            resume()
             event = self._events.get()
         torch.set_num_threads(threads)
         if isinstance(event, BaseException):
@@ -95,7 +95,7 @@ class ScriptThread:
         session = ScriptSession(True, self._begin, self._watch_optimizer, self._record_batch)  # noqa: FBT003
         try:
             run_on_member(session, self._launch, self._directory)
-        except BaseException as error:  # noqa: BLE001 - raised again by ``_wait``
+        except BaseException as error:  # noqa: BLE001 - raised again by ``_next_event``
             self._events.put(error)
         else:
             self._events.put(ProgramError(f"{self._launch.name} has ended without training"))
