@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache, partial
-from multiprocessing.heap import BufferWrapper
 from pathlib import PurePath
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
 from typing import Any, Final
@@ -58,7 +57,7 @@ _COPIED_BYTES_MAX: Final = 2**24
 SHARED_BYTES: Final = "shared bytes"
 """The key of the array with the memory of a ``multiprocessing.Value`` or ``Array``."""
 
-_SHARED_ARRAYS: Final = WeakKeyDictionary[BufferWrapper, Any]()
+_SHARED_ARRAYS: Final = WeakKeyDictionary[object, object]()
 
 
 def is_a(value: object, kinds: Any) -> bool:  # noqa: ANN401
@@ -76,6 +75,11 @@ def is_frame(value: object) -> bool:
     """Return whether a value is a data frame or a series of pandas."""
     pandas = getattr(sys.modules.get("pandas.core.generic"), "NDFrame", None)
     return pandas is not None and is_a(value, pandas)
+
+
+def is_shared_block(kind: type) -> bool:
+    """Return whether a class holds the memory of a ``multiprocessing.Value`` or ``Array``."""
+    return kind is getattr(sys.modules.get("multiprocessing.heap"), "BufferWrapper", None)
 
 
 def items_of(container: Any) -> Iterable[Any]:  # noqa: ANN401
@@ -102,7 +106,7 @@ def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401, PLR0911
     if kind is FunctionType:
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         return {"__defaults__": value.__defaults__, **value.__dict__, **dict(cells)}
-    if kind is BufferWrapper:
+    if is_shared_block(kind):
         return {SHARED_BYTES: _array_of(value)}
     names: tuple[str, ...] = ()
     if kind in _FIELDS or hasattr(kind, "__slots__"):
@@ -114,7 +118,7 @@ def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401, PLR0911
     return parts
 
 
-def _array_of(block: BufferWrapper) -> object:
+def _array_of(block: Any) -> object:  # noqa: ANN401
     """Return the same view in each call, because parts are compared by identity first."""
     if block not in _SHARED_ARRAYS:
         _SHARED_ARRAYS[block] = np.asarray(block.create_memoryview())
@@ -129,10 +133,8 @@ def has_only_attributes(value: object) -> bool:
 
 @lru_cache(1024)
 def _has_only_attributes(kind: type) -> bool:
-    is_special = kind in _FIELDS or issubclass(
-        kind, (*CONTAINERS, type, FunctionType, BufferWrapper)
-    )
-    return not (is_special or _slots_of(kind))
+    is_special = kind in _FIELDS or issubclass(kind, (*CONTAINERS, type, FunctionType))
+    return not (is_special or is_shared_block(kind) or _slots_of(kind))
 
 
 _FIELDS: Final[dict[type, tuple[str, ...]]] = {

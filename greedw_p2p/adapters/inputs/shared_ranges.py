@@ -8,10 +8,10 @@ import gc
 from bisect import bisect
 from collections.abc import Iterator
 from itertools import islice
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+import psutil
 
 from greedw_p2p.adapters.context.contents import (
     CONTAINERS,
@@ -24,7 +24,6 @@ from greedw_p2p.adapters.context.contents import (
 )
 from greedw_p2p.pytorch.tensors import torch
 
-_MAPPINGS: Final = Path("/proc/self/maps")
 _DEPTH_MAX: Final = 5
 _SAMPLED_ITEMS: Final = 8
 
@@ -34,9 +33,11 @@ class SharedRanges:
 
     def __init__(self) -> None:
         """Raises OSError."""
-        # psutil also counts the pages of each mapping, which takes over ten times as long.
-        maps = (line.split(maxsplit=2) for line in _MAPPINGS.read_bytes().split(b"\n") if line)
-        shared = (bounds.split(b"-") for bounds, permissions, _ in maps if b"s" in permissions)
+        try:
+            maps: Any = psutil.Process().memory_maps(grouped=False)
+        except psutil.Error as error:
+            raise OSError(f"the memory mappings cannot be read: {error}") from error
+        shared = (one.addr.split("-") for one in maps if "s" in one.perms)
         self._bounds: Final = sorted(int(bound, 16) for pair in shared for bound in pair)
 
     def includes(self, data: object) -> bool:

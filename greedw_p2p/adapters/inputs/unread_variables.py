@@ -12,7 +12,6 @@ code names on some branch therefore stays an input, and so do the settings of a 
 
 from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from multiprocessing.heap import BufferWrapper
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.context.contents import (
@@ -20,6 +19,7 @@ from greedw_p2p.adapters.context.contents import (
     MISSING,
     has_only_attributes,
     is_a,
+    is_shared_block,
 )
 from greedw_p2p.adapters.context.own_code import ReadNames
 from greedw_p2p.adapters.context.profiling import paused_collection
@@ -143,7 +143,7 @@ class UnreadSelection:
         else:
             return []
         # ctypes reads a shared value's memory by its address, which no watch sees.
-        keys = [key for key in keys if not is_a(table.get(key), BufferWrapper)]
+        keys = [key for key in keys if not is_shared_block(class_of(table.get(key)))]
         return [key for key in keys if type(key) is str and not key.startswith("__")]
 
     def _is_untrained(self, value: Any) -> bool:  # noqa: ANN401

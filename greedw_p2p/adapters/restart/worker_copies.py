@@ -18,8 +18,9 @@ from itertools import accumulate
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
+import numpy as np
+
 from greedw_p2p.adapters.context.contents import (
-    ARRAYS,
     CONTAINERS,
     MISSING,
     digest_of,
@@ -294,8 +295,10 @@ def is_in_shared_memory(change: InputChange) -> bool:
     value = change.input.value
     if is_dense(value) and value.untyped_storage().resizable():  # PyTorch owns the memory
         return bool(value.is_cpu and value.is_shared())
+    # Reading the mappings takes tens of milliseconds.
+    may_be_view = is_dense(value) or (is_a(value, np.ndarray) and not value.flags.owndata)
     try:
-        return is_a(value, ARRAYS) and SharedRanges().includes(value)
+        return may_be_view and SharedRanges().includes(value)
     except OSError:
         return False
 
