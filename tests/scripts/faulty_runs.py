@@ -4,7 +4,7 @@ import contextlib
 import errno
 import gc
 import io
-import multiprocessing
+import mmap
 from collections import Counter
 from functools import partial
 from types import SimpleNamespace
@@ -183,14 +183,14 @@ class Injector:
 class Samples(torch.utils.data.Dataset):
     def __init__(self):
         self.values = torch.randn(16, 3)
-        self.shared = multiprocessing.RawValue("i", 0)
+        self.shared = mmap.mmap(-1, 1)
         self.offset = 0
 
     def __len__(self):
         return len(self.values)
 
     def __getitem__(self, index):
-        return self.values[index] + self.offset + self.shared.value
+        return self.values[index] + self.offset + self.shared[0]
 
 
 def _train(actions, run=None, last_step=STEPS):
@@ -208,7 +208,7 @@ def _train(actions, run=None, last_step=STEPS):
             if (done, "attribute") in actions:
                 loader.dataset.offset += 1
             if (done, "shared memory") in actions:
-                loader.dataset.shared.value += 1
+                loader.dataset.shared[0] += 1
             if (done, "diverge") in actions and run is not None:
                 run.training.diverge("done something")
             if (done, "break") in actions or done == last_step < STEPS:

@@ -2,7 +2,7 @@
 
 import copy
 import itertools
-import multiprocessing
+import mmap
 import threading
 from types import SimpleNamespace
 
@@ -119,13 +119,13 @@ def test_error_names_the_object_that_cannot_be_stored(tmp_path):
 
 class Relabeled(torch.utils.data.Dataset):
     def __init__(self):
-        self.label = multiprocessing.RawValue("i", 0)
+        self.label = mmap.mmap(-1, 1)
 
     def __len__(self):
         return 64
 
     def __getitem__(self, index):
-        return torch.rand(1) + self.label.value * (index == 37)
+        return torch.rand(1) + self.label[0] * (index == 37)
 
 
 def test_hand_over_finds_one_sample_that_has_changed_through_shared_memory(monkeypatch):
@@ -135,7 +135,7 @@ def test_hand_over_finds_one_sample_that_has_changed_through_shared_memory(monke
     guard = PendingGuard(recipe, InputGuard(recipe, 0, changes.ignored), ScheduleGuard(recipe))
     assert guard.check_hand_over(0, None) is None
 
-    data.label.value = 1
+    data.label[0] = 1
 
     found = guard.check_hand_over(0, None)
     assert found.is_lasting
