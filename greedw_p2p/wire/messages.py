@@ -58,7 +58,7 @@ from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport, View
 from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
-PROTOCOL_VERSION = 16
+PROTOCOL_VERSION = 17
 
 ATTEMPTS_KEPT = 7
 """Maximum number of earlier attempts at an entry whose shares the next attempt reuses."""
