@@ -176,11 +176,11 @@ def test_fastest_keeps_the_models_defaults_and_counts_rounds_as_steps_of_one_mac
     assert long_warmup.schedule.warmup_rounds == pytest.approx(long_warmup.rounds / 2, abs=1)
 
 
-def test_small_batch_is_divided_finely_unless_the_micro_batch_size_matters():
+def test_batch_is_divided_finely_unless_the_micro_batch_size_matters():
     request = request_of(batch=32, fastest=False, **PROGRAM)
     assert spec_of(request).mode.micro_batch_size == 2
     assert spec_of(request, has_flexible_micro_batch=False).mode.micro_batch_size == 16
-    assert spec_of(request_of(batch=1024, **PROGRAM)).mode.micro_batch_size == 16
+    assert spec_of(request_of(batch=1024, **PROGRAM)).mode.micro_batch_size == 2
 
 
 @pytest.mark.parametrize("mbit", [5_000, 0.5])

@@ -64,10 +64,6 @@ from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, JobIdField, NodeId
 from greedw_p2p.jobs.job import DataSetInfo, GraphOptions
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 
-STEP_UNITS_MIN: Final = 16
-"""Number of work units in a program's step, if it has enough samples. Batches for one machine are
-often small, and shares can follow the machines' speeds only in whole units."""
-
 Fields = tuple[str, ...]
 
 _UNUSED_OPTIONS: Final[dict[OptimizerKind, Fields]] = {
@@ -609,8 +605,9 @@ def _reject_unused(
 
 
 def _small_unit(step: int, findings: ProgramFindings) -> int:
-    """Return a work unit that divides a step of this many samples finely."""
-    return min(max(step // STEP_UNITS_MIN, 2, findings.pass_samples_min), MICRO_BATCH, step)
+    """Return the smallest work unit, because shares follow the speeds only in whole units."""
+    dry_run_samples = min(findings.first_batch_size, MICRO_BATCH) or 2
+    return min(max(dry_run_samples, findings.pass_samples_min), step)
 
 
 def _or_default(value: NumberT | None, default: NumberT) -> NumberT:
