@@ -249,7 +249,14 @@ def add_own_schedule(sample, release):
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
 @pytest.mark.parametrize(
     ("version", "schedule"),
-    [("0.5.0", "none"), ("0.5.0", "own"), ("0.4.0", "none"), ("0.3.0", "none")],
+    [
+        ("0.6.0", "none"),
+        ("0.6.0", "own"),
+        ("0.5.0", "none"),
+        ("0.5.0", "own"),
+        ("0.4.0", "none"),
+        ("0.3.0", "none"),
+    ],
 )
 def test_upgrade_keeps_a_running_script_and_its_job(
     prepare, greedw, pytestconfig, tmp_path, version, schedule
@@ -303,9 +310,9 @@ def test_upgrade_keeps_a_running_script_and_its_job(
 
 
 @pytest.fixture
-def pair_of_0_5_0(prepare, greedw, pytestconfig, tmp_path):
-    """Return a cluster of two daemons of 0.5.0, and a function that upgrades it."""
-    release = unpack("0.5.0", pytestconfig)
+def released_pair(prepare, greedw, pytestconfig, tmp_path, version):
+    """Return a cluster of two daemons of a release, and a function that upgrades it."""
+    release = unpack(version, pytestconfig)
     add_current_kernels(release)
     installed = tmp_path / "site-packages"
     installed.symlink_to(release / "code")
@@ -341,8 +348,9 @@ def wait_for_samples(cluster, job):
     cluster.wait_for(lambda: set(samples() - before) == set(cluster.daemons), UPGRADE_S, what)
 
 
-def test_upgrade_from_0_5_0_keeps_a_running_job_on_both_members(pair_of_0_5_0, greedw):
-    cluster, upgrade = pair_of_0_5_0
+@pytest.mark.parametrize("version", ["0.6.0", "0.5.0"])
+def test_upgrade_keeps_a_running_job_on_both_members(released_pair, greedw):
+    cluster, upgrade = released_pair
     a = cluster.first
     options = ("--batch", "30", "--epochs", "100000", "--together", "--detach")
     job = subprocess.check_output(
@@ -369,12 +377,13 @@ def test_upgrade_from_0_5_0_keeps_a_running_job_on_both_members(pair_of_0_5_0, g
 
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
 @pytest.mark.parametrize("case", ["before", "after"])
-def test_upgrade_from_0_5_0_keeps_a_script_before_and_after_its_hand_over(
-    pair_of_0_5_0, tmp_path, case
+@pytest.mark.parametrize("version", ["0.6.0", "0.5.0"])
+def test_upgrade_keeps_a_script_before_and_after_its_hand_over(
+    released_pair, tmp_path, version, case
 ):
-    cluster, upgrade = pair_of_0_5_0
+    cluster, upgrade = released_pair
     a, b = cluster.daemons.values()
-    sample = archives.unpack(STORED / "hand-over" / "0.5.0.tar.xz", tmp_path / "sample")
+    sample = archives.unpack(STORED / "hand-over" / f"{version}.tar.xz", tmp_path / "sample")
     pauses = tmp_path / "pauses"
     pauses.mkdir()
     (pauses / "slow").touch()

@@ -30,8 +30,15 @@ PACKAGES = ("greedw_p2p", "daemon/greedw_daemon", "cli/greedw_cli", "cli/greedw"
 KERNELS = "greedw_p2p/kernels/__pycache__"
 
 WAIT_S = 600.0
-OMITTED = ("lock", "lock.host", "reserve", "control.sock", "runs/*/spare-*")
-"""Files that greedw recreates. The reserve and the spare files are random bytes."""
+OMITTED = (
+    "lock",
+    "lock.host",
+    "reserve",
+    "control.sock",
+    "runs/*/spare-*",
+    "runs/*/emergency-space",
+)
+"""Files that greedw recreates. Those that reserve disk space are random bytes."""
 
 DATA = "/proc/self/cwd"
 """Location of the jobs' data, which is part of the sample. A job stores this path; it resolves
