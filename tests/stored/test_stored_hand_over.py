@@ -41,7 +41,11 @@ def test_run_before_its_hand_over_has_own_steps_a_saved_state_and_a_pending_job(
     assert 0 < record.own_steps.done < record.own_steps.total
     assert record.resume_step > 0
     assert os.path.exists(record.resume_path)
-    assert (record.resume_step, record.resume_path) in record.own_points
+    # Only published states are listed. The script of 0.6.0 has saved a later one for itself.
+    points = dict(record.own_points)
+    (fetched,) = sample.glob("before/cellar/scripts/*/own-*")
+    assert os.path.exists(points[int(fetched.name.rpartition("-")[2])])
+    assert record.resume_step > max(points) or points[record.resume_step] == record.resume_path
 
 
 def test_run_after_its_hand_over_follows_its_job(sample):
