@@ -169,6 +169,11 @@ def peak_rss_bytes() -> int:
     return _size_in(_SELF / "status", "VmHWM") or 0
 
 
+def anonymous_rss_bytes() -> int:
+    """Return this process's resident memory that no file backs, or 0 if that is not reported."""
+    return _size_in(_SELF / "status", "RssAnon") or 0
+
+
 def available_memory_bytes() -> int | None:
     """Return the kernel's estimate of the memory that is available without swapping, if any."""
     return _size_in(_PROC / "meminfo", "MemAvailable")

@@ -51,7 +51,7 @@ def admit(
 def platform_of(recipe: Recipe, directory: Path) -> int:
     """Return a checksum of the device type, the dtypes and the package versions."""
     dtypes = [str(one.dtype) for one in recipe.model.parameters()]
-    releases = [str(getattr(sys.modules.get(name), "__version__", "")) for name in _FRAMEWORKS]
+    releases = [_release_of(name) for name in _FRAMEWORKS]
     parts = recipe.device.type, recipe.settings.precision, dtypes, releases, _mismatches(directory)
     return zlib.crc32(repr(parts).encode()) + 1
 
@@ -90,6 +90,12 @@ def fits_whole_batches(recipe: Recipe, admission: Admission) -> bool:
 def _fits(recipe: Recipe, headroom: float) -> bool:
     """Return whether a batch fits, even if all memory of a small pass grows with its samples."""
     return _OUTCOME_SAMPLES * headroom >= recipe.orders.batch_size
+
+
+def _release_of(module: str) -> str:
+    """Return a version without its local label, such as ``+cu126``, which depends on the driver."""
+    version = str(getattr(sys.modules.get(module), "__version__", ""))
+    return version.partition("+")[0]
 
 
 def _mismatches(directory: Path) -> list[tuple[str, str]]:

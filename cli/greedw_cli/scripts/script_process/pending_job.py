@@ -22,7 +22,7 @@ from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.scripts.interrupts import interruptible
 from greedw_cli.scripts.script_clock import ForecastCorrection
-from greedw_cli.scripts.script_process.pending_notices import PendingNotices
+from greedw_cli.scripts.script_process.pending_notices import MemoryShortage, PendingNotices
 from greedw_cli.scripts.script_process.start_client import start_client
 from greedw_cli.scripts.script_process.submission import JobDraft, PackedJob
 from greedw_cli.waiting import reporting_wait
@@ -32,7 +32,7 @@ from greedw_daemon.jobs.job_request import JobRequest, given_fields
 from greedw_daemon.jobs.pending.records import PendingStatus, PendingUpdate, SavedState
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_daemon.system.proc_files import peak_rss_bytes
+from greedw_daemon.system.proc_files import anonymous_rss_bytes, peak_rss_bytes
 from greedw_daemon.worker.shared_memory import available_bytes
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.refusals.rank_advice import RANK_ADVICE
@@ -111,8 +111,8 @@ class RemotePendingJob:
         self._state: SavedState | None = None
         self._progress = update.steps_done, 0
         self._worker = _Worker.UNWANTED
-        self._has_room = False
-        """Whether the device's memory allows a worker. Only the script's steps show that."""
+        self._shortage: MemoryShortage | None = MemoryShortage.STEPS
+        """None if the memory allows a worker. Only the script's steps show that."""
 
         self._request: JobRequest | None = None
         self._reference: bytes | None = None
@@ -227,7 +227,7 @@ class RemotePendingJob:
     def note_progress(self, steps_done: int, step_s: float) -> None:
         """Note the script's newest step, and its time per step; 0 if that is unknown."""
         if self._worker is _Worker.UNWANTED:
-            self._has_room = _has_room_for_worker()
+            self._shortage = _memory_shortage()
         self._progress = steps_done, max(round(1e6 * step_s), 0)
 
     def note_state(self, step: int, path: str, *, is_published: bool) -> None:
@@ -257,7 +257,7 @@ class RemotePendingJob:
         if not self.status.has_turn or self.status.awaits_members or self.status.lacks_quorum:
             return False
         if self._update.takes_turns and not self.status.has_worker:
-            return self._has_room and self._promises_gain(is_loaded=False)
+            return not self._shortage and self._promises_gain(is_loaded=False)
         return self.status.has_worker and self._promises_gain()
 
     def hand_over(self, state: SavedState | None) -> SubmissionReply:
@@ -412,7 +412,7 @@ class RemotePendingJob:
             return
         if self._worker is _Worker.UNWANTED:
             is_promising = status.may_gain or self._promises_gain(is_loaded=False)
-            if is_promising and self._has_room and time.monotonic() >= self._next_load_s:
+            if is_promising and not self._shortage and time.monotonic() >= self._next_load_s:
                 self._worker = _Worker.WANTED
         elif status.forecast is not None and not (self._promises_gain() or status.awaits_members):
             self._worker = _Worker.UNWANTED
@@ -441,7 +441,8 @@ class RemotePendingJob:
         if forecast is None or self._worker is not _Worker.UNWANTED or status.awaits_members:
             return ""
         if self._promises_gain(is_loaded=False):
-            return "" if self._has_room else self._notices.explain_memory(status)
+            shortage = self._shortage  # the script's thread changes it
+            return self._notices.explain_memory(status, shortage) if shortage else ""
         step_us = forecast.step_us + self.correction.step_us
         is_faster = is_worthwhile(forecast.alone_us, step_us, 2**40, 0, 0)
         return self._notices.explain_forecast(status, forecast, is_faster=is_faster)
@@ -455,9 +456,12 @@ def _pack(draft: JobDraft) -> PackedJob:
     return draft.pack()
 
 
-def _has_room_for_worker() -> bool:
-    """Return whether a worker leaves the script the memory that its steps have needed so far."""
+def _memory_shortage() -> MemoryShortage | None:
+    """Return None if a worker leaves the script the memory that it has needed so far."""
     if not DEVICE_TURN.is_claimed:
-        return available_bytes() >= peak_rss_bytes()
+        return MemoryShortage.STEPS if available_bytes() < peak_rss_bytes() else None
     memory = DEVICE_TURN.memory()
-    return memory is None or memory.has_room_for_context
+    if memory is not None and not memory.has_room_for_context:
+        return MemoryShortage.STEPS
+    # The peak would include the mapped files of weights and libraries, which a worker shares.
+    return MemoryShortage.DATA if available_bytes() < anonymous_rss_bytes() else None

@@ -1,6 +1,7 @@
 """Says why a pending job does not take over. The texts are reasons, as in ``alone_reasons.py``."""
 
 from collections.abc import Iterable
+from enum import Enum
 from typing import Final
 
 from msgspec.structs import replace
@@ -15,10 +16,6 @@ from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs.directory import RunRecord
 from greedw_p2p.adapters.user_process.alone_reasons import NOT_FASTER, TOO_SHORT
 
-_NO_ROOM: Final = (
-    "its steps leave too little memory on {machine} for a worker. Use a smaller batch with more "
-    "gradient accumulation, or --together"
-)
 _NO_QUORUM: Final = (
     "the cluster has no quorum without {names}. Start or reconnect the other machines, which then "
     "join; greedw status has the details"
@@ -30,6 +27,19 @@ _SLOW_LINKS: Final = (
     "raise the final loss by about 2 %"
 )
 _OUTAGE: Final = "outage"
+
+
+class MemoryShortage(Enum):
+    """The reasons why a worker does not fit beside its script."""
+
+    STEPS = (
+        "its steps leave too little memory on {machine} for a worker. Use a smaller batch with "
+        "more gradient accumulation, or --together"
+    )
+    DATA = (
+        "{machine} has too little host memory for a worker, which loads the script's data again. "
+        "Close other programs, or read the data from memory-mapped files"
+    )
 
 
 def too_short_reason(record: RunRecord) -> str:
@@ -84,9 +94,9 @@ class PendingNotices:
             print_stderr(f"The script trains on this machine for now, because {reason}")
         return reason
 
-    def explain_memory(self, status: PendingStatus) -> str:
+    def explain_memory(self, status: PendingStatus, shortage: MemoryShortage) -> str:
         """Print and return the reason why this machine loads no worker."""
-        reason = _NO_ROOM.format(machine=status.machine)
+        reason = shortage.value.format(machine=status.machine)
         if self._is_new(reason):
             print_stderr(f"warning: the script stays on this machine, because {reason}")
         return reason
