@@ -19,7 +19,7 @@ from greedw_daemon.network.handshake import (
     HANDSHAKE_TIMEOUT_S,
     HandshakeStream,
     RefusedError,
-    TlsRejectedError,
+    TlsClosedError,
     connect,
     greet,
 )
@@ -240,10 +240,26 @@ def test_unauthenticated_client_is_refused_before_the_frame_parser(
         async with host(authority, 1) as a:
             client = Host(2, cluster=authority.cluster, node=node)
             client.member = a.member
-            with pytest.raises(TlsRejectedError):
+            with pytest.raises(TlsClosedError):
                 await greet(
                     a.member.address, hello_of(client), dial=lambda address: connect(address, tls)
                 )
 
     run_scenario(scenario)
     assert expected in capsys.readouterr().out
+
+
+def test_member_whose_handshake_is_closed_reports_no_rejected_certificate(
+    authority: Authority, run_scenario: RunScenario
+) -> None:
+    directory, _ = authority.member("slow")
+
+    async def scenario() -> None:
+        async with host(authority, 1) as a:
+            stream = await connect(a.member.address, dialling_context(directory))
+        with pytest.raises(TlsClosedError, match="closed the connection") as raised:
+            await stream.read()
+        stream.close()
+        assert "certificate" not in str(raised.value)
+
+    run_scenario(scenario)

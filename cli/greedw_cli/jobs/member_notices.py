@@ -1,9 +1,7 @@
 """Notices about members that load a job after its submission: late joiners, and queued jobs."""
 
 import contextlib
-import math
 import time
-from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -15,16 +13,16 @@ from greedw_cli.jobs.time_text import machines_text
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.jobs.replies import StepLimit
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.status import Activity, JobStage
+from greedw_p2p.node.status import Activity, JobStage, JobTiming
 
 _INTERVAL_S: Final = 3.0
 
-_MODE_LINES: Final = 2
-_MODE_PERIOD_S: Final = 300.0
-"""A job may try several modes, so only this many are printed within this time."""
+_LASTING_CHANGE_S: Final = 30.0
+"""A shorter change of the machines or the mode, such as a drop-out or a trial, is not printed."""
 
 _UNKNOWN_MACHINES: Final = (
-    "note: after the daemon's restart, only greedw status shows changes of this job's machines"
+    "note: this machine has rejoined the cluster, so only greedw status shows further changes of "
+    "this job's machines"
 )
 
 _submission_warnings: Final[set[str]] = set()
@@ -43,8 +41,10 @@ class MemberNotices:
     def __init__(self) -> None:
         self._known: set[str] = set()
         self._mode = ""
-        self._most_machines = 0
-        self._mode_times_s = deque([-math.inf] * _MODE_LINES, maxlen=_MODE_LINES)
+        self._printed_machines: set[str] = set()
+        self._outdated_since_s: float | None = None
+        """The time since which the job has differed from the last printed mode."""
+
         self._is_installing = False
         self.step_limit: StepLimit | None = None
         self.expected: set[str] = set()
@@ -61,9 +61,9 @@ class MemberNotices:
                 print_stderr(f"warning: {warning}")
 
     def print_mode(self, job: JobDetails) -> None:
-        """Print the job's machines and its mode, at first and after each change."""
+        """Print the job's machines and its mode, at first and after each lasting change."""
         if job.timing is None and self._mode and job.state is JobStage.RUNNING:
-            self._mode = ""  # a restarted daemon does not time the job, so the last line goes stale
+            self._mode = ""  # a new incarnation does not time the job, so the last line goes stale
             print_stderr(_UNKNOWN_MACHINES)
         # Until a script's first round, the machines include those that are still loading.
         is_starting = job.run is not None and job.round <= job.first_round
@@ -72,18 +72,29 @@ class MemberNotices:
         parts = None if self.step_limit is None else self.step_limit.parts
         # A trial round of single-node mode is no change.
         mode = machines_text(replace(job, timing=replace(job.timing, parallel_rounds=0)), parts)
-        self._most_machines = max(self._most_machines, len(job.timing.machines))
-        if len(job.timing.machines) == 1 < self._most_machines:
-            # A line for the last machine's change of mode would delay that for the others' return.
-            (mode,) = job.timing.machines
-        if mode == self._mode or time.monotonic() - self._mode_times_s[0] < _MODE_PERIOD_S:
+        if mode == self._mode:
+            self._outdated_since_s = None
+            return
+        if not self._is_change_due(job.timing, has_ended=job.state.has_ended):
+            if self._outdated_since_s is None:
+                self._outdated_since_s = time.monotonic()
             return
         self._mode = mode
+        self._outdated_since_s = None
+        self._printed_machines.update(job.timing.machines)
         text = machines_text(job, parts)
-        self._mode_times_s.append(time.monotonic())
         if late := self._late_machines(job):
             text += f" Not ready yet: {formatting.listing(late)}. A machine joins when it is ready."
         print_stderr(text)
+
+    def _is_change_due(self, timing: JobTiming, *, has_ended: bool) -> bool:
+        # A machine's first round cannot repeat, so its line needs no delay.
+        if not self._mode or not self._printed_machines.issuperset(timing.machines):
+            return True
+        if self._outdated_since_s is None:
+            # The last batch may be too short for all machines, which is no change.
+            return has_ended and timing.single_node
+        return has_ended or time.monotonic() - self._outdated_since_s >= _LASTING_CHANGE_S
 
     def _late_machines(self, job: JobDetails) -> list[str]:
         # A machine that is left out has its own warning.

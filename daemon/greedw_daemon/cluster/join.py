@@ -12,7 +12,7 @@ from greedw_daemon.network.handshake import (
     HANDSHAKE_TIMEOUT_S,
     HandshakeStream,
     RefusedError,
-    TlsRejectedError,
+    TlsClosedError,
 )
 from greedw_daemon.network.service_detection import ServiceKind, detect_service
 from greedw_p2p.config import Address, Member
@@ -118,7 +118,7 @@ async def _diagnose(address: Address, error: PeerError, *, is_secured: bool) -> 
     if peer_kind is ServiceKind.SECURED and not is_secured:
         reason = "it uses TLS and this node does not: see --insecure"
         raise _tls_mismatch_error(address, reason) from error
-    if not isinstance(error, TlsRejectedError):
+    if not isinstance(error, TlsClosedError):
         return
     if peer_kind is ServiceKind.SECURED:
         # A daemon accepts join connections only while one of its invitations is valid.

@@ -74,13 +74,16 @@ class PortClosedError(PeerError):
     """The peer's host is up, but nothing listens on the port."""
 
 
-class TlsRejectedError(HandshakeError):
-    """The peer closed the TLS connection without a reason, as it does to reject a client."""
+class TlsClosedError(HandshakeError):
+    """The peer closed the TLS connection without a reason.
+
+    A rejected certificate, a handshake timeout and a shutdown look the same to the client.
+    """
 
     def __init__(self) -> None:
         super().__init__(
-            "the peer rejected this node's certificate: it accepts only members of its cluster, "
-            "over TLS 1.3, and joining nodes while an invitation is open; its log has the reason"
+            "the peer closed the connection during the TLS handshake. It may be busy or shutting "
+            "down; if this persists, its log says whether it accepts this node as a member"
         )
 
 
@@ -245,8 +248,8 @@ class HandshakeStream(asyncio.BufferedProtocol):
         while self._filled < len(self._target):
             if self._lost_reason is not None:
                 # A TLS rejection carries no reason, because asyncio does not send the alert.
-                is_rejected = self.is_secured and not self._has_read
-                raise TlsRejectedError if is_rejected else HandshakeError(self._lost_reason)
+                may_be_rejected = self.is_secured and not self._has_read
+                raise TlsClosedError if may_be_rejected else HandshakeError(self._lost_reason)
             await self._wait()
 
     async def _wait(self) -> None:
@@ -289,7 +292,7 @@ async def connect(address: Address, tls: ssl.SSLContext | None = None) -> Handsh
     except ConnectionRefusedError as error:
         raise PortClosedError(reason_of(error)) from error
     except ConnectionResetError as error:
-        raise (TlsRejectedError() if tls else PeerError(reason_of(error))) from error
+        raise (TlsClosedError() if tls else PeerError(reason_of(error))) from error
     except OSError as error:
         raise PeerError(reason_of(error)) from error
     return stream

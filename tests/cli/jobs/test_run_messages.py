@@ -17,6 +17,7 @@ from greedw_cli.jobs.rank_text import closing_lines
 from greedw_cli.jobs.run_advice import command_with, refusal_hint
 from greedw_cli.jobs.sample_shares import mean_step_samples, samples_of
 from greedw_cli.jobs.script_waits import is_routine_wait
+from greedw_cli.jobs.time_text import machines_text
 from greedw_daemon.jobs.submissions import _notable_speedup
 from greedw_daemon.runs.directory import RunRecord
 from greedw_daemon.runs.status import RankDetails
@@ -170,25 +171,48 @@ def test_mode_line_names_a_late_machine_and_skips_frequent_changes(capsys):
     assert second == "Machines: desk and shed. Mode: all-reduce every step."
 
 
-def test_end_of_the_mode_lines_after_a_daemons_restart_is_noted_once(capsys):
+def test_end_of_the_mode_lines_after_a_rejoin_is_noted_once(capsys):
     notices = MemberNotices()
     for timing in None, TIMING, None, None:
         notices.print_mode(structs.replace(job_with(state="running"), timing=timing))
     mode, note = capsys.readouterr().err.splitlines()
     assert mode.startswith("Machines: ")
     assert "only greedw status shows" in note
+    assert "restart" not in note, "a new address has the same effect"
 
 
-def test_return_of_the_second_machine_is_printed_at_once(monkeypatch, capsys):
+MODE_CHANGES = {
+    "short drop-outs": ({0: "ab", 9: "a", 15: "ab", 36: "a", 42: "ab"}, {0: "ab"}),
+    "long drop-out": ({0: "ab", 9: "a", 60: "ab"}, {0: "ab", 39: "a", 90: "ab"}),
+    "new machines": ({0: "a", 3: "ab", 6: "abc"}, {0: "a", 3: "ab", 6: "abc"}),
+    "successive changes": ({0: "abc", 9: "ab", 30: "ac"}, {0: "abc", 39: "ac"}),
+    "single-node mode": ({0: "ab", 9: "a", 60: "A"}, {0: "ab", 39: "a", 90: "A"}),
+    "change before the end": ({0: "ab", 111: "a"}, {0: "ab", 120: "a"}),
+    "single-node mode at the end": ({0: "ab", 120: "A"}, {0: "ab", 120: "A"}),
+    "short last batch": ({0: "ab", 120: "a"}, {0: "ab"}),
+}
+"""The machines and the printed ones, by seconds. A capital letter is a solo trainer."""
+
+
+def job_on(machines, state="running"):
+    names = tuple(machines.lower())
+    timing = structs.replace(TIMING, machines=names, single_node=machines.isupper())
+    return structs.replace(job_with(state=state), timing=timing)
+
+
+@pytest.mark.parametrize("case", MODE_CHANGES)
+def test_mode_lines_follow_lasting_changes(monkeypatch, capsys, case):
+    changes, expected = MODE_CHANGES[case]
     notices = MemberNotices()
-    both = structs.replace(TIMING, machines=("desk", "shed"))
-    one = structs.replace(TIMING, machines=("desk",))
-    solo = structs.replace(one, single_node=True)
-    for now_s, timing in [(80, both), (300, one), (420, solo), (500, both)]:
+    machines = ""
+    printed = {}
+    for now_s in range(0, 121, 3):
         monkeypatch.setattr(member_notices, "time", SimpleNamespace(monotonic=lambda s=now_s: s))
-        notices.print_mode(structs.replace(job_with(state="running"), timing=timing))
-    printed = re.findall(r"Machines: (.*?)\.", capsys.readouterr().err)
-    assert printed == ["desk and shed", "desk", "desk and shed"]
+        machines = changes.get(now_s, machines)
+        notices.print_mode(job_on(machines, "finished" if now_s == 120 else "running"))
+        if line := capsys.readouterr().err.strip():
+            printed[now_s] = line
+    assert printed == {at_s: machines_text(job_on(names)) for at_s, names in expected.items()}
 
 
 @pytest.mark.parametrize(("steps", "speedup"), [(100, None), (1000, 2)])
