@@ -15,6 +15,7 @@ from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import (
     BATCH_NORM_OBSTACLE,
     BatchSlicing,
+    Bfloat16Gradients,
     LossKind,
     Precision,
     ProgramFindings,
@@ -125,6 +126,7 @@ def inspect_program(
             reference=options.reference,
             platform=program.platform if isinstance(program, AdmittedProgram) else 0,
             is_partial=is_partial,
+            bfloat16_gradients=_bfloat16_gradients(layout, backend),
         )
     findings = program.complete_findings(findings)
     if splitting.has_batch_norm and findings.script is None and not obstacle:
@@ -291,6 +293,15 @@ def _analyze(
 def _allows_any_size(splitting: SplitAnalysis, backend: ModelBackend) -> bool:
     """Return whether the micro-batch size affects only random draws and batch normalization."""
     return not (splitting.obstacle or splitting.uncertainty) and backend.allows_any_size
+
+
+def _bfloat16_gradients(layout: FlatLayout, backend: ModelBackend) -> Bfloat16Gradients | None:
+    if not any(array.is_bfloat16 for array in backend.trained):
+        return None
+    # Imported lazily: it loads numba, which commands that only use a trained model do not need.
+    from greedw_p2p.programs.bfloat16_layout import find_bfloat16_gradients  # noqa: PLC0415
+
+    return find_bfloat16_gradients(layout, backend.trained)
 
 
 def _metric_names(program: Program, backend: ModelBackend, recipe: ModelRecipe) -> tuple[str, ...]:

@@ -44,7 +44,8 @@ class Shares(StrEnum):
 class Reduction(StrEnum):
     """How gradients are summed.
 
-    ``FLOAT32`` adds floats. ``EXACT`` uses fixed point, so the result is independent of the order.
+    ``FLOAT32`` adds in float32, and sends the gradients of bfloat16 parameters as bfloat16.
+    ``EXACT`` uses fixed point, so the result is independent of the order.
     ``INT8`` uses int8 block quantization with one scale per 60 values.
     """
 

@@ -46,7 +46,7 @@ MetricName = Annotated[
 
 
 class Precision(StrEnum):
-    """The dtype in which the loss is computed. Parameters and sums are always float32."""
+    """The dtype in which the loss is computed. It does not change parameters or gradients."""
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
@@ -187,6 +187,22 @@ class BatchSlicing(Record, frozen=True):
     labels: LabelField | None = None
 
 
+ARRAY_BITMAP_BYTES_MAX: Final = 2048
+"""The size of a bitmap of 16,384 arrays. It is limited because every log entry carries the spec."""
+
+
+class Bfloat16Gradients(Record, frozen=True):
+    """The reduced vector of a model with bfloat16 parameters (``programs/bfloat16_layout.py``).
+
+    Attributes:
+        nbytes: the vector's size.
+        float32_arrays: a little-endian bitmap of the trained arrays whose gradients stay float32.
+    """
+
+    nbytes: Size
+    float32_arrays: Annotated[bytes, msgspec.Meta(max_length=ARRAY_BITMAP_BYTES_MAX)] = b""
+
+
 BATCH_NORM_OBSTACLE: Final = "the model has batch normalization"
 
 
@@ -244,6 +260,9 @@ class ProgramFindings(Record, frozen=True):
     is_partial: bool = False
     """Whether the analyzing machine has lacked the memory for a script's whole batches. No job may
     start with such findings."""
+
+    bfloat16_gradients: Bfloat16Gradients | None = None
+    """None if all gradients are sent as float32, as in every job of version 0.6 or earlier."""
 
 
 class ProgramSettings(Record, frozen=True):

@@ -7,7 +7,13 @@ import msgspec
 from greedw_p2p.description.kinds import TEXT_CNN, is_benchmark
 from greedw_p2p.description.mode import ExecutionMode, PlanStyle, Reduction, Shares
 from greedw_p2p.description.optimizer_settings import ScheduleSettings
-from greedw_p2p.description.program_settings import LossKind, ProgramSettings, ScriptSettings, Size
+from greedw_p2p.description.program_settings import (
+    Bfloat16Gradients,
+    LossKind,
+    ProgramSettings,
+    ScriptSettings,
+    Size,
+)
 from greedw_p2p.description.script_rounds import ScriptRounds, stops_max
 from greedw_p2p.description.tasks import (
     OwnUpdates,
@@ -110,10 +116,23 @@ class JobSpec(Record, frozen=True):
     @property
     def gradient_bytes(self) -> int:
         """The size of the vector that a round reduces."""
+        if (packed := self.bfloat16_gradients) is not None:
+            return packed.nbytes
         nbytes = self.sizes.gradient_bytes(self.mode.reduction)
         if compressed := self.compressed_bytes.get(self.mode.rank):
             return nbytes * compressed // max(self.sizes.plain_bytes, 1)
         return nbytes
+
+    @property
+    def bfloat16_gradients(self) -> Bfloat16Gradients | None:
+        """The gradients that this mode sends as bfloat16, if any.
+
+        Low-rank factors and the deltas of local SGD are no gradients, and keep their precision.
+        """
+        findings = None if self.program is None else self.program.findings
+        mode = self.mode
+        is_plain = mode.reduction == Reduction.FLOAT32 and mode.local is None and not mode.rank
+        return findings.bfloat16_gradients if findings is not None and is_plain else None
 
     @property
     def compressed_bytes(self) -> dict[int, int]:

@@ -21,6 +21,7 @@ from greedw_p2p.description.text_settings import TextSettings
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo, Job, JobFamily, JobLayout, StateArray
 from greedw_p2p.jobs.replica import Replica
+from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout, ElementKind
 
 if TYPE_CHECKING:
     from greedw_p2p.loading.program_loader import ProgramLoader
@@ -34,7 +35,8 @@ def with_sizes(spec: JobSpec) -> JobSpec:
         JobError: this version of greedw does not support the job kind or the spec.
     """
     plain = msgspec.structs.replace(spec, first_round=0, mode=ExecutionMode())
-    layout, model_bytes = layout_of(plain), layout_of(_without_optimizer_state(plain)).state_bytes
+    layout = _family_of(spec.kind).layout_of(plain)
+    model_bytes = layout_of(_without_optimizer_state(plain)).state_bytes
     int8_bytes = 0
     if isinstance(spec.task, TrainingTask):
         int8_bytes = layout_of(plain.with_mode(reduction=Reduction.INT8)).gradient.nbytes
@@ -55,6 +57,9 @@ def layout_of(spec: JobSpec) -> JobLayout:
         JobError: this version of greedw does not support the job kind or the spec.
     """
     layout = _family_of(spec.kind).layout_of(_unquantized_spec(spec))
+    if (packed := spec.bfloat16_gradients) is not None:
+        gradient = BucketLayout((packed.nbytes // ELEMENT_BYTES,), ElementKind.BFLOAT16_BLOCKS)
+        return JobLayout(gradient, layout.state_bytes)
     if spec.mode.reduction == Reduction.FLOAT32:
         return layout
     from greedw_p2p.jobs.formats.selection import number_format  # noqa: PLC0415

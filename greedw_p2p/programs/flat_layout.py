@@ -53,6 +53,7 @@ class TrainedArray:
     name: str
     shape: tuple[int, ...]
     settings: GroupSettings = GroupSettings()
+    is_bfloat16: bool = False
 
 
 @dataclass(frozen=True, slots=True)

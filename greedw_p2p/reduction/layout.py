@@ -1,8 +1,8 @@
 """Gradient layout: one flat vector, divided into buckets, stripes and chunks.
 
-All sizes are counted in float32 elements. An int64 occupies two elements, and a quantization block
-(``kernels.quantization``) occupies 16. No boundary splits either: bucket and stripe boundaries are
-multiples of ``ALIGNMENT``, and chunks are whole cache lines.
+All sizes are counted in float32 elements. An int64 occupies two elements, and a block of
+``kernels.quantization`` or ``kernels.bfloat16`` occupies 16. No boundary splits them: bucket and
+stripe boundaries are multiples of ``ALIGNMENT``, and chunks are whole cache lines.
 
 A *bucket* is a range that the backward pass finishes at one time. Buckets finish and are sent in
 their order in memory. A *stripe* consists of one range of every bucket and is reduced
@@ -36,6 +36,7 @@ class ElementKind(StrEnum):
     FLOAT32 = "float32"
     INT64 = "int64"
     INT8_BLOCKS = "lines"
+    BFLOAT16_BLOCKS = "bfloat16"
 
 
 class ChunkSpan(msgspec.Struct, frozen=True, gc=False):

@@ -16,7 +16,7 @@ from greedw_p2p.description.program_settings import ProgramOptions, ProgramSetti
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import StateBytes
-from greedw_p2p.kernels import quantization, summation
+from greedw_p2p.kernels import bfloat16, quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.loading.program_loader import ProgramLoader
 from greedw_p2p.loading.registry import open_data, open_replica, state_arrays
@@ -24,6 +24,7 @@ from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.rounds.runner import ProgramRunner
 from greedw_p2p.programs.stored_model import model_file_of
+from greedw_p2p.reduction.layout import ElementKind
 from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.snapshot import Snapshot, write_snapshot
 from tests.support.specs import changed_spec, make_spec
@@ -69,9 +70,15 @@ def spec_of(path: Path, **changes: Any) -> JobSpec:
 
 
 ADD = {
-    Reduction.FLOAT32: summation.sum_parts,
-    Reduction.EXACT: summation.sum_integer_parts,
-    Reduction.INT8: quantization.sum_quantized_parts,
+    ElementKind.FLOAT32: summation.sum_parts,
+    ElementKind.INT64: summation.sum_integer_parts,
+    ElementKind.INT8_BLOCKS: quantization.sum_quantized_parts,
+    ElementKind.BFLOAT16_BLOCKS: bfloat16.sum_parts,
+}
+DIVIDE = {
+    ElementKind.FLOAT32: summation.sum_slots,
+    ElementKind.INT8_BLOCKS: quantization.sum_quantized_slots,
+    ElementKind.BFLOAT16_BLOCKS: bfloat16.sum_slots,
 }
 
 
@@ -169,7 +176,7 @@ class Rounds:
             if total is None:
                 total = share
             else:
-                ADD[self.spec.mode.reduction](total, total, [share])
+                ADD[replica.layout.gradient.kind](total, total, [share])
         self.losses.append(metric_sums.mean_loss)
         self.metric_sums = metric_sums
         assert total is not None
@@ -179,8 +186,7 @@ class Rounds:
         """Return the result of the next round."""
         result = self.sum(split)
         if self.spec.mode.reduction is not Reduction.EXACT:
-            is_quantized = self.spec.mode.reduction is Reduction.INT8
-            divide = quantization.sum_quantized_slots if is_quantized else summation.sum_slots
+            divide = DIVIDE[self.replica.layout.gradient.kind]
             start, stop = self.spec.batch_range(self.number)
             no_slots = np.empty((0, 1, 0), np.float32)
             divide(result, result, no_slots, 0, 0, len(result), np.float32(stop - start))

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -12,7 +13,7 @@ import pytest
 from greedw_daemon.configuration.sources import ROLE_VARIABLE
 from greedw_daemon.control.calls import FoundCluster
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.scripts.conftest import ENVIRONMENT, WAIT_S, closing
+from tests.scripts.conftest import ENVIRONMENT, WAIT_S, closing, newest_job
 from tests.support.device_runs import DEVICE_VARIABLE, ON_SCRIPT_DEVICE, peak_bytes
 from tests.support.forked_process import ForkedPopen
 
@@ -84,6 +85,22 @@ def device_cluster(greedw, *names, limit_s=2 * WAIT_S):
         else:  # form() would not expect a secondary node
             cluster.first.send(FoundCluster("local"), WAIT_S)
         yield machines
+
+
+def assert_bfloat16_rounds(cluster):
+    """Check that all machines have computed a finished job in bfloat16, with identical replicas."""
+
+    def are_identical():  # a member has no digest while it applies the last round
+        jobs = {name: newest_job(daemon) for name, daemon in cluster.daemons.items()}
+        digests = {job["digests"].get(name) for name, job in jobs.items()}
+        is_finished = all(job["state"] == "finished" for job in jobs.values())
+        return is_finished and len(digests) == 1 and None not in digests
+
+    cluster.wait_for(are_identical, WAIT_S, "identical final states")
+    assert newest_job(cluster.first)["compression"] > 1.8
+    shares = ", ".join([r"\S+ [1-9]\d*"] * len(cluster.daemons))
+    assert re.search(f'shares="{shares}"', cluster.first.log_tail(1000))
+    assert "replica diverged" not in cluster.log_tails(10_000)
 
 
 def with_device(script):

@@ -8,7 +8,12 @@ import re
 import pytest
 
 from tests.conftest import forking
-from tests.scripts.device_cluster import assert_same_log, device_cluster, with_device
+from tests.scripts.device_cluster import (
+    assert_bfloat16_rounds,
+    assert_same_log,
+    device_cluster,
+    with_device,
+)
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -34,6 +39,18 @@ def test_fine_tune_has_pythons_losses_and_memory(machines, script, precision, to
     assert "continues on this machine" not in done.err
     assert_same_log("out", "alone", tolerance)
     assert machines.peak_bytes("gpu") <= 1.15 * alone_bytes
+
+
+@pytest.mark.usefixtures("machines")  # for its fork server
+def test_two_machines_that_send_bfloat16_have_pythons_losses(greedw, script):
+    options = "pretrained", "lora", "bfloat16", "bfloat16-adapters"
+    with device_cluster(greedw, "gpu", "other-gpu", limit_s=1800) as pair:
+        pair.python(script, "alone", *options)
+        done = pair.run("gpu", "--together", script, "out", *options)
+
+        assert "continues on this machine" not in done.err
+        assert_bfloat16_rounds(pair.cluster)
+    assert_same_log("out", "alone", 0.03)
 
 
 def test_changed_gradient_is_refused_despite_the_noise_of_bfloat16(machines, script):

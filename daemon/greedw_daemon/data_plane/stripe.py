@@ -44,6 +44,7 @@ from greedw_p2p.errors import (
     ViewMismatchError,
 )
 from greedw_p2p.ids import NodeId
+from greedw_p2p.kernels import bfloat16
 from greedw_p2p.kernels.quantization import sum_quantized_slots
 from greedw_p2p.kernels.summation import sum_integer_slots, sum_slots
 from greedw_p2p.reduction import attempt
@@ -65,6 +66,10 @@ from greedw_p2p.wire.messages import (
 
 _NO_BODY: Final = memoryview(b"")
 _RESULT_ARRIVED: Final = attempt.ResultChunkArrived()
+_BLOCK_SUMS: Final = {
+    ElementKind.INT8_BLOCKS: sum_quantized_slots,
+    ElementKind.BFLOAT16_BLOCKS: bfloat16.sum_slots,
+}
 
 
 class StripeOwner(Protocol):
@@ -135,9 +140,7 @@ class StripeReduce:
         # A leaf of the reduce tree sends its own chunks unchanged.
         self._computes_sum: Final = stripe.is_root or bool(stripe.up_children)
         self._is_integer: Final = spec.layout.kind is ElementKind.INT64
-        self._sum: Final = (
-            sum_quantized_slots if spec.layout.kind is ElementKind.INT8_BLOCKS else sum_slots
-        )
+        self._sum: Final = _BLOCK_SUMS.get(spec.layout.kind, sum_slots)
         self._is_sparse: Final = spec.is_sparse
         self._divisor: Final = np.float32(spec.divisor if stripe.is_root else 1)
         self._send_buffer_bytes: Final = spec.send_buffer_bytes

@@ -17,11 +17,14 @@ IsFinite: TypeAlias = Callable[[Gradient], bool]
 
 def load_worker_kernels(kind: ElementKind) -> tuple[AddSums, IsFinite]:
     """Load and return the kernels with which a worker adds and checks its vectors."""
-    from greedw_p2p.kernels import finite, quantization, summation  # noqa: PLC0415
+    from greedw_p2p.kernels import bfloat16, finite, quantization, summation  # noqa: PLC0415
 
     if kind is ElementKind.INT8_BLOCKS:
         quantization.warm()
         return quantization.sum_quantized_parts, quantization.is_finite
+    if kind is ElementKind.BFLOAT16_BLOCKS:
+        bfloat16.warm()
+        return bfloat16.sum_parts, bfloat16.is_finite
     if kind is ElementKind.INT64:
         summation.warm_integers()
         # A job that converts floats to integers checks the floats itself.
@@ -32,10 +35,12 @@ def load_worker_kernels(kind: ElementKind) -> tuple[AddSums, IsFinite]:
 
 def load_daemon_kernel(kind: ElementKind) -> None:
     """Load the kernel with which the daemon sums chunks, so that no round waits for it."""
-    from greedw_p2p.kernels import quantization, summation  # noqa: PLC0415
+    from greedw_p2p.kernels import bfloat16, quantization, summation  # noqa: PLC0415
 
     if kind is ElementKind.INT8_BLOCKS:
         quantization.warm_sums()
+    elif kind is ElementKind.BFLOAT16_BLOCKS:
+        bfloat16.warm_sums()
     elif kind is ElementKind.INT64:
         summation.warm_integers()
     else:

@@ -189,10 +189,11 @@ class ModelDryRun:
 
     def _array_of(self, slot: TensorSlot) -> TrainedArray:
         shape = tuple(slot.tensor.shape)
+        is_bfloat16 = slot.tensor.dtype is torch.bfloat16
         if self._settings is None:
-            return TrainedArray(slot.name, shape)
+            return TrainedArray(slot.name, shape, is_bfloat16=is_bfloat16)
         check_listed(self._program, slot.name, is_listed=id(slot.tensor) in self._settings)
-        return TrainedArray(slot.name, shape, self._settings[id(slot.tensor)])
+        return TrainedArray(slot.name, shape, self._settings[id(slot.tensor)], is_bfloat16)
 
     def _find_guarded(self) -> list[TensorSlot]:
         """Return the tensors that must not be written, excluding views of tensors that change."""

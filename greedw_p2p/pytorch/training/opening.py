@@ -6,6 +6,7 @@ from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.program import Program
 from greedw_p2p.pytorch.torch_backend import TorchBackend
+from greedw_p2p.pytorch.training.bfloat16 import Bfloat16TorchReplica
 from greedw_p2p.pytorch.training.local_sgd import LocalSgdTorchReplica
 from greedw_p2p.pytorch.training.low_rank import LowRankTorchReplica
 from greedw_p2p.pytorch.training.replica import ExactTorchReplica, TorchReplica
@@ -22,6 +23,8 @@ def torch_replica(
         return LocalSgdTorchReplica(spec, trainer)
     if spec.mode.rank:
         return LowRankTorchReplica(spec, trainer)
+    if spec.bfloat16_gradients is not None:
+        return Bfloat16TorchReplica(spec, trainer)
     return (ExactTorchReplica if spec.mode.reduction is Reduction.EXACT else TorchReplica)(
         spec, trainer
     )

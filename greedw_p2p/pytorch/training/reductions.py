@@ -46,7 +46,7 @@ class VectorSink:
 
     def target(self) -> Tensor:
         """Return the tensor for the next bucket."""
-        part = self._vector[self.flat.slice_of(self.next_bucket)]
+        part = self._host_part(self.next_bucket)
         return part if self._is_on_host else torch.empty_like(part, device=self._device)
 
     def put(self, values: Tensor) -> None:
@@ -55,7 +55,7 @@ class VectorSink:
             self.next_bucket += 1
             self._ready(self.next_bucket - 1)
             return
-        part = self._vector[self.flat.slice_of(self.next_bucket)]
+        part = self._host_part(self.next_bucket)
         self._copies.append(start_download(part, values))
         self.next_bucket += 1
         is_last = self.next_bucket == len(self.flat.buckets)
@@ -68,8 +68,11 @@ class VectorSink:
     def abort(self) -> None:
         """Write zeros for the buckets that have not been reported."""
         for bucket in range(self.next_bucket - len(self._copies), len(self.flat.buckets)):
-            self._vector[self.flat.slice_of(bucket)].zero_()
+            self._host_part(bucket).zero_()
             self._ready(bucket)
+
+    def _host_part(self, bucket: int) -> Tensor:
+        return self._vector[self.flat.slice_of(bucket)]
 
 
 class FixedPointSink:

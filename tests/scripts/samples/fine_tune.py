@@ -62,6 +62,9 @@ if "lora" in OPTIONS:
     from peft import LoraConfig, get_peft_model
 
     model = get_peft_model(model, LoraConfig(r=8, task_type="CAUSAL_LM"))
+if "bfloat16-adapters" in OPTIONS:  # as TRL does for QLoRA
+    for adapter in (one for one in model.parameters() if one.requires_grad):
+        adapter.data = adapter.data.bfloat16()
 data = [{"input_ids": text[: tokens - n % 4 * tokens // 8]} for n, text in enumerate(texts)]
 
 
