@@ -1,5 +1,6 @@
 """A script with bfloat16 parameters on real daemons: its traffic, its losses and its replicas."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from tests.scripts.conftest import (
 )
 from tests.scripts.device_cluster import assert_bfloat16_rounds
 from tests.support.forked_process import ForkedPopen
+from tests.support.hand_over import run_with_hand_over
 
 pytest.importorskip("torch")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_pytorch", "fork_scripts", "project")]
@@ -41,6 +43,9 @@ def loss(model, batch):
     return nn.functional.cross_entropy(model[1](model[0](batch[0]).float()), batch[1])
 initial = body[2].weight.detach().float()
 for step in greedw.train(model, loader, optimizer, loss, epochs=1, keep_every=50):
+    for _ in range(20 + step.number):
+        if os.path.exists(os.environ.get("PACE_FILE", "")):
+            time.sleep(0.05)
     if step.number % 50 == 0:
         print(loss(model, (points[3000:], labels[3000:])).item())
 print((body[2].weight - initial).norm().item())
@@ -60,7 +65,10 @@ def reference(project):
 
 
 def assert_like_python(output, reference):
-    found, expected = (list(map(float, text.split())) for text in (output, reference.output()))
+    found, expected = (
+        list(map(float, re.findall(r"^\d\.\d+$", text, re.MULTILINE)))
+        for text in (output, reference.output())
+    )
     assert len(expected) == 3
     assert found == pytest.approx(expected, rel=0.005)
 
@@ -108,3 +116,34 @@ def test_result_is_kept_when_one_machine_dies_and_one_needs_repairs(
     cluster.wait_for(are_identical, WAIT_S, "identical final states")
     for event in ("replica diverged", "parameters not fetched"):
         assert event not in cluster.log_tails(10_000)
+
+
+def test_job_that_takes_over_without_options_sends_bfloat16(cluster, reference, start_greedw):
+    cluster.start()
+    cluster.form()
+    own_steps, output = run_with_hand_over(start_greedw, cluster, "halves.py", limit_s=WAIT_S)
+
+    assert 0 < own_steps < STEPS
+    assert "continues on this machine" not in output
+    assert_like_python(output, reference)
+    assert newest_job(cluster.first)["compression"] > 1.8
+
+
+def test_resumed_job_sends_bfloat16(cluster, reference, start_greedw, greedw):
+    cluster.start()
+    cluster.form()
+    options = "--state-dir", cluster.first.state_dir
+    running = start_greedw("run", *options, "--together", "halves.py")
+
+    def has_trained():
+        return any(job["round"] >= 2 for job in cluster.first.call("jobs")["jobs"])
+
+    cluster.wait_for(has_trained, WAIT_S, "the first rounds")
+    assert greedw("stop", *options, limit_s=WAIT_S).code == 0
+    before, _ = running.communicate(timeout=WAIT_S)
+    done = greedw("resume", *options, limit_s=WAIT_S)
+
+    assert_stays_on_cluster(done)
+    assert newest_job(cluster.first)["first_round"] > 0
+    assert_like_python(before + done.out, reference)
+    assert_bfloat16_rounds(cluster)
