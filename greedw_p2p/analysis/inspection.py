@@ -127,6 +127,7 @@ def inspect_program(
             platform=program.platform if isinstance(program, AdmittedProgram) else 0,
             is_partial=is_partial,
             bfloat16_gradients=_bfloat16_gradients(layout, backend),
+            verified_samples_min=splitting.samples_min,
         )
     findings = program.complete_findings(findings)
     if splitting.has_batch_norm and findings.script is None and not obstacle:
@@ -168,7 +169,7 @@ def _verify(program: Program, options: ProgramOptions) -> bool:
 
 def splits_alike(one: ProgramFindings, other: ProgramFindings) -> bool:
     """Return whether two analyses have found the same way to split batches."""
-    fields = "loss", "is_splittable", "has_flexible_micro_batch", "slicing"
+    fields = "loss", "is_splittable", "has_flexible_micro_batch", "slicing", "part_samples"
     return all(getattr(one, name) == getattr(other, name) for name in fields)
 
 
@@ -182,6 +183,7 @@ def check_splitting(
         with backend.observing() as observer, suppress(SlicingError):
             own = _analyze(program, backend, observer, seed, program.batch_size, findings.slicing)
             is_exact = own.kind is findings.loss and not (own.obstacle or own.uncertainty)
+            is_exact &= own.samples_min <= findings.part_samples
     if not is_exact:
         raise AdmissionError(
             "the loss of a batch depends differently on its parts on this machine",
@@ -278,7 +280,8 @@ def _analyze(
         finally:
             program.reset()
         change = "" if late.kind is analysis.kind else "the loss changes its form during training"
-        analysis = replace(analysis, obstacle=late.obstacle or change)
+        samples_min = max(analysis.samples_min, late.samples_min)
+        analysis = replace(analysis, obstacle=late.obstacle or change, samples_min=samples_min)
     if structure.depends_on_batch and analysis is not None and not analysis.obstacle:
         obstacle = "the loss depends on a count over the whole batch, as a masked mean does"
         analysis = replace(analysis, obstacle=obstacle)

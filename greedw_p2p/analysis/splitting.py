@@ -9,6 +9,9 @@ halves' writes. A script's mean over labels passes as a mean over samples once i
 
 Groups start small and double up to the batch size, as time and memory allow. A script is known to
 compute whole batches, so its second group is one, unless that fails or needs too much memory.
+
+Smaller groups then find the smallest pass, which becomes the unit of the shares. A single sample
+may raise an error or silently give another loss, as with ``squeeze()``.
 """
 
 import math
@@ -93,6 +96,7 @@ class _GroupComparison:
 
     positions: range
     halves_loss: float
+    call: LossCall
 
 
 def analyze_splitting(
@@ -161,6 +165,9 @@ def analyze_splitting(
         (group.unsplittable_write for group in groups if group.unsplittable_write), ""
     ):
         obstacle = f"what loss() writes to {written} depends on the whole batch"
+    samples_min = min(len(group.positions) for group in groups) // 2
+    if kind is not None and not (obstacle or is_noisy):
+        samples_min = _smallest_part(observe, groups, kind, samples_min)
     return SplitAnalysis(
         LossKind.WEIGHTED if is_weighted else kind or LossKind.MEAN,
         obstacle,
@@ -169,7 +176,24 @@ def analyze_splitting(
         any(group.whole.has_batch_norm for group in groups),
         second is _SecondValueKind.WEIGHT_BY_MODEL,
         slicing,
+        samples_min,
     )
+
+
+def _smallest_part(
+    observe: Observe, groups: Sequence[_GroupComparison], kind: LossKind, verified: int
+) -> int:
+    """Return the smallest size of halves that give their group's result, up to ``verified``."""
+    first = groups[0]
+    # Observations use the running statistics, which hides an error on a single sample.
+    size = 2 if any(group.whole.has_batch_norm for group in groups) else 1
+    while size < verified:
+        with suppress(SlicingError):
+            group = _compare_group(observe, first.positions[: 2 * size], first.call)
+            if group and max(group.deviation[kind]) <= 1 and not group.unsplittable_write:
+                return size
+        size *= 2
+    return verified
 
 
 def _grows_like_sum(groups: Sequence[_GroupComparison], name: str) -> bool:
@@ -312,6 +336,7 @@ def _compare_group(observe: Observe, positions: range, call: LossCall) -> _Group
         replace(whole, gradient=whole.gradient[:0].copy(), writes={}),
         positions,
         one.loss + other.loss,
+        call,
     )
 
 

@@ -264,6 +264,14 @@ class ProgramFindings(Record, frozen=True):
     bfloat16_gradients: Bfloat16Gradients | None = None
     """None if all gradients are sent as float32, as in every job of version 0.6 or earlier."""
 
+    verified_samples_min: Positive = 2
+    """``SplitAnalysis.samples_min``. Releases up to 0.6.0 have not tried single samples."""
+
+    @property
+    def part_samples(self) -> int:
+        """The fewest samples in a pass, if the micro-batch size is flexible."""
+        return max(self.pass_samples_min, self.verified_samples_min)
+
 
 class ProgramSettings(Record, frozen=True):
     """A packed program's digest and size, and the settings for computing its loss.

@@ -198,8 +198,10 @@ class JobSpec(Record, frozen=True):
     @property
     def part_samples(self) -> int:
         """The samples of which each part of a divided batch is a multiple."""
-        is_flexible = self.has_flexible_micro_batch
-        return (self.pass_samples_min or 1) if is_flexible else self.mode.micro_batch_size
+        findings = None if self.program is None else self.program.findings
+        if findings is None or not self.has_flexible_micro_batch:
+            return self.mode.micro_batch_size
+        return findings.part_samples
 
     @property
     def local_units(self) -> int:

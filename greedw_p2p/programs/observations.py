@@ -110,6 +110,8 @@ class SplitAnalysis:
     has_batch_norm: bool = False
     is_weighted_by_model: bool = False
     slicing: BatchSlicing | None = None
+    samples_min: int = 1
+    """The size of the smallest parts that have given the result of their group."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,7 +73,11 @@ def test_passes_stay_fixed_for_coupled_samples_small_batches_and_on_request(
 @given(st.integers(16, 50), st.integers(1, 150), st.sets(st.integers(1, 18)), st.integers(1, 50))
 def test_each_sample_is_in_one_pass_of_the_minimum_size(batch, samples, cuts, size_limit):
     spec = SimpleNamespace(
-        pass_samples_min=8, epoch_of=lambda _: 0, batch_range=lambda _: (0, samples)
+        has_flexible_micro_batch=True,
+        part_samples=8,
+        pass_samples_min=8,
+        epoch_of=lambda _: 0,
+        batch_range=lambda _: (0, samples),
     )
     shares = pairwise(sorted({0, samples, *(min(8 * cut, samples) for cut in cuts)}))
     tracker = ShareTracker(spec, batch)

@@ -28,7 +28,7 @@ SPLIT = "smoothed class weights", "shifted in the loss", "own division", "select
 WHOLE = "two means", "in-batch negatives", "sequence first"
 LATE_SPLIT = "default index, two terms", "own index", "squeeze"
 LATE_WHOLE = ("own index, two terms",)
-SHARES = [(0, 1), (1, 1), (2, 3), (5, 1), (6, 6)]
+SHARES = [(0, 1), (1, 1), (2, 3), (5, 1), (6, 18)]
 
 
 def train_with_python(script, option):
@@ -46,7 +46,7 @@ def train_as_job(path, request, shares):
     return rounds.losses, rounds.arrays(), spec.unit_samples, notes
 
 
-def compare(script, option, *, is_whole, split_unit=2):
+def compare(script, option, *, is_whole, split_unit=1):
     path = Path(SCRIPT_FILE).absolute()
     request = in_new_process(submit, path, script, [option])
     losses, arrays, unit, notes = in_new_process(train_as_job, path, request, SHARES)
@@ -66,8 +66,9 @@ def compare_all(directory):
     for loss in (*SPLIT, "random masks", *WHOLE):
         compare("tagger.py", loss, is_whole=loss in WHOLE)
     for loss in (*LATE_SPLIT, *LATE_WHOLE):
-        compare("late_samples.py", loss, is_whole=loss in LATE_WHOLE)
-    compare("single_samples.py", "", is_whole=False, split_unit=1)
+        unit = 2 if loss == "squeeze" else 1
+        compare("late_samples.py", loss, is_whole=loss in LATE_WHOLE, split_unit=unit)
+    compare("single_samples.py", "", is_whole=False)
     for module in ("trainer_seq2seq", "models.t5.modeling_t5"):
         importlib.import_module(f"transformers.{module}")
     compare("translator.py", "plain", is_whole=False)

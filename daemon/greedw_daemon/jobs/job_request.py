@@ -401,14 +401,14 @@ class JobRequest(JobOptions, frozen=True):
                 )
             return batch
         if findings is not None and findings.has_flexible_micro_batch and not self._is_size_fixed:
-            return _small_unit(batch, findings)
+            return min(findings.part_samples, batch)
         uses_micro_batches = self.kind == PROGRAM or self.reduction is Reduction.EXACT
         return _or_default(self.micro_batch, MICRO_BATCH) if uses_micro_batches else 1
 
     def _script_micro_batch_size(self, step: int, batch: int, findings: ProgramFindings) -> int:
         """Return the unit of a script's shares, for steps and batches of these sizes."""
         if self.micro_batch is None:
-            unit = min(_small_unit(step, findings), batch)
+            unit = min(findings.part_samples, step, batch)
             return unit if findings.has_flexible_micro_batch else batch
         if batch % self.micro_batch:
             raise DaemonError(
@@ -602,12 +602,6 @@ def _reject_unused(
                 hint=f"omit {name}, or choose another of: {', '.join(type(choice))}",
                 exit_code=Exit.WRONG_USAGE,
             )
-
-
-def _small_unit(step: int, findings: ProgramFindings) -> int:
-    """Return the smallest work unit, because shares follow the speeds only in whole units."""
-    dry_run_samples = min(findings.first_batch_size, MICRO_BATCH) or 2
-    return min(max(dry_run_samples, findings.pass_samples_min), step)
 
 
 def _or_default(value: NumberT | None, default: NumberT) -> NumberT:

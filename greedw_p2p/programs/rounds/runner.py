@@ -155,7 +155,7 @@ class ProgramRunner:
 
     def halve_micro_batches(self) -> bool:
         """Halve the micro-batch size after running out of memory; return False if impossible."""
-        samples_min = self._spec.pass_samples_min or 1
+        samples_min = self._spec.part_samples
         if not self._spec.has_flexible_micro_batch or self._largest_size < 2 * samples_min:
             return False
         self._size_limit = -(-self._largest_size // 2)
@@ -195,9 +195,7 @@ class ProgramRunner:
         for micro_batch in micro_batches:
             numbers = self._sample_indices(micro_batch)
             try:
-                scored = loss = self._backend.score(
-                    next(batches), len(numbers), self._seed(-1, micro_batch.start)
-                )
+                scored = loss = self._score(next(batches), numbers)
                 if not math.isfinite(scored.loss_sum):
                     loss = self._score_finite_samples(numbers, skipped)
             except ProgramError as error:
@@ -212,6 +210,21 @@ class ProgramRunner:
             else ""
         )
         return total.plus(MetricSums(0, 0.0, 0, 0.0, len(skipped), fault))
+
+    def _score(self, batch: Batch, numbers: Sequence[int]) -> BatchScore:
+        """Evaluate a batch. One that is too small is repeated, and its sums are divided.
+
+        A share may have a single sample, on which ``correct()`` and ``metrics()`` are not verified.
+        """
+        seed = self._seed(-1, numbers[0])
+        copies = -(-max(self._spec.part_samples, DRY_RUN_SAMPLES) // len(numbers))
+        if copies == 1 or not self._spec.has_flexible_micro_batch:
+            return self._backend.score(batch, len(numbers), seed)
+        repeated = list(numbers) * copies
+        sums = self._backend.score(self._batch_of(repeated, HELD_OUT), len(repeated), seed)
+        named = {name: (pair[0] / copies, pair[1] / copies) for name, pair in sums.named.items()}
+        correct = sums.correct // copies
+        return BatchScore(sums.loss_sum / copies, correct, sums.weight / copies, named)
 
     def _score_finite_samples(self, numbers: Sequence[int], skipped: list[int]) -> BatchScore:
         """Evaluate the samples whose loss is finite, and add the others to ``skipped``."""
@@ -316,7 +329,7 @@ class ProgramRunner:
         if not self._has_fit_in_memory and is_out_of_memory(fault):
             context = f"{self._spec.unit_samples} samples at a time do not fit in memory"
             hint = "try a smaller --micro-batch"
-            if self._spec.has_flexible_micro_batch and not self._spec.pass_samples_min:
+            if self._spec.has_flexible_micro_batch and self._spec.part_samples == 1:
                 context, hint = "a single sample does not fit in memory", "use a smaller model"
             raise ProgramError(f"{context}: {fault.problem}", hint=hint) from fault
         last, self._last_failed_round = self._last_failed_round, round_number

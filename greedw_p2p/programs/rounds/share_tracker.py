@@ -22,11 +22,11 @@ class ShareTracker:
     def __init__(self, spec: JobSpec, batch_size: int = 0) -> None:
         """Start with no round recorded. ``batch_size`` is ``Program.batch_size``."""
         self._spec, self._batch_size = spec, batch_size
-        self._samples_min: int = spec.pass_samples_min or (
-            2 if batch_size and spec.has_flexible_micro_batch and spec.unit_samples > 1 else 0
-        )
-        """The fewest samples in a part. A script may fail on one sample, as with ``squeeze``."""
+        self._samples_min = spec.pass_samples_min
+        """The fewest samples in a pass; 0 if a range is simply cut at the size limit."""
 
+        if spec.has_flexible_micro_batch and (batch_size or spec.part_samples > 1):
+            self._samples_min = spec.part_samples
         self._round = -1
         self._current = self._previous = range(0)
         """The share's positions in the latest and the previous round, relative to the round's
@@ -36,7 +36,7 @@ class ShareTracker:
         """Split a range of positions in a round into micro-batches of at most ``size`` samples.
 
         A micro-batch has the samples of only one of the program's own batches.
-        ``JobSpec.pass_samples_min`` takes precedence over ``size`` and over the range's ends.
+        ``JobSpec.part_samples`` takes precedence over ``size`` and over the range's ends.
         """
         epoch, parts = self._spec.epoch_of(round_number), [positions]
         if length := self._batch_size:
@@ -74,7 +74,7 @@ class ShareTracker:
         start = moved(part.start)
         if (samples := moved(part.stop) - start) <= 0:
             return []
-        passes = max(min(-(-samples // size), samples // (self._spec.pass_samples_min or 1)), 1)
+        passes = max(min(-(-samples // size), samples // samples_min), 1)
         return [start + samples * number // passes for number in range(passes + 1)]
 
     def record(self, round_number: int, positions: range) -> None:

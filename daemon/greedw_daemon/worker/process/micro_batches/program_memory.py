@@ -66,6 +66,7 @@ def check_micro_batch(
 
     if spec.has_flexible_micro_batch:
         step_samples = spec.batch
+        dry_run_samples = min(max(_DRY_RUN_SAMPLES, spec.part_samples), spec.batch, spec.samples)
         host.micro_batch_max = dry_run_samples
         if spec.script is None:  # a script's admission has made the one-time allocations
             bytes_used_by(dry_run_samples)
