@@ -72,6 +72,9 @@ class Cause(StrEnum):
     UNFROZE_PARAMETER = "unfroze-parameter"
     """The subject of these three is the name of the variable, tensor or parameter."""
 
+    OUT_OF_MEMORY = "out-of-memory"
+    """The smallest pass of some samples exceeds a machine's memory. Another may compute them."""
+
     NOT_ADMITTED = "not-admitted"
     """A worker's samples, weights, loss or gradient differ from the script's."""
 

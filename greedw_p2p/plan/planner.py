@@ -1,6 +1,6 @@
 """The plan of one attempt: a pure function of the view, the participants and the sizes."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
@@ -38,6 +38,7 @@ def make_plan(
     before: Sequence[Iterable[NodeId]] = (),
     avoid: Iterable[tuple[NodeId, NodeId]] = (),
     star: bool = False,
+    without_samples: Collection[NodeId] = (),
 ) -> Plan:
     """Return the plan of an attempt at the view's entry.
 
@@ -49,13 +50,15 @@ def make_plan(
         gradient_bytes: the size of the reduced vector; 0 if only metrics are reduced.
         root: the leader, which must be the root of tree 0; None for the tree's preferred root.
         before: the participants of the earlier attempts at this entry whose shares are kept, oldest
-            first. Each list is a subset of the previous one, and ``participants`` is a subset of
-            the last.
+            first. Each list is a subset of the previous one, and the last includes all
+            participants that may get samples.
         avoid: pairs that must not be a tree edge, unless no spanning tree exists without them.
         star: whether all nodes send directly to the root, as far as ``avoid`` allows.
+        without_samples: participants that only take part in the all-reduce; not all of them.
     """
     nodes = tuple(sorted(participants))
     assert nodes, "a plan needs participants"
+    computing = tuple(node for node in nodes if node not in without_samples)
     network, agreed_stripes = _agreed_topology(view, nodes)
     avoided = _position_pairs(nodes, avoid)
     if star and root is not None:
@@ -75,7 +78,7 @@ def make_plan(
         nodes=nodes,
         stripes=stripes,
         spans=spans_for_attempt(
-            (*(tuple(nodes) for nodes in before), nodes),
+            (*(tuple(nodes) for nodes in before), computing),
             units,
             view.share_speeds,
             view.workload.micro_batch_size,

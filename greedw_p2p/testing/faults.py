@@ -19,6 +19,9 @@ REDELIVERY: Final = "repeats"
 CONGESTION: Final = "clogs"
 """Fault kind that congests one direction of a link."""
 
+LONG_SAMPLES: Final = "long-samples"
+"""Fault kind in which some samples exceed the memory of a group of hosts."""
+
 TARGETED: Final = "aimed"
 """Fault kind that enables targeted faults (``targeted_faults.py``) and fault scenarios."""
 
@@ -39,6 +42,7 @@ KINDS: Final = (
     "clock-jumps",
     "workers",
     "programs",
+    LONG_SAMPLES,
     "stops",
     "joins",
     "leaves",
@@ -72,6 +76,9 @@ PROGRAM_FAILURES: Final = (
     ProgramFailureMode.CRASHES,
     ProgramFailureMode.HANGS,
 )
+EPOCH_SAMPLES_MAX: Final = 1 << 30
+"""More samples than any simulated epoch has."""
+
 BAD_SAMPLE_COUNTS: Final = (1, 8, 64)
 """Choices for the number of consecutive samples that raise on every host. They range from failing
 one round of an epoch to failing every round."""
@@ -128,6 +135,7 @@ class FaultInjector:
             "clock-jumps": self._clock_jump,
             "workers": self._fail_worker,
             "programs": self._fail_program,
+            LONG_SAMPLES: self._lengthen_samples,
             "stops": self._stop,
             "joins": self._join,
             "leaves": self._leave,
@@ -155,6 +163,7 @@ class FaultInjector:
             host.unit_us = self._normal_unit_us[number]
             host.disk.full = False
             host.program.repair()
+            host.program.long_samples = range(0)
             host.wake()
             if not host.is_up and host.boot is not None and number not in left_down:
                 self.restart(number)
@@ -338,6 +347,16 @@ class FaultInjector:
                 first_sample + BAD_SAMPLE_COUNTS[first_sample % len(BAD_SAMPLE_COUNTS)],
             )
             self._schedule(fault.duration_us, host.program.repair)
+
+    def _lengthen_samples(self, fault: PlannedFault) -> None:
+        """Make samples at a regular distance exceed the memory of a group of hosts."""
+
+        def assign(positions: range) -> None:
+            for number in fault.group:
+                self._cluster.hosts[number].program.long_samples = positions
+
+        assign(range(fault.other, EPOCH_SAMPLES_MAX, fault.amount + 1))
+        self._schedule(fault.duration_us, lambda: assign(range(0)))
 
     def _stop(self, fault: PlannedFault) -> None:
         host = self._cluster.hosts[fault.host]

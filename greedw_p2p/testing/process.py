@@ -50,6 +50,7 @@ from greedw_p2p.testing.arithmetic import (
 )
 from greedw_p2p.testing.memory import SimMemory, garbage
 from greedw_p2p.testing.programs import (
+    MEMORY_FAULT,
     SAMPLE_ERROR,
     ConsecutiveFaultCounter,
     ProgramFailureMode,
@@ -166,6 +167,9 @@ class SimProcess:
         self._faults = ConsecutiveFaultCounter()
         self._is_faulty = False
         """Whether a sample of the current share raised an exception."""
+
+        self._lacks_memory = False
+        """Whether a sample of the current share or solo round exceeds the memory."""
 
         self._has_computed = False
         self._solo: SimSoloTraining | None = None
@@ -294,6 +298,7 @@ class SimProcess:
         yield FIXED_US
         if not request.extends:
             self._memory.own_sum[:] = garbage()
+            self._lacks_memory = False
         share = self._memory.share
         if share is not None and (request.blocks is None or request.blocks.ticket != share.ticket):
             share = None  # abandoned before it started, so no peer can steal from it
@@ -306,6 +311,7 @@ class SimProcess:
                 if not is_complete:
                     yield None  # peers may still grant more units
                 continue
+            self._lacks_memory |= self._program.lacks_memory_for(run)
             failure_mode = self._program.failure_for(run)
             if failure_mode is not None:
                 yield from self._simulate_failure(failure_mode, request.round_number)
@@ -342,7 +348,7 @@ class SimProcess:
         """Report each bucket, then the share's metrics."""
         position = request.index, request.ballot
         faulty_rounds = self._program.faulty_rounds
-        if self._is_faulty:
+        if self._is_faulty or self._lacks_memory:
             faulty_rounds.add(request.round_number)
             self._memory.own_sum[:] = garbage()
         elif not request.extends:
@@ -355,7 +361,9 @@ class SimProcess:
         is_finite = self._host.is_finite_at(self._host.node_id, request.round_number)
         loss_sum = units * 0.5 if is_finite else math.inf
         metric_sums = MetricSums(units, loss_sum, units // 2)
-        if request.round_number in faulty_rounds:
+        if self._lacks_memory:
+            metric_sums = MEMORY_FAULT.as_failure(units)
+        elif request.round_number in faulty_rounds:
             diagnosis = Diagnosis(location=f"sample {units}")
             metric_sums = MetricSums(
                 units, loss_sum, units // 2, fault=SAMPLE_ERROR, diagnosis=diagnosis
@@ -407,6 +415,9 @@ class SimProcess:
             or (solo.elapsed_us < min_duration_us and len(solo.evaluations) < EVALUATIONS_MAX)
         ):
             start, end = spec.batch_range(solo.next_round)
+            self._lacks_memory = self._program.lacks_memory_for(UnitRun(start, end - start))
+            if self._lacks_memory:
+                break
             failure_mode = self._program.failure_for(UnitRun(start, end - start))
             if failure_mode is not None:
                 yield from self._simulate_failure(failure_mode, solo.next_round)
@@ -440,6 +451,8 @@ class SimProcess:
         if rounds:
             yield from self._transfer_snapshot()
             solo.delivered, result = self._live, ContentDigest(self._live)
+        elif self._lacks_memory:
+            metric_sums = MEMORY_FAULT.as_failure(0)
         solo.first_round, solo.elapsed_us = solo.next_round, 0
         evaluations, solo.evaluations = tuple(solo.evaluations), []
         self._has_computed |= rounds > 0

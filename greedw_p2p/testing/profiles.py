@@ -104,6 +104,9 @@ class RunProfile:
     scenarios: tuple[int, int] = (0, 0)
     """Range of the number of fault scenarios."""
 
+    long_samples: tuple[int, int] = (0, 0)
+    """Range of the number of periods in which some samples exceed the memory of some hosts."""
+
     train_rounds: int = 0
     """Minimum number of rounds before the faults end, in addition to the time horizon."""
 
@@ -341,6 +344,7 @@ PROFILES: Final = (
         spare_hosts=1,
         faults=(3, 8),
         targeted_faults=(0, 1),
+        long_samples=(0, 4),
         worker_restarts_max=RESTARTS_MAX,
     ),
     RunProfile(
@@ -353,6 +357,7 @@ PROFILES: Final = (
         unit_us_choices=(MILLI // 2, 2 * MILLI, 8 * MILLI),
         share=(4, 8),
         horizon_us=20 * SECOND,
+        long_samples=(0, 3),
         snapshot_us_choices=(2 * MILLI, 40 * MILLI, 300 * MILLI),
         solo_enabled=True,
         batches=300,
@@ -368,6 +373,7 @@ PROFILES: Final = (
         unit_us_choices=(4 * MILLI, 8 * MILLI, 16 * MILLI),
         share=(4, 8),
         horizon_us=14 * SECOND,
+        long_samples=(0, 3),
         solo_enabled=True,
         batches=300,
     ),

@@ -11,7 +11,8 @@ from enum import StrEnum
 from typing import Final
 
 from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
-from greedw_p2p.diagnosis import NO_DIAGNOSIS
+from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
+from greedw_p2p.errors import Cause
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 UNLIMITED_RESTARTS: Final = 1 << 30
@@ -19,6 +20,15 @@ UNLIMITED_RESTARTS: Final = 1 << 30
 
 SAMPLE_ERROR: Final = "loss() in sim.py failed: ValueError: bad sample"
 """Error that a share reports if one of its samples raised an exception."""
+
+MEMORY_FAULT: Final = MetricSums(
+    0,
+    0.0,
+    0,
+    fault="loss() in sim.py failed: OutOfMemoryError",
+    diagnosis=Diagnosis(Cause.OUT_OF_MEMORY),
+)
+"""The fault of a share with a sample that exceeds the host's memory."""
 
 
 class ProgramFailureMode(StrEnum):
@@ -38,6 +48,9 @@ class SimProgram:
 
         self.bad_samples: range = range(0)
         """Positions in each epoch whose samples raise an exception."""
+
+        self.long_samples: range = range(0)
+        """Positions in each epoch whose samples exceed this host's memory."""
 
         self.faulty_rounds: set[int] = set()
         """Rounds in which a sample raised during this host's latest share of the round."""
@@ -64,6 +77,11 @@ class SimProgram:
             )
             return ProgramFailureMode.RAISES if overlaps else None
         return self.failure_mode
+
+    def lacks_memory_for(self, run: UnitRun) -> bool:
+        """Return whether a range has a sample that exceeds this host's memory."""
+        positions = range(run.start, run.start + run.units)
+        return bool(self.long_samples) and any(one in self.long_samples for one in positions)
 
     def report_metrics(self, round_number: int | None, metric_sums: MetricSums) -> MetricSums:
         """Return the metrics that the worker reports for a share, and record their error."""

@@ -8,6 +8,7 @@ from greedw_p2p.limits import RECOVER_AFTER_US
 from greedw_p2p.testing.faults import (
     CONGESTION,
     KINDS,
+    LONG_SAMPLES,
     NEVER_US,
     REDELIVERY,
     TARGETED,
@@ -108,6 +109,7 @@ def plan_seed(
             *_draw_faults(rng, profile, total, kinds),
             *_draw_targeted_faults(rng, profile, total, kinds),
             *_draw_scenarios(rng, profile, kinds),
+            *_draw_long_samples(seed, profile, total, kinds),
         ),
         left_down=_draw_left_down(rng, profile, total),
         bad_link=_draw_bad_link(rng, total) if profile.bad_link else (),
@@ -167,6 +169,19 @@ def _draw_faults(
     return sorted(faults, key=lambda fault: fault.at_us)
 
 
+def _draw_long_samples(
+    seed: int, profile: RunProfile, total: int, kinds: frozenset[str]
+) -> list[PlannedFault]:
+    if LONG_SAMPLES not in kinds:
+        return []
+    # A separate generator keeps the other draws of the seeds that tests replay.
+    rng = random.Random(f"{LONG_SAMPLES}/{seed}")  # noqa: S311 - not used for cryptography
+    return [
+        _draw_fault(rng, LONG_SAMPLES, total, rng.randrange(FORMED_US, profile.horizon_us))
+        for _ in range(rng.randint(*profile.long_samples))
+    ]
+
+
 def _draw_fault(rng: random.Random, kind: str, total: int, at_us: int) -> PlannedFault:
     duration_us = round(10 ** rng.uniform(4.5, 6.7))
     amount = {
@@ -189,7 +204,7 @@ def _draw_fault(rng: random.Random, kind: str, total: int, at_us: int) -> Planne
         other=rng.choice([n for n in range(total) if n != host] or [host]),
         amount=amount,
         group=tuple(sorted(rng.sample(range(total), group_size)))
-        if kind in {"partitions", "one-way", "power"}
+        if kind in {"partitions", "one-way", "power", LONG_SAMPLES}
         else (),
     )
 

@@ -123,6 +123,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.StopScript: 102,
     messages.RankMessage: 103,
     messages.PathSlow: 104,
+    messages.MemoryShortageNotice: 110,
 }
 """The wire number of each message type.
 

@@ -390,6 +390,9 @@ class Start(Record, frozen=True):
     participant keeps the samples that it has computed, and only the samples of participants that
     dropped out are redistributed.
 
+    ``without_samples`` are the participants that lack the memory for this round. They only reduce
+    and vote. Their samples are redistributed too, and ``earlier_participants`` omits such members.
+
     ``avoid`` is the sorted list of edges that no tree of this attempt may use. If ``star`` is set,
     every participant sends directly to the root, as far as ``avoid`` allows.
     """
@@ -406,6 +409,23 @@ class Start(Record, frozen=True):
     star: bool
     view: Annotated[bytes, msgspec.Meta(max_length=16)]
     plan: Annotated[bytes, msgspec.Meta(max_length=16)]
+    without_samples: Participants = ()
+
+    @property
+    def computing(self) -> tuple[MemberId, ...]:
+        """The participants among which the samples are divided."""
+        return tuple(one for one in self.participants if one not in self.without_samples)
+
+
+class MemoryShortageNotice(Record, frozen=True):
+    """Notice from a proposer to all members that ``nodes`` lack the memory for a round's samples.
+
+    Any later proposer gives those nodes no samples of this round.
+    """
+
+    job: JobIdField
+    round_number: Counter
+    nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
 class Accept(Record, frozen=True):
@@ -944,6 +964,7 @@ ControlMessage = (
     | Ack
     | Nack
     | AttemptFailureReport
+    | MemoryShortageNotice
     | Commit
     | CatchUp
     | Entries

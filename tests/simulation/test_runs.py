@@ -11,7 +11,7 @@ import pytest
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.testing import memoization
 from greedw_p2p.testing.campaign import CampaignSpec, explain_failure, run_seed
-from greedw_p2p.testing.faults import KINDS, NEVER_US, TARGETED, PlannedFault
+from greedw_p2p.testing.faults import KINDS, LONG_SAMPLES, NEVER_US, TARGETED, PlannedFault
 from greedw_p2p.testing.mutants import mutant_named
 from greedw_p2p.testing.profiles import CHURN, PROFILES, profile_named
 from greedw_p2p.testing.run_plan import plan_seed
@@ -23,6 +23,9 @@ from greedw_p2p.view import View
 ALL = frozenset(KINDS)
 
 PROGRAM = "import sys; sys.path.insert(0, sys.argv[1]); import test_runs; print(test_runs.traces())"
+
+REPLAYED_KINDS = frozenset(KINDS) - {LONG_SAMPLES}
+"""The fault kinds with which the seeds of the regression tests reach their scenarios."""
 
 
 def traces() -> list[str]:
@@ -41,13 +44,13 @@ def test_run_of_each_profile_passes(seed: int) -> None:
 @pytest.mark.slow
 def test_distant_node_restarted_in_solo_mode_is_admitted_in_data_parallel_mode() -> None:
     """The node catches up while its previous incarnation is still in the view."""
-    assert run_seed(CampaignSpec(7598, 7599, profile="far"), 7598).fault == ""
+    assert run_seed(CampaignSpec(7598, 7599, profile="far", kinds=REPLAYED_KINDS), 7598).fault == ""
 
 
 @pytest.mark.slow
 def test_cluster_recovers_from_round_blocked_by_crashed_member_and_failed_worker() -> None:
     """The third member accepted the round. The two running members reincarnate and continue."""
-    outcome = run_seed(CampaignSpec(9972, 9973, profile="alone"), 9972)
+    outcome = run_seed(CampaignSpec(9972, 9973, profile="alone", kinds=REPLAYED_KINDS), 9972)
     assert (outcome.fault, outcome.progress_required, outcome.recoveries) == ("", True, 1)
 
 
@@ -71,7 +74,7 @@ def test_cluster_recovers_from_corrupted_state_that_spreads_or_outlasts_its_job(
     ],
 )
 def test_job_does_not_stall(profile: str, seed: int) -> None:
-    outcome = run_seed(CampaignSpec(seed, seed + 1, profile=profile), seed)
+    outcome = run_seed(CampaignSpec(seed, seed + 1, profile=profile, kinds=REPLAYED_KINDS), seed)
     assert (outcome.fault, outcome.progress_required) == ("", True)
 
 

@@ -37,6 +37,7 @@ def plan_attempt(view: View, job: JobState, start: Start) -> Plan:
         before=[nodes_of(members) for members in start.earlier_participants],
         avoid=[(pair.one, pair.other) for pair in start.avoid],
         star=start.star,
+        without_samples=nodes_of(start.without_samples),
     )
 
 
@@ -48,11 +49,13 @@ def nodes_of(members: tuple[MemberId, ...]) -> tuple[NodeId, ...]:
 def is_well_formed(start: Start, config: Config) -> bool:
     """Return whether a plan can be derived from a ``Start``.
 
-    Each participant list must be a non-empty subset of the previous list, or of the config if it is
-    the first. The ballot's owner must be a participant.
+    Each list of computing members must be a non-empty subset of the previous list, or of the config
+    if it is the first. The participants must be distinct members, and include the ballot's owner.
     """
     wider = set(config.ids)
-    for members in (*start.earlier_participants, start.participants):
+    if len(wider.intersection(start.participants)) != len(start.participants):
+        return False
+    for members in (*start.earlier_participants, start.computing):
         narrower = set(members)
         if not narrower or len(narrower) != len(members) or not narrower <= wider:
             return False

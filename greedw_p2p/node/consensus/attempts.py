@@ -56,9 +56,10 @@ class Attempts:
         self.cancel(entry)
         entry.discard_unaccepted_results()
         entry.newest_start = message
-        context.slow_rounds.started(message, context.now_us)
+        if not message.without_samples:  # a lack of memory has its own warning
+            context.slow_rounds.started(message, context.now_us)
         entry.attempt = Attempt(ballot, message.kind, plan, message.participants)
-        self._begin(entry, entry.attempt, job)
+        self._begin(entry, entry.attempt, job, message)
 
     def report_failed_edge(self, entry: OpenEntry, attempt: Attempt, event: AttemptAborted) -> None:
         """Report a failed edge to the ballot's owner."""
@@ -97,7 +98,7 @@ class Attempts:
         if attempt is not None and not attempt.finished:
             self._context.out.emit(CancelAttempt(entry.index, attempt.ballot))
 
-    def _begin(self, entry: OpenEntry, attempt: Attempt, job: JobState) -> None:
+    def _begin(self, entry: OpenEntry, attempt: Attempt, job: JobState, message: Start) -> None:
         context = self._context
         start, stop = units_of(attempt.kind, job)
         ledger = self._ledger()
@@ -106,6 +107,7 @@ class Attempts:
         links = context.links.newer_than(known, ledger.config.nodes, writer=me)
         # Only ballot 0 uses work stealing, so a failure that stealing caused cannot recur.
         steals = job.spec.stealing and attempt.kind is EntryKind.ROUND and not attempt.ballot.number
+        steals &= not message.without_samples  # such a member could steal its samples back
         min_duration_us = 0
         if attempt.kind is EntryKind.SEGMENT:
             state_bytes = job.spec.state_bytes

@@ -24,11 +24,15 @@ Rules:
    (``Backpressure``). A coordinated restart then reaches its entry through empty entries.
 8. If a script may have read an uncommitted state, its solo trainer commits one more segment before
    it stops the job, unless that segment would have to wait.
+9. If members have lacked the memory for their samples, a higher ballot repeats the round with
+   substitutes (``participants.py``), also in single-node mode. Each repetition excludes another
+   member from the samples. If no substitute is left, the round fails as with any other error.
 """
 
 import msgspec
 
 from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry, EntryKind
@@ -62,6 +66,7 @@ from greedw_p2p.wire.messages import (
     AttemptFailureReport,
     Commit,
     Heartbeat,
+    MemoryShortageNotice,
     Nack,
     NodePair,
     Prepare,
@@ -94,7 +99,7 @@ class Leading:
         self._admissions = admissions
         self._holds = admissions.holds
         self._backpressure = Backpressure(context)
-        self._participant_selection = ParticipantSelection(context)
+        self._participant_selection = ParticipantSelection(context, submission.lost_workers.all)
         self._first_voters = FirstVoters(context, self._participant_selection)
         self._segment_allowed_percent: int | None = None
         """The CPU limit at the start of the newest segment; None once it has been asked to end."""
@@ -146,7 +151,8 @@ class Leading:
         ):
             self._replace(entry, after_failure=False)
         elif proposer.phase is BallotPhase.OPEN and leader_state.result is not None:
-            self._propose_result(entry, leader_state.result)
+            if not self._repeat_with_substitutes(entry, leader_state.result):
+                self._propose_result(entry, leader_state.result)
         elif proposer.phase is BallotPhase.OPEN and leader_state.failure_reports:
             if self._context.now_us >= leader_state.retry_us:
                 self._replace(entry, after_failure=True)
@@ -268,6 +274,26 @@ class Leading:
         if len(leader_state.failure_reports) == 1:
             self._back_off(entry)
 
+    def on_memory_shortage(self, sender: MemberId, message: MemoryShortageNotice) -> None:
+        """Record the members that lack the memory for a round, and warn once about each."""
+        context, ledger = self._context, self._context.ledger
+        job = None if ledger is None else ledger.running_job
+        if ledger is None or job is None or sender not in ledger.config:
+            return
+        if message.job != job.spec.id or message.round_number < job.next_round:
+            return
+        nodes = frozenset(message.nodes).intersection(ledger.config.nodes)
+        context.memory_shortages.record(message.job, message.round_number, nodes, context.now_us)
+        for name in map(context.name_of, sorted(nodes)):
+            if context.memory_shortages.add_warning(name):
+                context.out.log(
+                    Severity.WARNING,
+                    "member lacks memory",
+                    member=name,
+                    job=message.job,
+                    round=message.round_number + 1,
+                )
+
     def on_result(self, event: AttemptFinished) -> None:
         """Store the result of an attempt with this node as its root, until it is proposed."""
         entry = self._voting.open
@@ -347,7 +373,7 @@ class Leading:
             if late and self._context.now_us < entry.leader_state.gather_until_us:
                 return
             selected = self._participant_selection.select(entry, among=frozenset(promised))
-            if self._disk_shortage(selected):
+            if selected.fault or self._disk_shortage(selected):
                 self._propose(entry, self._proposals.config_entry(entry, Change()))
                 return
         kind = EntryKind.EVALUATION if job.evaluation_due else EntryKind.ROUND
@@ -364,6 +390,8 @@ class Leading:
     def _trains_solo(self, job: JobState) -> bool:
         """Return whether this node should train a solo segment next."""
         view, me = self._ledger().view, self._context.me.node
+        if me in self._context.memory_shortages.nodes_in(job):
+            return False
         return not job.evaluation_due and trains_solo(view, me) and not needs_trial_round(job, view)
 
     def _is_leader_unreachable(self) -> bool:
@@ -406,6 +434,7 @@ class Leading:
             star=star,
             view=b"",
             plan=b"",
+            without_samples=selected.without_samples,
         )
         plan = plan_attempt(self._ledger().view, job, draft)
         start = msgspec.structs.replace(draft, view=plan.view_digest, plan=plan.digest())
@@ -438,11 +467,42 @@ class Leading:
 
     # -- replacing a failed ballot --------------------------------------------------------------
 
+    def _repeat_with_substitutes(self, entry: OpenEntry, event: AttemptFinished) -> bool:
+        """Start a higher ballot if only a lack of memory has spoiled a result (rule 9)."""
+        context, job, start = self._context, self._ledger().running_job, entry.leader_state.start
+        assert job is not None, "an attempt belongs to a running job"
+        assert start is not None, "a result belongs to an attempt"
+        # With local SGD, a program's result is usable but lacks the steps that have failed.
+        if event.outcome.is_usable and not (
+            start.kind is EntryKind.ROUND and event.outcome.skipped
+        ):
+            return False
+        nodes = frozenset(
+            report.node
+            for report in event.reports
+            if report.units and report.diagnosis.cause is Cause.OUT_OF_MEMORY
+        )
+        if not nodes or not all(one.is_finite or one.node in nodes for one in event.reports):
+            return False
+        context.memory_shortages.record(job.spec.id, job.next_round, nodes, context.now_us)
+        selected = self._participant_selection.select(entry)
+        if not selected.avoids_shortage and not selected.fault:
+            return False
+        notice = MemoryShortageNotice(job.spec.id, job.next_round, tuple(sorted(nodes)))
+        context.out.send_all(self._ledger().config.ids, notice)
+        entry.leader_state.attempts -= 1  # the trees have worked, so no star is needed
+        self._start_higher(entry, after_failure=False)
+        return True
+
     def _replace(self, entry: OpenEntry, *, after_failure: bool) -> None:
         """Start a higher ballot if a round or a change is possible; otherwise keep waiting."""
         if not self._context.reaches_quorum:
             return
-        if self._can_run(entry) or self._proposals.pending_change() is not None:
+        # The wait for a substitute starts with an empty entry, which clears this one's failures.
+        is_possible = (
+            self._can_run(entry) or self._participant_selection.select(entry).avoids_shortage
+        )
+        if is_possible or self._proposals.pending_change() is not None:
             self._start_higher(entry, after_failure=after_failure)
 
     def _start_higher(self, entry: OpenEntry, *, after_failure: bool) -> None:

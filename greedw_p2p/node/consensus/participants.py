@@ -15,8 +15,13 @@ Rules:
    they keep their samples and partial sums. Otherwise all samples are reassigned.
 5. Standby members (``plan.standby``) do not take part as long as the active set is a quorum and
    includes the leader. No other member is dropped for being slow.
+6. A member that has lacked the memory for the round takes part without samples, because the quorum
+   may need it. Rules 4 and 5 yield if they leave no *substitute*, an unpaused member that has not
+   lacked the memory. The round waits for a substitute that must first fetch the state, for at most
+   the limit of a hold. Without any substitute, the samples are divided as usual.
 """
 
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -26,6 +31,7 @@ from greedw_p2p.ids import EntryIndex, JobId, MemberId, NodeId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.node.consensus.holds import hold_limit_us
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
@@ -57,13 +63,18 @@ class SelectedParticipants:
     earlier_participants: tuple[Participants, ...] = ()
     avoid: tuple[NodePair, ...] = ()
     fault: str = ""
+    without_samples: Participants = ()
+    avoids_shortage: bool = False
+    """Whether members lack memory, and substitutes either take part or are awaited (rule 6)."""
 
 
 class ParticipantSelection:
     """Selects the participants of an attempt, based on heartbeats."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, lost_workers: Callable[[], Container[MemberId]]) -> None:
+        """``lost_workers`` returns the members that will never compute the running job."""
         self._context = context
+        self._lost_workers = lost_workers
         self._lag: dict[MemberId, int] = {}
         self._last_contributors: frozenset[MemberId] = frozenset()
         self._job: JobId | None = None
@@ -147,7 +158,9 @@ class ParticipantSelection:
         if context.leader_has_quorum and not context.reaches_quorum:
             return ""
         capable = tuple(member for member in config.ids if self.is_capable(member))
-        return "" if config.is_quorum(capable) else self._no_quorum_reason(capable)
+        if not config.is_quorum(capable):
+            return self._no_quorum_reason(capable)
+        return self._substitute_wait_reason(capable)
 
     def select(
         self, entry: OpenEntry, *, among: frozenset[MemberId] | None = None
@@ -160,7 +173,12 @@ class ParticipantSelection:
         capable = tuple(member for member in config.ids if self.is_capable(member))
         failed = self._failed_members(entry)
         eligible = tuple(member for member in capable if member not in failed)
-        if among is not None:
+        substitutes = self._substitutes().intersection(eligible)
+
+        def has_substitute(members: Container[MemberId]) -> bool:
+            return not substitutes or any(member in members for member in substitutes)
+
+        if among is not None and has_substitute(among):
             eligible = tuple(member for member in eligible if member in among)
         if not config.is_quorum(capable):
             return SelectedParticipants(fault=self._no_quorum_reason(capable))
@@ -168,19 +186,50 @@ class ParticipantSelection:
             return SelectedParticipants(
                 fault=f"the leader {context.my_name} cannot take part in the round"
             )
-        eligible = self._without_standby(eligible)
+        if has_substitute(active := self._without_standby(eligible)):
+            eligible = active
         newest = entry.newest_start
         kept = tuple(m for m in eligible if newest is not None and m in newest.participants)
         blocked = self._blocked_edges(entry, kept)
         connected = self._connected_members(kept, blocked)
-        if not config.is_quorum(connected):
+        if not config.is_quorum(connected) or not has_substitute(connected):
             blocked = self._blocked_edges(entry, eligible)
             connected = self._connected_members(eligible, blocked)
+        if reason := self._substitute_wait_reason(connected):
+            return SelectedParticipants(fault=reason, avoids_shortage=True)
+        present = tuple(member for member in connected if member in substitutes)
         return SelectedParticipants(
             connected,
-            _earlier_participants(entry, connected),
+            _earlier_participants(entry, present or connected),
             self._pairs_to_avoid(blocked, connected),
+            without_samples=tuple(m for m in connected if present and m not in substitutes),
+            avoids_shortage=bool(present),
         )
+
+    def _substitutes(self) -> frozenset[MemberId]:
+        """Return the members that may have the memory which others lack; none if none lacks it."""
+        context, ledger = self._context, self._ledger()
+        lacking = context.memory_shortages.nodes_in(ledger.running_job)
+        if not lacking:
+            return frozenset()
+        unable = lacking | {speed.node for speed in ledger.view.speeds if not speed.allowed_percent}
+        lost = self._lost_workers()
+        return frozenset(
+            m
+            for m in ledger.config.ids
+            if m.node not in unable and m not in lost and context.peers.is_reachable(m)
+        )
+
+    def _substitute_wait_reason(self, available: Participants) -> str:
+        """Return why the round waits for a substitute; empty if it does not."""
+        context, job = self._context, self._ledger().running_job
+        substitutes = self._substitutes()
+        if job is None or not substitutes or not substitutes.isdisjoint(available):
+            return ""
+        if context.now_us >= context.memory_shortages.newest_us + hold_limit_us(job.spec):
+            return ""
+        names = ", ".join(sorted(context.name_of(member.node) for member in substitutes))
+        return f"waiting for {names}, because the other machines lack the memory for a sample"
 
     def has_attempt_failed(self, entry: OpenEntry) -> bool:
         """Return whether the current attempt has lost a participant or a tree edge.
@@ -335,13 +384,13 @@ def needs_trial_round(job: JobState, view: View) -> bool:
     )
 
 
-def _earlier_participants(entry: OpenEntry, participants: Participants) -> tuple[Participants, ...]:
-    """Return the participants of the earlier attempts whose shares are kept, oldest first."""
+def _earlier_participants(entry: OpenEntry, computing: Participants) -> tuple[Participants, ...]:
+    """Return the computing members of the earlier attempts whose shares are kept, oldest first."""
     newest = entry.newest_start
-    if newest is None or not set(participants) <= set(newest.participants):
+    if newest is None or not set(computing) <= set(newest.computing):
         return ()
-    lists = (*newest.earlier_participants, newest.participants)
-    if set(lists[-1]) == set(participants):
+    lists = (*newest.earlier_participants, newest.computing)
+    if set(lists[-1]) == set(computing):
         lists = lists[:-1]
     return lists if len(lists) <= ATTEMPTS_KEPT else ()
 

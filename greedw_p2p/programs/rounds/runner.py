@@ -13,26 +13,38 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TypeVar
+from typing import Final, TypeVar
+
+import msgspec
 
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import LossKind
 from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import with_hint
-from greedw_p2p.program_errors import ProgramError, UnsupportedError, is_out_of_memory
+from greedw_p2p.errors import Cause, with_hint
+from greedw_p2p.program_errors import (
+    ProgramError,
+    UnsuitableDeviceError,
+    UnsupportedError,
+    is_out_of_memory,
+)
 from greedw_p2p.programs.batches import BatchSlice
 from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
 from greedw_p2p.programs.model_recipe import ModelRecipe
 from greedw_p2p.programs.program import DRY_RUN_SAMPLES, Batch, Program, format_samples
 from greedw_p2p.programs.reading import HELD_OUT, MicroBatch
+from greedw_p2p.programs.rounds.pass_limit import PassLimit
 from greedw_p2p.programs.rounds.share_tracker import ShareTracker
 from greedw_p2p.programs.rounds.unlabeled import corrected_part, has_ignored_label
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, MetricSums
 
 ResultT = TypeVar("ResultT")
+
+CONSECUTIVE_SHORTAGES_MAX: Final = 16
+"""A machine that lacks the memory for this many rounds in a row leaves the job. Each such round is
+repeated, so the others are faster without it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +58,26 @@ class SampleBatch:
     is_last: bool
 
 
+@dataclass(slots=True)
+class _ConsecutiveRounds:
+    newest: int = -1
+    count: int = 0
+
+    def add(self, round_number: int) -> int:
+        """Record a round, and return the number of consecutive ones that end with it."""
+        if round_number != self.newest:
+            self.count = self.count + 1 if round_number == self.newest + 1 else 1
+        self.newest = round_number
+        return self.count
+
+
 class ProgramRunner:
     """Reads a job's samples, passes them to the model, and keeps count of failed rounds."""
 
     def __init__(self, spec: JobSpec, program: Program, backend: ModelBackend) -> None:
         """Use a model that has passed its dry run."""
         self._spec, self._program, self._backend = spec, program, backend
-        self._size_limit = program.batch_size or spec.batch
+        self._pass_limit = PassLimit(program.batch_size or spec.batch)
         findings = None if spec.program is None else spec.program.findings
         self._slicing = None if findings is None else findings.slicing
         is_old = ModelRecipe.from_spec(spec).is_from_0_2
@@ -62,7 +87,8 @@ class ProgramRunner:
         self._largest_size = 0
         """The largest micro-batch of the newest call of ``run``."""
 
-        self._last_failed_round, self._consecutive_faults = -1, 0
+        self._faults = _ConsecutiveRounds()
+        self._shortages = _ConsecutiveRounds()
         self._has_fit_in_memory = False
         """Whether a full micro-batch has ever been computed, which shows that one fits in memory.
         """
@@ -71,7 +97,7 @@ class ProgramRunner:
     def size_limit(self) -> int:
         """The largest micro-batch on this machine."""
         if self._spec.has_flexible_micro_batch:
-            return min(self._size_limit, self._backend.host.micro_batch_max)
+            return min(self._pass_limit.samples, self._backend.host.micro_batch_max)
         return self._spec.unit_samples
 
     def warm(self) -> None:
@@ -123,6 +149,7 @@ class ProgramRunner:
         """
         if not positions:
             return []
+        self._pass_limit.begin_round(round_number)
         micro_batches = self._share_tracker.split(round_number, positions, self.size_limit)
         self._share_tracker.record(round_number, positions)
         self._largest_size = max((one.stop - one.start for one in micro_batches), default=0)
@@ -158,19 +185,25 @@ class ProgramRunner:
         samples_min = self._spec.part_samples
         if not self._spec.has_flexible_micro_batch or self._largest_size < 2 * samples_min:
             return False
-        self._size_limit = -(-self._largest_size // 2)
+        self._pass_limit.halve(self._largest_size)
         return True
 
     def fault_metrics(self, round_number: int, samples: int, fault: ProgramError) -> MetricSums:
         """Return the metrics of samples that failed, which make the cluster skip their round.
 
+        After a lack of memory, the cluster first tries the samples on other machines.
+
         Raises:
-            ProgramError: this machine cannot continue the job (``_record_fault``).
+            ProgramError: this machine cannot continue the job. It then leaves the job and reports
+                the error. If all machines leave, the job fails with that error.
         """
-        self._record_fault(round_number, fault)
-        return MetricSums(
-            samples, math.nan, 0, fault=_summarize_error(fault), diagnosis=fault.diagnosis
-        )
+        diagnosis = fault.diagnosis
+        if is_out_of_memory(fault) and not isinstance(fault, UnsupportedError):
+            self._record_shortage(round_number, fault)
+            diagnosis = msgspec.structs.replace(diagnosis, cause=Cause.OUT_OF_MEMORY)
+        else:
+            self._record_fault(round_number, fault)
+        return MetricSums(samples, math.nan, 0, fault=_summarize_error(fault), diagnosis=diagnosis)
 
     def evaluate(self, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples. Those with a non-finite loss are excluded and reported.
@@ -318,27 +351,35 @@ class ProgramRunner:
         """Count a round that failed on this machine.
 
         Raises:
-            ProgramError: ``CONSECUTIVE_SKIPS_MAX`` consecutive rounds failed, the first full
-                micro-batch did not fit in memory, or the program does something unsupported. This
-                machine then leaves the job and reports the error. If all machines leave, the job
-                fails with that error.
+            ProgramError: ``CONSECUTIVE_SKIPS_MAX`` consecutive rounds failed, or the program does
+                something unsupported.
         """
         location = f"round {round_number + 1}"
         if isinstance(fault, UnsupportedError):
             raise ProgramError(with_hint(fault.problem, fault.hint)).at(location) from fault
-        if not self._has_fit_in_memory and is_out_of_memory(fault):
+        if self._faults.add(round_number) >= CONSECUTIVE_SKIPS_MAX:
+            raise fault.at(location) from fault
+
+    def _record_shortage(self, round_number: int, fault: ProgramError) -> None:
+        """Count a round for which this machine lacks the memory.
+
+        Raises:
+            ProgramError: the job's first full micro-batch does not fit, which a worker computes
+                while it loads the job, or ``CONSECUTIVE_SHORTAGES_MAX`` is reached.
+        """
+        self._pass_limit.restore()
+        if not self._has_fit_in_memory and not round_number:
             context = f"{self._spec.unit_samples} samples at a time do not fit in memory"
             hint = "try a smaller --micro-batch"
             if self._spec.has_flexible_micro_batch and self._spec.part_samples == 1:
                 context, hint = "a single sample does not fit in memory", "use a smaller model"
             raise ProgramError(f"{context}: {fault.problem}", hint=hint) from fault
-        last, self._last_failed_round = self._last_failed_round, round_number
-        if round_number != last:
-            self._consecutive_faults = (
-                self._consecutive_faults + 1 if round_number == last + 1 else 1
-            )
-        if self._consecutive_faults >= CONSECUTIVE_SKIPS_MAX:
-            raise fault.at(location) from fault
+        if self._shortages.add(round_number) >= CONSECUTIVE_SHORTAGES_MAX:
+            raise UnsuitableDeviceError(
+                f"it has lacked the memory for {CONSECUTIVE_SHORTAGES_MAX} steps in a row: "
+                f"{fault.problem}",
+                hint="use shorter samples or a smaller model",
+            ) from fault
 
 
 def _summarize_error(error: ProgramError) -> str:
