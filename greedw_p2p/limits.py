@@ -172,3 +172,7 @@ TIMED_MATRIX_RANK: Final = 16
 
 MATRIX_RANK_MAX: Final = MATRIX_RANKS[-1]
 """Twice this many products of 8-bit magnitudes have an exact sum in float32."""
+
+PAUSED_PERCENT: Final = 5
+"""Duty cycle, in percent, of a paused host. It must still apply results, and rounds continue if all
+hosts are paused."""

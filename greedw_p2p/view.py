@@ -54,6 +54,8 @@ class Speed(Record, frozen=True, order=True):
         jitter_per_mille: the mean relative difference between consecutive reports.
         recent: the fixed time and the time per sample of the newest few rounds, unsmoothed and with
             their run-queue wait.
+        apply_ns: the part of ``cpu_fixed_ns`` that applies a result, which a participant without a
+            share needs too; 0 if it is unknown.
     """
 
     node: NodeIdField
@@ -73,6 +75,7 @@ class Speed(Record, frozen=True, order=True):
     last_ns: Counter = 0
     jitter_per_mille: Counter = 0
     recent: Annotated[tuple[tuple[Counter, Counter], ...], msgspec.Meta(max_length=16)] = ()
+    apply_ns: Counter = 0
 
     @property
     def has_trained_solo(self) -> bool:
@@ -121,7 +124,7 @@ class RoundReport(Record, frozen=True, order=True):
         is_origin: in a job's first reports, whether the job was submitted on this node.
         fault: the cause of the node's skipped samples or non-finite loss. Only the leader reads it;
             entries omit it.
-        solo_us: in a job's first reports, the node's ``StepTime.solo_us``.
+        solo_us: in a report of the timing at loading, the node's ``StepTime.solo_us``.
     """
 
     node: NodeIdField
@@ -265,6 +268,11 @@ class Workload(Record, frozen=True):
         """The samples per round if greedw chooses the execution mode, else 0."""
         return self.solo_units or self.standby_units
 
+    @property
+    def min_share(self) -> int:
+        """The fewest micro-batches per participant; 1 if the user demands all machines."""
+        return 0 if self.standby_units else 1
+
     def is_same_job(self, other: "Workload") -> bool:
         """Return whether two workloads differ at most in the fields that change during a job."""
         same = msgspec.structs.replace(
@@ -280,12 +288,14 @@ class Workload(Record, frozen=True):
 class ViewDelta(Record, frozen=True):
     """An entry's additions to the view: newer link measurements, round reports and signatures.
 
-    ``rounding_signatures`` replaces the view's signatures; None keeps them.
+    ``rounding_signatures`` replaces the view's signatures; None keeps them. ``timings`` were
+    measured outside the rounds (``node.scheduling.timings``).
     """
 
     links: Annotated[tuple[LinkCell, ...], msgspec.Meta(max_length=ENTRY_LINKS_MAX)] = ()
     reports: Annotated[tuple[RoundReport, ...], msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)] = ()
     rounding_signatures: RoundingSignatures | None = None
+    timings: Annotated[tuple[RoundReport, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
 
 class ActiveMembers(Record, frozen=True):
@@ -331,9 +341,9 @@ class View(Record, frozen=True, dict=True):
     Attributes:
         link_updated_at: for each of ``links``, in the same order, the index of the entry that last
             changed its costs. It shows which measurements of a shared link are out of date.
-        speeds: the newest estimates, for the nodes that have trained.
-        share_speeds: the speeds from which this round's shares are computed; the current or an
-            earlier value of ``speeds``.
+        speeds: the newest estimates, for the nodes that have trained or were timed.
+        share_speeds: the speeds from which the active set and the shares are computed; the current
+            or earlier values of ``speeds``.
         next_share_speeds: reserved. A stored value is ignored.
         stripes: the stripes among all members, selected for ``workload``. The first stripe is
             rooted at the preferred leader for a round of all members.
@@ -384,6 +394,12 @@ class View(Record, frozen=True, dict=True):
             return ()
         others = self.active_set.nodes + self.workload.excluded_nodes
         return tuple(node for node in self.members if node not in others)
+
+    @property
+    def active_nodes(self) -> tuple[NodeId, ...]:
+        """The members that take part in data-parallel rounds."""
+        nodes = self.members if self.active_set is None else self.active_set.nodes
+        return tuple(node for node in nodes if node not in self.workload.excluded_nodes)
 
     def is_after(self, index: EntryIndex, nodes: Iterable[NodeId]) -> bool:
         """Return whether this is the view after entry ``index``, with these members."""

@@ -547,8 +547,8 @@ class NodeRuntime:
                 self.data_sets.handle_fetch_request(effect)
             case fx.UnloadJob(job):
                 self._jobs.unload(job)
-            case fx.EndSegment():
-                self._jobs.end_segment(effect)
+            case fx.EndSegment() | fx.TimeWorker():
+                self._jobs.ask_worker(effect)
             case fx.BeginAttempt():
                 if effect.kind is EntryKind.ROUND:
                     self._sampler.start()

@@ -10,7 +10,7 @@ import msgspec
 
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
-from greedw_p2p.executor.reports import Report, SegmentTrained
+from greedw_p2p.executor.reports import Report, SegmentTrained, ShareTimed
 from greedw_p2p.executor.requests import Request
 from greedw_p2p.executor.shares import Runs, ShareMetrics
 from greedw_p2p.ids import NO_STATE, EntryId, NodeId, StateDigest
@@ -21,6 +21,7 @@ from greedw_p2p.node.effects import (
     EndSegment,
     FetchResult,
     LoadJob,
+    TimeWorker,
 )
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -135,6 +136,7 @@ Event = (
     | FetchResult
     | LoadJob
     | EndSegment
+    | TimeWorker
 )
 
 # -- effects ------------------------------------------------------------------------------------
@@ -242,6 +244,7 @@ Effect = (
     | AddOwnMetrics
     | OwnShareLost
     | SegmentEnded
+    | ShareTimed
     | FetchInto
     | FetchParameters
     | ReleaseResults

@@ -29,13 +29,14 @@ from greedw_p2p.executor.reports import (
     Computed,
     Report,
     SegmentTrained,
+    ShareTimed,
     SnapshotSaved,
     Stage,
     StageReached,
 )
 from greedw_p2p.executor.request_queue import WorkerQueue
 from greedw_p2p.executor.request_queue import WorkerState as WorkerState
-from greedw_p2p.executor.requests import FinishSegment
+from greedw_p2p.executor.requests import FinishSegment, TimeShare
 from greedw_p2p.executor.results import ResultRing
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
 from greedw_p2p.node.effects import (
@@ -44,6 +45,7 @@ from greedw_p2p.node.effects import (
     EndSegment,
     FetchResult,
     LoadJob,
+    TimeWorker,
 )
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -110,6 +112,7 @@ class JobExecutor:
             case (
                 BucketReady()
                 | Computed()
+                | ShareTimed()
                 | Applied()
                 | SnapshotSaved()
                 | StageReached()
@@ -150,6 +153,8 @@ class JobExecutor:
             case EndSegment():
                 if self._queue.has_worker:  # a replacement worker has no segment to end
                     self._queue.submit(FinishSegment())
+            case TimeWorker():
+                self._time(event)
             case ev.WorkerExited():
                 self._on_worker_exited(event)
         return out
@@ -180,6 +185,10 @@ class JobExecutor:
             case SegmentTrained(rounds=rounds, compute_us=compute_us):
                 context = queue.on_reply(compute_us // max(rounds, 1))
                 self._attempts.on_segment_finished(context, report)
+            case ShareTimed(units=units):
+                queue.on_reply()
+                if units:
+                    queue.out.append(report)
             case Applied(state=state):
                 self._state.on_applied(queue.on_reply(), state)
             case SnapshotSaved(error=error):
@@ -190,6 +199,12 @@ class JobExecutor:
                 pass  # only a liveness signal
         if was_silent or (queue.state is WorkerState.BEHIND and not self._state.is_pending):
             self._on_worker_available()
+
+    def _time(self, request: TimeWorker) -> None:
+        """Ask for a timing, unless the worker is absent or has other samples to compute."""
+        queue = self._queue
+        if self._spec is not None and queue.state is WorkerState.READY and not queue.has_samples:
+            queue.submit(TimeShare(request.duration_us), request, self._spec.round_samples)
 
     def _tick(self, elapsed_us: int) -> None:
         """Advance the watchdog: report a stalled worker to the node, and kill a hung one.

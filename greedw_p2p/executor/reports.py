@@ -84,6 +84,18 @@ class Computed(Record, frozen=True, tag="computed"):
     run_queue_us: Counter = 0
 
 
+class ShareTimed(Record, frozen=True, tag="share-timed"):
+    """The times of ``units`` samples, as in ``Computed``. Without units, nothing was timed.
+
+    ``elapsed_us`` also includes the warm-up.
+    """
+
+    units: Counter = 0
+    compute_us: Counter = 0
+    run_queue_us: Counter = 0
+    elapsed_us: Counter = 0
+
+
 class Applied(Record, frozen=True, tag="applied"):
     """The worker holds the state after ``entry_id``, whose digest is ``state``."""
 
@@ -112,4 +124,6 @@ class SegmentTrained(Record, frozen=True, tag="trained-alone"):
     weights: Losses = b""
 
 
-Report = StageReached | SnapshotSaved | BucketReady | Computed | Applied | SegmentTrained
+Report = (
+    StageReached | SnapshotSaved | BucketReady | Computed | ShareTimed | Applied | SegmentTrained
+)

@@ -88,6 +88,11 @@ class WorkerQueue:
         return bool(self._sent)
 
     @property
+    def has_samples(self) -> bool:
+        """Whether an unanswered request computes any samples."""
+        return any(queued.units for queued in (*self._sent, *self._unsent))
+
+    @property
     def next_reply_context(self) -> object:
         """The context of the request that the next reply belongs to."""
         return self._sent[0].context

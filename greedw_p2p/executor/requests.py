@@ -71,6 +71,15 @@ class Evaluate(Record, frozen=True, tag="evaluate"):
     ranges: Ranges
 
 
+class TimeShare(Record, frozen=True, tag="time-share"):
+    """Compute samples for about ``duration_us``, and discard the result; answered by ShareTimed.
+
+    The worker uses the state that it has loaded, even if that is outdated.
+    """
+
+    duration_us: Counter
+
+
 class Apply(Record, frozen=True, tag="apply"):
     """Apply the result of the committed round ``entry_id`` to the state; answered by Applied.
 
@@ -147,6 +156,7 @@ class CancelComputation(Record, frozen=True, tag="call-off"):
 Request = (
     Compute
     | Evaluate
+    | TimeShare
     | Apply
     | Adopt
     | SaveSnapshot

@@ -47,16 +47,19 @@ SERVING_US_PER_MIB: Final = 500_000
 def scaled_time(reference: StepTime, alone_us: int) -> StepTime:
     """Return the timing of a machine without a worker, whose script takes ``alone_us`` per step."""
     known_us = max(reference.solo_us or reference.step_us, 1)
-    step_us, fixed_us, compression_us, copy_us = (
+    step_us, fixed_us, compression_us, copy_us, apply_us = (
         us * alone_us // known_us
         for us in (
             reference.step_us,
             reference.fixed_us,
             reference.compression_us,
             reference.copy_us,
+            reference.apply_us,
         )
     )
-    return StepTime(step_us, fixed_us, alone_us, 0, compression_us, copy_us=copy_us)
+    return StepTime(
+        step_us, fixed_us, alone_us, 0, compression_us, copy_us=copy_us, apply_us=apply_us
+    )
 
 
 def round_time(step: StepTime, spec: JobSpec) -> StepTime:
@@ -67,17 +70,13 @@ def round_time(step: StepTime, spec: JobSpec) -> StepTime:
     return StepTime(*(us * spec.round_samples // spec.batch for us in parts_us))
 
 
-def equal_members_us(alone_us: int, links_us: Iterable[int]) -> int:
-    """Return the time of a step with the best set of members that are as fast as the script.
+def equal_members_us(alone_us: int, machines: int, link_us: int) -> int:
+    """Return the time of a step on machines that are as fast as the script.
 
-    ``links_us`` has the ``transfer_us`` of the script's state to each member. The gradient and the
-    result both cross the set's slowest link.
+    ``link_us`` is the ``transfer_us`` of the script's state over their slowest link, which both the
+    gradient and the result cross.
     """
-    steps_us = (
-        alone_us // machines + 2 * link_us // STATE_PER_GRADIENT
-        for machines, link_us in enumerate(sorted(links_us), start=2)
-    )
-    return min(steps_us, default=alone_us)
+    return alone_us // machines + 2 * link_us // STATE_PER_GRADIENT
 
 
 def planned_job(

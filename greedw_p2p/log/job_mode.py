@@ -51,6 +51,7 @@ def choose_job_mode(
         dense_bytes=spec.gradient_bytes,
         compressed_bytes=tuple(spec.compressed_bytes.values()) if choice.may_quantize else (),
         rounds_min=choice.rounds_min,
+        float32_bytes=0 if spec.bfloat16_gradients is None else spec.sizes.plain_bytes,
     )
     workload = replace(
         workload_after(JobState.started(spec, NO_STATE)), rounding_signatures=rounding_signatures

@@ -15,6 +15,7 @@ from greedw_p2p.ids import (
     EntryIndex,
     JobId,
     LineageId,
+    NodeId,
     StateDigest,
 )
 from greedw_p2p.limits import ENTRIES_KEPT, ENTRIES_PER_MESSAGE
@@ -66,6 +67,7 @@ class Ledger:
         self.queue_changed_at = entry.index
         """The newest entry that changed the job queue, or that follows skipped entries."""
 
+        self._measured_at = dict.fromkeys(view.members, entry.index)
         self._next_view_cache: tuple[tuple[object, ...], View] | None = None
         self._job_history: deque[JobRecord] = deque(maxlen=JOB_HISTORY_MAX)
         self._unwitnessed = unwitnessed_after((), None, entry.job)
@@ -121,6 +123,10 @@ class Ledger:
         if self.entry.job is not None:
             yield JobRecord(self.entry.job, self.trail, self._unwitnessed)
 
+    def measured_at(self, node: NodeId) -> int:
+        """Return the newest entry with a member's speed. Skipped entries may have had one."""
+        return self._measured_at.get(node, 0)
+
     def is_next(self, index: EntryIndex, previous: EntryId) -> bool:
         """Return whether a message is about the entry after the newest committed one."""
         return index == self.index + 1 and previous == self.entry_id
@@ -145,6 +151,9 @@ class Ledger:
             self.queue_changed_at = entry.index
         self.trail = trail_after(self.trail, self.entry.job, entry)
         self.logged_state_digest = _logged_state_digest(self.logged_state_digest, entry)
+        for report in (*entry.delta.reports, *entry.delta.timings):
+            if report.units:
+                self._measured_at[report.node] = entry.index
         self.view = self.view_after(entry.config, entry.delta, entry.job)
         self._next_view_cache = None
         self._set_newest(entry)
@@ -161,6 +170,7 @@ class Ledger:
         self._set_newest(entry)
         self.view = view
         self._next_view_cache = None
+        self._measured_at = dict.fromkeys(view.members, entry.index)
         self._recent.clear()
         self._recent.append(entry)
 

@@ -34,7 +34,7 @@ def _workload_of(spec: JobSpec, excluded: tuple[NodeId, ...]) -> Workload:
         spec.mode.max_share_percent,
         spec.mode.shares,
         spec.round_size * spec.allows_solo,
-        spec.round_size * (spec.allows_solo and not excluded),
+        spec.round_size * spec.allows_solo,
         repair_interval=mean_repair_interval(spec),
         overlap_units=overlap_units(spec),
         excluded_nodes=excluded,

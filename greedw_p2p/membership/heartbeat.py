@@ -27,7 +27,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.limits import HEARTBEATS_PER_TICK, MEMBERS_MAX, QUEUE_LENGTH_MAX
 from greedw_p2p.record import Record
-from greedw_p2p.view import Percent
+from greedw_p2p.view import Percent, RoundReport
 
 DEVICE_CHARS_MAX: Final = 100
 """Maximum length of a device's description; longer ones are truncated."""
@@ -49,6 +49,19 @@ class StorageReport(Record, frozen=True):
     missing_bytes: Counter = 0
 
 
+class Timing(Record, frozen=True):
+    """A node's speed after entry ``index``, or at the job's loading if that is None."""
+
+    job: JobIdField
+    index: EntryIndexField | None
+    report: RoundReport
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether a speed follows from the report."""
+        return self.report.units > 0 and self.report.compute_us > 0
+
+
 class Heartbeat(Record, frozen=True):
     """A node's status, sent to all known nodes each tick, or every few ticks in a large cluster.
 
@@ -66,15 +79,14 @@ class Heartbeat(Record, frozen=True):
     - ``sent_us``: the sender's clock.
     - ``echo_us``: the newest ``sent_us`` that the sender got from the receiver.
     - ``echo_delay_us``: the time since the sender got that heartbeat.
-    - ``round_us``: the sender's time for one round of the running job, 0 if unknown.
+    - ``timing``: the sender's newest timing of the running job outside the rounds, if any.
     - ``allowed_percent``: the percentage of the sender's speed that its host allows it to use.
     - ``rounding_signature``: the signature of the optimizer's rounding on the sender, for the
       running job.
     - ``requests_hold``: whether the leader should start no attempt until the sender has caught up.
     - ``held_for``: a node that the sender, as the leader, is waiting for with no attempt running.
 
-    ``round_us`` and ``allowed_percent`` are needed in single-node mode, where no round report shows
-    the sender's speed.
+    ``timing`` and ``allowed_percent`` replace the round reports of a member without a share.
     """
 
     committed: EntryIndexField
@@ -91,7 +103,7 @@ class Heartbeat(Record, frozen=True):
     sent_us: Counter
     echo_us: Counter
     echo_delay_us: Counter
-    round_us: Counter = 0
+    timing: Timing | None = None
     allowed_percent: Percent = 100
     rounding_signature: Counter = 0
     requests_hold: bool = False

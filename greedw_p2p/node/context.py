@@ -21,7 +21,7 @@ from greedw_p2p.log.durable import AcceptedConfig, DurableState
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.log.job_queue import JobQueue, stored_jobs
 from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.membership.heartbeat import DEVICE_CHARS_MAX, LiveProgress, StorageReport
+from greedw_p2p.membership.heartbeat import DEVICE_CHARS_MAX, LiveProgress, StorageReport, Timing
 from greedw_p2p.membership.peers import Peers
 from greedw_p2p.membership.roster import Roster
 from greedw_p2p.node.effects import Persist
@@ -91,8 +91,11 @@ class Context:
     allowed_percent: int = 100
     """Percentage of the host's CPU speed that this node may use."""
 
-    round_estimate: tuple[JobId, int] | None = None
-    """The most recently loaded job, and its estimated round time on this node in microseconds."""
+    loaded_job: JobId | None = None
+    """The most recently loaded job."""
+
+    timing: Timing | None = None
+    """This node's newest timing outside the rounds."""
 
     loaded_device: tuple[JobId, str] | None = None
     """The most recently loaded job, and the description of its device on this node."""

@@ -47,6 +47,7 @@ from greedw_p2p.node.reporting.report import report_jobs, report_status, submiss
 from greedw_p2p.node.reporting.topology import take_snapshot
 from greedw_p2p.node.scheduling.reservations import cluster_facts, keep_reservations
 from greedw_p2p.node.scheduling.submission import JobSubmission
+from greedw_p2p.node.scheduling.timings import OwnTimings
 from greedw_p2p.node.state_sync.catch_up import StateCatchUp
 from greedw_p2p.node.state_sync.checkpointing import CheckpointScheduler
 from greedw_p2p.node.state_sync.final_state import FinalStateTransfer, SaveStatus
@@ -59,6 +60,7 @@ from greedw_p2p.wire import messages as m
 
 WorkerEvent = (
     events.JobLoaded
+    | events.WorkerTimed
     | events.JobRefused
     | events.JobStored
     | events.JobMayLoad
@@ -139,6 +141,7 @@ class Node:
             self._admissions,
             self._tie_breaker,
         )
+        self._timings = OwnTimings(self._context)
         self._changes = ChangeReporter(self._context)
         self._prober = PeerProber(self._context, self._log_peer_loss, self._voting.abort_attempt)
         self.versions = VersionTracker(self._context)
@@ -413,6 +416,9 @@ class Node:
                 self._voting.on_loaded(event)
                 self._submission.loaded(event)
                 self._catch_up.loaded(event)
+                self._timings.loaded(event)
+            case events.WorkerTimed():
+                self._timings.timed(event)
             case events.JobRefused():
                 self._submission.refused(event)
                 self._voting.on_worker_failed(event.job)
@@ -459,6 +465,7 @@ class Node:
         self._voting.tick()
         self._replicas.tick()
         self._catch_up.tick()
+        self._timings.tick(self._voting.open)
         self._recovery.tick()
         self.evictions.tick()
         self._tie_breaker.tick()
@@ -635,6 +642,7 @@ class Node:
         self._leading.committed(entry)
         self._checkpointing.committed(entry)
         self._changes.committed(entry)
+        self._timings.committed(entry)
         for peer in context.peers.all():
             leaving = peer.heartbeat is not None and peer.heartbeat.leaving
             if leaving and entry.config.find(peer.member.node) is None:

@@ -200,6 +200,13 @@ class EndSegment(msgspec.Struct, frozen=True):
     job: JobId
 
 
+class TimeWorker(msgspec.Struct, frozen=True):
+    """Time a share of about ``duration_us``; answered by WorkerTimed unless the worker is busy."""
+
+    job: JobId
+    duration_us: int
+
+
 class FetchResult(msgspec.Struct, frozen=True):
     """Fetch a result by digest from ``holder``; ``is_state`` marks a solo segment's state.
 
@@ -327,6 +334,7 @@ Effect = (
     | BeginAttempt
     | CancelAttempt
     | EndSegment
+    | TimeWorker
     | FetchResult
     | ApplyResult
     | CommitResult

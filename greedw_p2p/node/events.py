@@ -199,6 +199,14 @@ class JobLoaded(msgspec.Struct, frozen=True):
     """The device that the model is on, for the user; empty unless it is a PyTorch model."""
 
 
+class WorkerTimed(msgspec.Struct, frozen=True):
+    """The worker has timed a share outside the rounds, which took ``elapsed_us`` in all."""
+
+    job: JobId
+    report: RoundReport
+    elapsed_us: int
+
+
 class JobRefused(msgspec.Struct, frozen=True):
     """This node cannot run the job: missing or different data, failing code, or no memory."""
 
@@ -432,6 +440,7 @@ Event = (
     | DeliveryRateSeen
     | ResultNotFetched
     | JobLoaded
+    | WorkerTimed
     | JobRefused
     | JobStored
     | JobMayLoad

@@ -119,6 +119,9 @@ class MemberStatus(msgspec.Struct, frozen=True):
     is_vote_suspended: bool = False
     """Whether the member has no vote for now, so that a job without it has a quorum."""
 
+    no_share: str = ""
+    """The planner's reason for giving the member no share of the running job; otherwise empty."""
+
 
 class NewcomerStatus(msgspec.Struct, frozen=True):
     """A connected node that is waiting for admission.
@@ -172,6 +175,9 @@ class ModeStatus(msgspec.Struct, frozen=True):
 
     all_ms: float = msgspec.field(default=0.0, name="everybody_ms")
     """Round time in data-parallel mode with no member on standby, in milliseconds."""
+
+    worth_excluding: tuple[str, ...] = ()
+    """Names of the members to exclude, if only the quorum prevents clearly faster rounds."""
 
 
 class SkipStatus(msgspec.Struct, frozen=True):

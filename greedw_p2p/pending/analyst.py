@@ -2,7 +2,8 @@
 
 Rules:
 
-1. The analyst is the first member that has finished its set-up.
+1. The analyst is the first member that has passed its admission. That takes a few passes, so a
+   much slower machine does not get the analysis, for which the hand-over waits.
 2. The next one is chosen if the analyst refuses, disconnects, has partial findings or is overdue.
    An overdue analyst continues, and the first complete findings count.
 3. The origin's worker competes with the script, so it analyzes only if no member can in time.
@@ -22,8 +23,13 @@ PATIENCE_STEPS: Final = 30
 SET_UP_WAIT_US: Final = 10_000_000
 """Time that the origin's worker waits for a member's set-up while the script does not train."""
 
-_BEFORE_SET_UP: Final = WorkerStage.ABSENT, WorkerStage.SETTING_UP
-_ABLE: Final = WorkerStage.WAITING, WorkerStage.ADMITTING, WorkerStage.PROBING
+_BEFORE_ADMISSION: Final = (
+    WorkerStage.ABSENT,
+    WorkerStage.SETTING_UP,
+    WorkerStage.WAITING,
+    WorkerStage.ADMITTING,
+)
+_ABLE: Final = WorkerStage.ADMITTED, WorkerStage.PROBING
 
 
 class AnalystChoice:
@@ -62,7 +68,7 @@ class AnalystChoice:
         if self.analyst is not None and now_us - self._chosen_us[self.analyst] < patience_us:
             return
         able = dict(self._able_us)
-        if self._origin in able and any(stage in _BEFORE_SET_UP for stage in stages.values()):
+        if self._origin in able and any(stage in _BEFORE_ADMISSION for stage in stages.values()):
             wait_us = patience_us if step_us else SET_UP_WAIT_US
             if now_us - able[self._origin] < wait_us:
                 del able[self._origin]

@@ -45,6 +45,10 @@ class OpenPendingJob(Record, frozen=True):
     """Open and time the job with the worker's findings."""
 
 
+class TimePendingJob(Record, frozen=True):
+    """Time a part of a step of the open job, in case a load on this machine has passed."""
+
+
 class StopWorker(Record, frozen=True):
     """Cancel the worker's request, and stop the worker unless the log has claimed it."""
 
@@ -91,7 +95,7 @@ class ReleaseJob(Record, frozen=True):
     run: JobId
 
 
-WorkerRequest = RunSetUp | ProbeJob | OpenPendingJob
+WorkerRequest = RunSetUp | ProbeJob | OpenPendingJob | TimePendingJob
 JobAction = (
     KeepImports | WorkerRequest | StopWorker | StoreState | FetchState | StartJob | ReleaseJob
 )

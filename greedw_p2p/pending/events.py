@@ -72,7 +72,7 @@ class Probed(Record, frozen=True):
 
 
 class WorkerOpened(Record, frozen=True):
-    """``OpenPendingJob`` has finished."""
+    """``OpenPendingJob`` or ``TimePendingJob`` has finished."""
 
     loaded: LoadedJob
 

@@ -38,6 +38,7 @@ class Facts:
         has_worker: whether the job has a worker here that the log has not claimed yet.
         is_resubmitted: whether this node has submitted an ordinary job with the same id.
         has_new_links: whether the first probes of a link are still in progress.
+        allowed_percent: this machine's CPU limit.
     """
 
     now_us: int
@@ -52,6 +53,7 @@ class Facts:
     is_resubmitted: bool = False
     has_new_links: bool = False
     has_spare_core: bool = True
+    allowed_percent: int = 100
 
     @property
     def members(self) -> tuple[Member, ...]:

@@ -51,7 +51,8 @@ def plan_job(answers: Answers, step: int | None, alone_us: int, facts: Facts) ->
     signatures = {node: one.rounding_signature for node, one in ready.items()}
     if answers.own.loaded is not None:
         signatures[me] = answers.own.loaded.rounding_signature
-    final, chosen = hand_over.planned_job(spec, facts.view, facts.config, times, signatures, me)
+    config = config_for_job(facts.config, answers.excluded)
+    final, chosen = hand_over.planned_job(spec, facts.view, config, times, signatures, me)
     names = {member.node: member.name for member in (*facts.members, facts.me)}
     return JobPlan(spec, final, chosen, own_time, analysis.notes, names)
 
@@ -84,18 +85,22 @@ def may_gain(answers: Answers, call: ScriptCalled, facts: Facts) -> bool:
     """Return whether members as fast as the script would be worth the loading of its worker."""
     if facts.view is None or not call.step_us:
         return False
-    links_us = [
-        hand_over.transfer_us(facts.view, facts.me.node, (node,), call.state_bytes)
-        for node in answers.stages
-        if node in facts.view.members
-    ]
-    return hand_over.is_worth_loading(
-        call.step_us,
-        hand_over.equal_members_us(call.step_us, links_us),
-        call.steps_left,
-        hand_over.transfer_us(facts.view, facts.me.node, answers.stages, call.state_bytes),
-        call.state_bytes,
-        _loading_loss_us(answers, call, call.step_us, facts),
+    view = facts.view
+
+    def sending_us(*nodes: NodeId) -> int:
+        return hand_over.transfer_us(view, facts.me.node, nodes, call.state_bytes)
+
+    nearest = sorted((node for node in answers.stages if node in view.members), key=sending_us)
+    return any(
+        hand_over.is_worth_loading(
+            call.step_us,
+            hand_over.equal_members_us(call.step_us, count + 1, sending_us(farthest)),
+            call.steps_left,
+            sending_us(*nearest[:count]),
+            call.state_bytes,
+            _loading_loss_us(answers, call, call.step_us, facts),
+        )
+        for count, farthest in enumerate(nearest, start=1)
     )
 
 

@@ -15,6 +15,7 @@ Rules:
 4. The member gives up a job that is withdrawn or no longer announced. When the log has the job, the
    worker continues as that of an ordinary job, from any stage. Without a quorum, it waits for that
    until the lease ends.
+5. While the script stays alone, the member times the job again, as a standby member does.
 """
 
 from enum import Enum, auto
@@ -23,6 +24,7 @@ from typing import Final
 from greedw_p2p.ids import MemberId
 from greedw_p2p.log.hand_over import planned_job
 from greedw_p2p.log.history import RunState
+from greedw_p2p.node.scheduling.timings import Pause
 from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
 from greedw_p2p.pending.facts import Facts
@@ -72,6 +74,10 @@ class MemberJob:
         self._oldest_step = 0
         self._tried_step = 0
         self._retry_us = 0
+        self._ready_us = 0
+        self._timing_started_us = 0
+        self._pause: Pause | None = None
+        """None unless the worker is ready and idle."""
 
     @property
     def has_ended(self) -> bool:
@@ -91,7 +97,7 @@ class MemberJob:
         if self.phase in {MemberPhase.STARTING, MemberPhase.JOINING}:
             return []
         effects = self._advance_worker(facts) + self._fetch(facts) + self._report()
-        return effects + self._start(facts)
+        return effects + self._time_again(facts) + self._start(facts)
 
     def _record(self, event: ev.Event, facts: Facts) -> None:
         match event:
@@ -104,7 +110,10 @@ class MemberJob:
                     self._reported = None
                 elif not facts.place.is_in_log:
                     self.phase = MemberPhase.ENDED
-            case ev.SetUpFinished() | ev.Probed() | ev.WorkerOpened() | ev.WorkerRefused():
+            case ev.WorkerOpened():
+                self._begin_pause(facts.now_us)
+                self._worker.record(event)
+            case ev.SetUpFinished() | ev.Probed() | ev.WorkerRefused():
                 self._worker.record(event)
             case ev.StateStored(state):
                 self._state = state
@@ -146,6 +155,20 @@ class MemberJob:
         is_analyst = is_alone or self._message.analyst == facts.me.node
         assignment = fx.Assignment(self.offer, self._origin.node)
         return self._worker.advance(assignment, self._message.analysis, is_analyst=is_analyst)
+
+    def _begin_pause(self, now_us: int) -> None:
+        if self._worker.loaded is None:
+            self._ready_us = self._timing_started_us = now_us
+        self._pause = Pause(now_us, now_us - self._ready_us, now_us - self._timing_started_us)
+
+    def _time_again(self, facts: Facts) -> list[fx.Effect]:
+        if self.phase is not MemberPhase.FOLLOWING or not self._message.wants_timings:
+            return []
+        if self._pause is None or not self._pause.has_ended(facts.now_us, facts.allowed_percent):
+            return []
+        self._pause = None
+        self._timing_started_us = facts.now_us
+        return [fx.TimePendingJob()]
 
     def _report(self) -> list[fx.Effect]:
         worker = self._worker
@@ -196,7 +219,7 @@ class MemberJob:
         if self.phase is not MemberPhase.ORPHANED or self._fetching or not self._may_start():
             return []
         me = facts.me.node
-        if (loaded := self._worker.loaded) is None:
+        if (loaded := self._worker.loaded) is None or self._pause is None:
             return []
         excluded = loaded.spec.excluded_nodes + self._message.refusers
         connected = {me, *(peer.node for peer in facts.peers)}.difference(excluded)

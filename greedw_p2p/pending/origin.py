@@ -10,8 +10,9 @@ Rules:
 1. The job has a reservation in the queue. Once that is the head, the other members load the job.
 2. This machine loads it only when the script asks, because an estimate promises a gain. The job
    starts with this worker's spec, because only it has the script's own device and packages.
-3. The job starts without the members that refuse it (see ``refusers.py``). The hand-over waits only
-   briefly for members that load slowly, which join the job when they are ready.
+3. The job starts without the members that refuse it (see ``refusers.py``). A hand-over that gains
+   waits for no member that is still loading or would get no share; these join when they are ready.
+   Only the choice of a mode and a script that stands still wait briefly for more timings.
 4. If the script dies, a member starts the job from its newest state.
 5. A run whose device is in use queues an ordinary job, which needs neither its script nor its
    machine. The reservation is behind that job, and takes its place if the script stops the job.
@@ -26,7 +27,7 @@ from msgspec.structs import replace
 from greedw_p2p.errors import Cause
 from greedw_p2p.ids import JobId, MemberId
 from greedw_p2p.limits import MEMBERS_MAX
-from greedw_p2p.log.hand_over import publication_us, transfer_us
+from greedw_p2p.log.hand_over import is_worthwhile, publication_us, transfer_us
 from greedw_p2p.log.history import RunState
 from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
@@ -44,6 +45,7 @@ from greedw_p2p.pending.forecast import (
 from greedw_p2p.pending.publication import Publication
 from greedw_p2p.pending.refusers import split_refusers
 from greedw_p2p.pending.worker import PendingWorker
+from greedw_p2p.plan.mode import is_faster
 from greedw_p2p.wire.pending_messages import JobOffer, JobPending, PendingJobLoaded, WorkerStage
 
 ANNOUNCEMENT_US: Final = 2_000_000
@@ -51,7 +53,7 @@ FORECAST_US: Final = 10_000_000
 """The intervals at which an announcement and a forecast are renewed if nothing changes."""
 
 GRACE_US: Final = 5_000_000
-"""After the first timing, a hand-over waits this long for the others, plus half of its delay."""
+"""After the first timing, a forecast may wait this long for the others, plus half of its delay."""
 
 UNLISTED_US: Final = 5_000_000
 """Time after a script's call in which its run counts as running. Runs are read periodically."""
@@ -205,7 +207,9 @@ class OriginJob:
         left_out, late_refusers = split_refusers(
             facts.config, self.without, answers.refusers, answers.unsuitable
         )
-        late_nodes = tuple(sorted((*late_refusers, *(member.node for member in answers.loading))))
+        loading = (member.node for member in answers.loading)
+        dispensable = set(self.plan.chosen.dispensable) - {facts.me.node}
+        late_nodes = tuple(sorted({*late_refusers, *loading, *dispensable}))
         script_time = self.plan.own_time if step_us else None
         return [fx.StartJob(self.run, self.plan.final, state, left_out, late_nodes, script_time)]
 
@@ -251,6 +255,7 @@ class OriginJob:
         return self._worker.advance(assignment, self._choice.analysis, is_analyst=is_analyst)
 
     def _announce(self, answers: Answers, facts: Facts) -> list[fx.Effect]:
+        forecast = self.status.forecast
         message = JobPending(
             self._job,
             self.offer,
@@ -261,6 +266,8 @@ class OriginJob:
             analyst=self._choice.analyst,
             analysis=self._choice.analysis,
             unsuitable=answers.unsuitable[:MEMBERS_MAX],
+            wants_timings=forecast is not None
+            and not is_faster(forecast.step_us, forecast.alone_us),
         )
         if message == self._announcement and facts.now_us - self._announced_us < ANNOUNCEMENT_US:
             return []
@@ -287,20 +294,33 @@ class OriginJob:
         sending_us = transfer_us(facts.view, facts.me.node, answers.stages, nbytes)
         refusal = answers.refusal()
         forecast = None if refusal else self._forecast(answers, facts)
+        hand_over_us = sending_us
+        if forecast is not None:
+            awaited = answers.loaded.keys() - forecast.plan.chosen.dispensable
+            hand_over_us = transfer_us(facts.view, facts.me.node, awaited, nbytes)
         causes = [one.refusal_cause for one in self._reports.values()]
         is_undecided = forecast is None and not refusal and facts.place is LogPlace.HAS_TURN
         return OriginStatus(
-            transfer_us=sending_us,
+            transfer_us=hand_over_us,
             refusal=refusal,
             warnings=answers.warnings(),
             loading=tuple(sorted(member.name for member in answers.loading)),
             forecast=forecast,
             has_worker=self._worker.loaded is not None,
             wants_state=self._wants_state(answers, sending_us, nbytes, facts),
-            awaits_members=bool(answers.loading) and facts.now_us < self._grace_end_us,
+            awaits_members=self._awaits_members(answers, forecast, facts),
             may_gain=is_undecided and may_gain(answers, self._call, facts),
             refusal_causes=tuple(filter(None, (*causes, self._worker.refusal_cause))),
         )
+
+    def _awaits_members(self, answers: Answers, forecast: JobForecast | None, facts: Facts) -> bool:
+        if not answers.loading or facts.now_us >= self._grace_end_us:
+            return False
+        if forecast is None or forecast.plan.offered.mode.choice is not None:
+            return True
+        call = self._call
+        times_us = forecast.alone_us, forecast.step_us
+        return not (call.step_us and is_worthwhile(*times_us, call.steps_left, 0, call.state_bytes))
 
     def _forecast(self, answers: Answers, facts: Facts) -> JobForecast | None:
         is_early = facts.now_us < self._grace_end_us

@@ -2,13 +2,10 @@
 
 ::
 
-    absent --> setting up --> waiting --> probing --> opening --> ready
-                               |   ^
-                               v   |         Each request can also end in "refused".
-                             admitting
+    absent --> setting up --> waiting --> admitting --> admitted --> probing --> opening --> ready
 
-A worker waits for the script's reference, and then for findings or for its turn as the analyst. It
-uses the second wait for its admission, which is otherwise a part of the probe.
+Each request can also end in "refused". A worker waits for the script's reference, unless its set-up
+had that already. After its admission, it waits for findings or for its turn as the analyst.
 """
 
 from greedw_p2p.errors import Cause
@@ -39,7 +36,8 @@ class PendingWorker:
         """Record the result of the current request."""
         match event:
             case ev.SetUpFinished():
-                self.stage = WorkerStage.WAITING
+                lacks_reference = self._assignment is None or self._assignment.offer.is_observing
+                self.stage = WorkerStage.WAITING if lacks_reference else WorkerStage.ADMITTED
             case ev.Probed(analysis):
                 self.analysis = _with_notes_of(analysis, self._shared)
             case ev.WorkerOpened(loaded):
@@ -47,6 +45,7 @@ class PendingWorker:
                 self.loaded = loaded
             case ev.WorkerRefused(reason, cause):
                 self.stage = WorkerStage.REFUSED
+                self.loaded = None
                 self.refusal = reason[:TEXT_CHARS_MAX] or "its worker has failed"
                 self.refusal_cause = cause
 
@@ -59,13 +58,14 @@ class PendingWorker:
         if self.stage is WorkerStage.PROBING and self.analysis is not None:
             self.stage = WorkerStage.OPENING
             return [fx.OpenPendingJob()]
-        if self.stage is not WorkerStage.WAITING or assignment.offer.is_observing:
+        is_idle = self.stage in {WorkerStage.WAITING, WorkerStage.ADMITTED}
+        if not is_idle or assignment.offer.is_observing:
             return []
         if shared is not None or is_analyst:
             self.stage = WorkerStage.PROBING
             self._shared = shared
             return [fx.ProbeJob(assignment, None if shared is None else shared.findings)]
-        if self._assignment is not None and self._assignment.offer.is_observing:
+        if self.stage is WorkerStage.WAITING:
             return self._load(assignment, WorkerStage.ADMITTING)
         return []
 

@@ -1,40 +1,27 @@
 """Active sets: the members that take part in data-parallel rounds, and their round time.
 
 The other members are on standby. They take part in no round, and fetch the state periodically and
-at the end of the job. ``plan.standby`` chooses among the candidates.
-
-The candidates are each site, each group with one rounding signature, and all members except the
-poorly connected ones. An active set is a quorum of at least two members.
+at the end of the job. ``plan.standby`` chooses among the candidates of ``plan.set_search``.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import Final, TypeVar, cast
 
 from greedw_p2p.config import Config
 from greedw_p2p.ids import EntryIndex, NodeId
 from greedw_p2p.links.cell import LinkCell
+from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.broadcast import broadcast_ns
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.overlap import overlap_ns
-from greedw_p2p.plan.shares.allocation import (
-    count_micro_batches,
-    makespan_ns,
-    per_micro_batch,
-    split,
-    timings_of,
-)
+from greedw_p2p.plan.prediction import min_predicted_ns
+from greedw_p2p.plan.shares.allocation import round_shares
 from greedw_p2p.plan.stripe_selection import predict, select_for_network
-from greedw_p2p.plan.trees.stripes import even_stripes
-from greedw_p2p.plan.trees.tree import build_tree
-from greedw_p2p.view import ActiveMembers, RoundingSignatures, Speed, Stripe, View, Workload
+from greedw_p2p.view import ActiveMembers, Speed, Stripe, View, Workload
 
-GAP_PERCENT: Final = 25
-"""Members with link costs or latencies within this percentage are put on standby together."""
-
-SEARCH_WORK_MAX: Final = 25_000
-"""Upper bound on (candidate sets) * (members)^2, which allows 15 candidates for 40 members."""
+CACHED_CELLS_MAX: Final = 50_000
+"""Limit on sets x members^2 in each cache of subsets, which bounds its memory."""
 
 CONSENSUS_MESSAGES: Final = 3
 """One-way trips between the end of an all-reduce and the next round: the proposal, the
@@ -67,10 +54,21 @@ class Links:
             known = self.cache[name] = key, derive()
         return known[1]
 
+    def cached_for(
+        self, nodes: tuple[NodeId, ...], name: str, key: object, derive: Callable[[], _T]
+    ) -> _T:
+        """Return ``cached`` for one of many sets of nodes."""
+        known = self.cached(name, key, dict[tuple[NodeId, ...], _T])
+        if nodes not in known:
+            if len(known) * len(nodes) ** 2 > CACHED_CELLS_MAX:
+                known.clear()
+            known[nodes] = derive()
+        return known[nodes]
+
     def among(self, nodes: tuple[NodeId, ...]) -> Network:
         """Return the network of an active set."""
-        return self.cached(
-            "active set", nodes, lambda: Network.of(nodes, self.cells, self.updated_at)
+        return self.cached_for(
+            nodes, "networks", None, lambda: Network.of(nodes, self.cells, self.updated_at)
         )
 
 
@@ -98,8 +96,7 @@ class ActiveSet:
         """Return the active set of a network that reduces along the given stripes."""
         exchange_ns = 0
         if len(network) > 1:
-            consensus_ns = CONSENSUS_MESSAGES * 1_000 * int(network.hop_us.max()) // 2
-            exchange_ns = predict(stripes, network, workload) + consensus_ns
+            exchange_ns = predict(stripes, network, workload) + _consensus_ns(network)
         leader = stripes[0].up.root_of(network.nodes)
         return cls(
             network,
@@ -107,6 +104,16 @@ class ActiveSet:
             exchange_ns,
             broadcast_ns(network, leader, workload.rounding_signatures) // workload.repair_interval,
         )
+
+    @classmethod
+    def of(cls, nodes: tuple[NodeId, ...], links: Links, workload: Workload) -> "ActiveSet":
+        """Return the active set of sorted nodes, after a full search for stripes."""
+
+        def derive() -> ActiveSet:
+            network = links.among(nodes)
+            return cls.with_stripes(select_for_network(network, workload, ()), network, workload)
+
+        return links.cached_for(nodes, "active sets", workload, derive)
 
     @classmethod
     def from_record(cls, record: ActiveMembers, links: Links, workload: Workload) -> "ActiveSet":
@@ -128,43 +135,29 @@ class ActiveSet:
 
     def planned_ns(self, speeds: Sequence[Speed], workload: Workload) -> int:
         """Return the predicted round time."""
-        timings = timings_of(self.nodes, per_micro_batch(tuple(speeds), workload.micro_batch_size))
-        micro_batches = count_micro_batches(workload.units, workload.micro_batch_size)
-        shares = split(timings, micro_batches, workload.max_share_percent)
-        hidden_ns = overlap_ns(self.network, workload, timings, shares, self.exchange_ns)
-        return makespan_ns(timings, shares) + self.exchange_ns - hidden_ns + self.broadcast_ns
+        return _planned_ns(self.network, speeds, workload, self.exchange_ns) + self.broadcast_ns
 
     def round_ns(
         self, speeds: Sequence[Speed], workload: Workload, prediction_error_ns: int | None
     ) -> int:
-        """Return the planned time plus the measured prediction error.
+        """Return the planned time plus the measured prediction error."""
+        return self.planned_ns(speeds, workload) + self.bounded_error_ns(prediction_error_ns)
+
+    def bounded_error_ns(self, prediction_error_ns: int | None) -> int:
+        """Return the part of a measured prediction error that applies to these members.
 
         A negative error means that computation and all-reduce overlap, so it is limited to the
         exchange time.
         """
-        return self.planned_ns(speeds, workload) + max(prediction_error_ns or 0, -self.exchange_ns)
+        return max(prediction_error_ns or 0, -self.exchange_ns)
 
-    def with_best_stripes(self, workload: Workload) -> "ActiveSet":
-        """Return the same members with the result of a full search for stripes."""
-        return self.with_stripes(
-            select_for_network(self.network, workload, ()), self.network, workload
-        )
 
-    def subsets(self, links: Links, workload: Workload) -> tuple["ActiveSet", ...]:
-        """Return proper subsets of the members that may be faster, each estimated with one tree."""
-
-        def derive() -> tuple[ActiveSet, ...]:
-            subsets: list[ActiveSet] = []
-            like_devices = _like_devices(self.nodes, workload.rounding_signatures)
-            candidates = list(dict.fromkeys((*like_devices, *_candidate_positions(self.network))))
-            for positions in candidates[: SEARCH_WORK_MAX // len(self.nodes) ** 2]:
-                nodes = tuple(self.nodes[position] for position in positions)
-                network = Network.of(nodes, links.cells, links.updated_at)
-                tree = build_tree(network)
-                subsets.append(self.with_stripes(even_stripes([(tree, tree)]), network, workload))
-            return tuple(subsets)
-
-        return links.cached("subsets", workload, derive)
+def lower_bound_ns(network: Network, speeds: Sequence[Speed], workload: Workload) -> int:
+    """Return a lower bound on the predicted round time of these members, for any stripes."""
+    all_reduce_ns = min_predicted_ns(bound_ns_per_mib(network), workload.nbytes)
+    repair_ns = min(broadcast_ns(network, n, workload.rounding_signatures) for n in network.nodes)
+    round_ns = _planned_ns(network, speeds, workload, all_reduce_ns + _consensus_ns(network))
+    return round_ns + repair_ns // workload.repair_interval
 
 
 def is_quorum(config: Config, nodes: Sequence[NodeId]) -> bool:
@@ -203,37 +196,13 @@ def active_view(view: View) -> View:
     )
 
 
-def _like_devices(
-    nodes: Sequence[NodeId], rounding_signatures: RoundingSignatures | None
-) -> list[tuple[int, ...]]:
-    """Return the positions of each group of at least half the nodes with equal rounding."""
-    signatures = {} if rounding_signatures is None else rounding_signatures.by_node()
-    groups = (
-        tuple(position for position, node in enumerate(nodes) if signatures.get(node) == value)
-        for value in sorted(set(signatures.values()))
-    )
-    return [positions for positions in groups if 2 * len(positions) >= len(nodes)]
+def _planned_ns(
+    network: Network, speeds: Sequence[Speed], workload: Workload, exchange_ns: int
+) -> int:
+    shares = round_shares(network.nodes, speeds, workload, workload.units)
+    hidden_ns = overlap_ns(network, workload, shares.timings, shares.micro_batches, exchange_ns)
+    return shares.busy_ns + exchange_ns - hidden_ns
 
 
-def _candidate_positions(network: Network) -> Iterator[tuple[int, ...]]:
-    """Yield candidate subsets as tuples of positions.
-
-    A subset omits the members with the slowest links, omits the farthest members, or is a single
-    site.
-    """
-    count = len(network)
-    yield from _without_highest(network.cost)
-    yield from _without_highest([sorted(row)[count // 2] for row in network.hop_rows])
-    if network.cuts.count > 1:
-        yield from (tuple(sorted(site)) for site in network.cuts.members if 2 * len(site) >= count)
-
-
-def _without_highest(values: Sequence[int]) -> list[tuple[int, ...]]:
-    """Return the positions below each gap in the sorted values, if they are at least half."""
-    order = sorted(range(len(values)), key=lambda position: (values[position], position))
-    return [
-        tuple(sorted(order[:kept_count]))
-        for kept_count, (last, first_dropped) in enumerate(pairwise(order), start=1)
-        if 2 * kept_count >= len(order)
-        and values[first_dropped] * 100 > values[last] * (100 + GAP_PERCENT)
-    ]
+def _consensus_ns(network: Network) -> int:
+    return CONSENSUS_MESSAGES * 1_000 * int(network.hop_us.max()) // 2

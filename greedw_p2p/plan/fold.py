@@ -13,7 +13,7 @@ from greedw_p2p.plan.active_set import ActiveSet, Links
 from greedw_p2p.plan.costs.broadcast import rounding_signatures_of
 from greedw_p2p.plan.costs.network import Network, cache_network, network_of
 from greedw_p2p.plan.mode import ModeState, RemainingWork, next_mode
-from greedw_p2p.plan.shares.allocation import compute_ns
+from greedw_p2p.plan.shares.allocation import compute_ns, round_shares
 from greedw_p2p.plan.shares.rebalancing import next_share_speeds
 from greedw_p2p.plan.shares.speeds import fold_speeds
 from greedw_p2p.plan.stripe_selection import select_for_network, select_stripes
@@ -60,7 +60,8 @@ def next_view(
         workload, view.workload if same_job else None, delta, members
     )
     reports = delta.reports
-    speeds = fold_speeds(view.speeds if same_job else (), reports, members)
+    earlier_speeds = view.speeds if same_job else ()
+    speeds = fold_speeds(earlier_speeds, reports, members, delta.timings, workload.units)
     stripes, min_gain_ns = view.stripes, 0
     if not same_links or not same_job:
         previous_stripes = stripes if same_members and same_job else ()
@@ -71,6 +72,7 @@ def next_view(
     # Cached values are valid for these link costs; each one checks its other inputs itself.
     cache = dict(view.derived) if same_links else {}
     before = view if same_job else None
+    share_speeds = _share_speeds(before, speeds, delta, members, workload)
     mode = ModeState()
     if workload.units:
         member_links = Links(links, link_updated_at, cache, not same_links, min_gain_ns)
@@ -80,16 +82,19 @@ def next_view(
             lambda: ActiveSet.with_stripes(stripes, network, workload),
         )
         mode = next_mode(
-            before, config, all_members, member_links, speeds, reports, workload, remaining
+            before,
+            config,
+            all_members,
+            member_links,
+            speeds,
+            share_speeds,
+            reports,
+            workload,
+            remaining,
         )
     if mode.solo is not None and mode.solo != (before and before.solo_trainer):
         # The trainer then stays the leader if the job returns to rounds.
         stripes = select_for_network(network, workload, stripes, mode.solo)
-    active_nodes = members if mode.active_set is None else mode.active_set.nodes
-    share_speeds: tuple[Speed, ...] = ()  # without any speeds, shares are equal
-    if workload.shares is Shares.ADAPTIVE:
-        previous = view.share_speeds if same_job else ()
-        share_speeds = next_share_speeds(previous, speeds, reports, active_nodes, workload)
     index = EntryIndex(view.entry + 1)
     after = View(
         index,
@@ -116,11 +121,37 @@ def next_view(
 def preferred_root(view: View) -> NodeId:
     """Return the preferred leader: the solo trainer, else the root of the first stripe.
 
-    That root is near the latency center of the active set.
+    That root is near the latency center of the active set. A round starts when its leader has
+    applied the previous result, so a root that is slow at this gives way to the fastest member.
     """
     if view.solo_trainer is not None:
         return view.solo_trainer
-    return view.root if view.active_set is None else view.active_set.root
+    root = view.root if view.active_set is None else view.active_set.root
+    nodes = view.active_nodes
+    if root not in nodes or not view.workload.units:
+        return root
+    shares = round_shares(nodes, view.share_speeds, view.workload, view.workload.units)
+    known = ((ns, node) for ns, node in zip(shares.apply_ns, nodes, strict=True) if ns)
+    fastest_ns, fastest = min(known, default=(0, root))
+    delay_ns = shares.apply_ns[nodes.index(root)] - fastest_ns
+    is_slow = delay_ns > max(fastest_ns, shares.makespan_ns * PLAN_GAIN_PERCENT // 100)
+    return fastest if is_slow else root
+
+
+def _share_speeds(
+    before: View | None,
+    speeds: tuple[Speed, ...],
+    delta: ViewDelta,
+    members: tuple[NodeId, ...],
+    workload: Workload,
+) -> tuple[Speed, ...]:
+    if workload.shares is not Shares.ADAPTIVE:
+        return ()  # without any speeds, shares are equal
+    if before is None or before.solo_trainer is not None:
+        return speeds
+    standby = before.standby
+    active = tuple(node for node in members if node not in standby + workload.excluded_nodes)
+    return next_share_speeds(before.share_speeds, speeds, delta, active, workload)
 
 
 def _min_gain_ns(network: Network, computing_ns: int, remaining: RemainingWork | None) -> int:

@@ -25,10 +25,11 @@ _ASSUMED_STEP_DIVISOR: Final = 5
 def permitted_matrix_ranks(options: ModeOptions) -> list[tuple[int, int]]:
     """Return each rank that keeps the loss with its float32 bytes, from the lowest rank on."""
     steps = min(options.steps, STEPS_PER_COMPRESSION * COMPRESSION_MAX)
+    float32_bytes = options.float32_bytes or options.dense_bytes
     return [
         (rank, nbytes)
         for rank, nbytes in zip(MATRIX_RANKS, options.compressed_bytes, strict=False)
-        if STEPS_PER_COMPRESSION * options.dense_bytes <= steps * nbytes
+        if STEPS_PER_COMPRESSION * float32_bytes <= steps * nbytes
     ]
 
 

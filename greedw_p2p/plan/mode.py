@@ -24,6 +24,8 @@ Rules:
 6. Among solo trainers of similar speed, the one with the fastest uplink trains, because the others
    download its state. On another machine than the script's, a round costs at least the transfer of
    the kept states.
+7. Rounds in which only one member has a share cannot beat that member alone. They end without a
+   margin or further evidence, and are not tried.
 """
 
 import dataclasses
@@ -51,6 +53,8 @@ from greedw_p2p.plan.measured_steps import (
     with_round,
     with_segment,
 )
+from greedw_p2p.plan.shares.allocation import round_shares
+from greedw_p2p.plan.shares.speeds import has_changed_clearly
 from greedw_p2p.plan.solo_times import first_segment_percent, solo_times, with_own_waits
 from greedw_p2p.plan.standby import current_active_set, included_nodes, next_active_set
 from greedw_p2p.view import ActiveMembers, MeasuredSteps, RoundReport, Speed, View, Workload
@@ -59,11 +63,11 @@ MARGIN_PERCENT: Final = 10
 """Speedup that a mode needs to replace the current one; it covers prediction error."""
 
 MEASURED_MARGIN_PERCENT: Final = 3
-"""The margin once data-parallel rounds are measured. It is small because a cluster must not be
-slower than one of its machines."""
+"""The margin at a job's start, and once data-parallel rounds are measured. It is small because a
+cluster must not be slower than one of its machines."""
 
 SOLO_MARGIN_PERCENT: Final = 25
-"""Margin between two solo trainers. Only the current one reports an up-to-date speed."""
+"""Margin between two solo trainers. Only the current one reports its sustained speed."""
 
 HOPELESS_PERCENT: Final = 30
 """A mode is not tried if it is predicted to be this much slower than the measured one."""
@@ -146,7 +150,7 @@ def select(
     costs: Mapping[Mode, int],
     send_costs: Mapping[NodeId | None, tuple[int, int]] | None = None,
     *,
-    is_measured: bool = False,
+    margin_percent: int = MARGIN_PERCENT,
 ) -> Mode:
     """Return the cheapest mode if it beats the current one by the margin, else the current one.
 
@@ -158,17 +162,14 @@ def select(
         send_costs: each member's state transfer cost and upload cost. Among solo trainers within
             ``MARGIN_PERCENT`` of the cheapest, the one with the lowest send cost wins, because the
             other members must fetch its state.
-        is_measured: whether the cost of data-parallel mode comes from measured rounds.
+        margin_percent: the margin between data-parallel and single-node mode.
     """
 
     def beats_current(mode: Mode) -> bool:
         if current is None or current not in costs:
             return True
-        margin = MARGIN_PERCENT
-        if mode.solo is not None and current.solo is not None:
-            margin = SOLO_MARGIN_PERCENT
-        elif is_measured:
-            margin = MEASURED_MARGIN_PERCENT
+        are_both_solo = mode.solo is not None and current.solo is not None
+        margin = SOLO_MARGIN_PERCENT if are_both_solo else margin_percent
         return is_faster(costs[mode], costs[current], margin)
 
     ranked = sorted(costs, key=lambda m: (costs[m], m.solo or ""))
@@ -237,6 +238,7 @@ def next_mode(
     all_members: ActiveSet,
     links: Links,
     speeds: tuple[Speed, ...],
+    share_speeds: tuple[Speed, ...],
     reports: Sequence[RoundReport],
     workload: Workload,
     remaining: RemainingWork | None,
@@ -249,6 +251,7 @@ def next_mode(
         all_members: the active set of all members.
         links: the links among all members.
         speeds: the members' speeds, including the entry's reports.
+        share_speeds: the speeds that determine the shares.
         reports: the entry's reports.
         workload: the size of a round, and which modes the job permits.
         remaining: the job's remaining work; if None, state transfer costs are ignored.
@@ -259,7 +262,7 @@ def next_mode(
     if view is None or solo is not None:  # otherwise all members have just been measured
         speeds = with_own_waits(speeds)
     recorded = None if view is None else view.active_set
-    active = current_active_set(recorded, all_members, config, links, workload)
+    active = current_active_set(view, all_members, config, links, workload)
     steps, is_new = _next_steps(view, active, speeds, reports, workload)
     measured_ns, error_ns = measured_round_ns(steps), None
     if solo is None and speeds:
@@ -273,7 +276,7 @@ def next_mode(
             all_members,
             config,
             links,
-            _as_for_shares(speeds, view) if view is not None and has_rounds else speeds,
+            share_speeds,
             workload,
             prediction_error_ns=error_ns,
             state_bytes_per_round=_state_bytes_per_round(remaining) if has_rounds else 0,
@@ -300,6 +303,9 @@ def next_mode(
                 chosen, lost_ns = _after_round(modes, steps, view.lost_ns, reports)
         else:
             chosen, lost_ns = _after_segment(modes, steps, view.lost_ns, reports)
+    if chosen.solo is None and _has_one_share(active, share_speeds, workload):
+        fastest = min(modes.costs, key=lambda m: (modes.costs[m], not m.solo, m.solo))
+        chosen = fastest if solo is None or modes.best == chosen else modes.best
     if chosen == modes.current:
         return dataclasses.replace(state, lost_ns=lost_ns)
     steps = replace(steps, entries=0)
@@ -319,8 +325,8 @@ def _next_steps(
     """Return the measurements after an entry, and whether the conditions are new.
 
     They are new if a member's speed is first known, if its CPU limit or its rounding has changed,
-    or if the links have become clearly faster.
-    Running rounds are measured anyway, but earlier ones are forgotten.
+    or if a follower or the links have become clearly faster. Running rounds are measured anyway,
+    but earlier ones are forgotten.
     """
     if view is None:
         return MeasuredSteps(), True
@@ -334,15 +340,22 @@ def _next_steps(
         return steps, is_new and not measured_round_ns(steps)
     if segment_ns := sum(1_000 * report.solo_rounds * report.busy_us for report in reports):
         steps = with_segment(steps, segment_ns)
+    is_new |= _has_recovered(view, speeds)
     if is_new or is_faster(active.transfer_ns, steps.transfer_ns, HOPELESS_PERCENT):
         return MeasuredSteps(entries=steps.entries), True
     return steps, False
 
 
-def _as_for_shares(speeds: Sequence[Speed], view: View) -> tuple[Speed, ...]:
-    """Return the speeds behind the current shares, which a passing delay does not change."""
-    steady = {speed.node: speed for speed in view.share_speeds}
-    return tuple(steady.get(speed.node, speed) for speed in speeds)
+def _has_one_share(active: ActiveSet, speeds: Sequence[Speed], workload: Workload) -> bool:
+    shares = round_shares(active.nodes, speeds, workload, workload.units)
+    return sum(map(bool, shares.micro_batches)) == 1
+
+
+def _has_recovered(view: View, speeds: Sequence[Speed]) -> bool:
+    """Return whether a follower's new timing shows that it has become clearly faster."""
+    earlier = {speed.node: speed for speed in with_own_waits(view.speeds)}
+    pairs = ((earlier.get(s.node, s), s) for s in speeds if s.node != view.solo_trainer)
+    return any(new.unit_ns < old.unit_ns and has_changed_clearly(old, new) for old, new in pairs)
 
 
 def _state_bytes_per_round(remaining: RemainingWork | None) -> int:
@@ -381,7 +394,9 @@ def _compare(
         node: (per_round_ns.get(node, 0), upload)
         for node, upload in zip(network.nodes, network.upload, strict=True)
     }
-    best = select(current, costs, send_costs, is_measured=measured_ns > 0)
+    is_start = solo is None and not steps.entries
+    margin = MEASURED_MARGIN_PERCENT if measured_ns or is_start else MARGIN_PERCENT
+    best = select(current, costs, send_costs, margin_percent=margin)
     measured = {Mode(speed.node) for speed in speeds if speed.has_trained_solo}
     script_ns = sum(round_ns.get(Mode(node), 0) for node in origins if work.follows_own_steps)
     if measured_ns:

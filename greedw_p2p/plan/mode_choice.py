@@ -8,7 +8,7 @@ To add a candidate, give it a permission in ``ModeOptions`` and a field in ``Mod
 yield it in ``_Estimator.candidates``.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -16,12 +16,14 @@ from msgspec.structs import replace
 
 from greedw_p2p.config import Config
 from greedw_p2p.ids import NodeId
-from greedw_p2p.plan.active_set import ActiveSet
-from greedw_p2p.plan.costs.network import network_of
+from greedw_p2p.plan.active_set import ActiveSet, is_quorum, links_of
+from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.fold import next_view
+from greedw_p2p.plan.followers import first_followers
 from greedw_p2p.plan.matrix_rank import permitted_matrix_ranks, with_compression
 from greedw_p2p.plan.mode import MARGIN_PERCENT, RemainingWork, estimate_modes, is_faster
 from greedw_p2p.plan.mode_records import ChosenMode, ModeCandidate, ModeName, ModeOptions, StepTime
+from greedw_p2p.plan.quorum_cost import worth_excluding
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
 from greedw_p2p.plan.split_steps import best_split_steps
 from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
@@ -53,10 +55,15 @@ def choose_mode(
             counts as the slowest one.
         origin: the member that submitted the job.
     """
-    config = replace(config, members=tuple(m for m in config.members if m.node in times))
-    timed = {node: times[node] for node in config.nodes if times[node].step_us}
+    nodes = sorted(node for node in config.nodes if node in times)
+    if is_quorum(config, nodes):  # the other members still count for the size of a quorum
+        absent = sorted(node for node in config.nodes if node not in times)
+        workload = replace(workload, excluded_nodes=tuple(absent))
+    else:
+        config = replace(config, members=tuple(m for m in config.members if m.node in times))
+    timed = {node: times[node] for node in nodes if times[node].step_us}
     slowest = max(timed.values(), key=lambda time: time.step_us, default=StepTime(1))
-    times = {node: timed.get(node, slowest) for node in sorted(config.nodes)}
+    times = {node: timed.get(node, slowest) for node in nodes}
     if not timed:
         options = replace(options, round_steps_max=0, compressed_bytes=())
     idle = replace(view, workload=Workload())
@@ -80,7 +87,16 @@ def choose_mode(
         len(times),
         estimator.solo_trainer(started),
         estimator.mean_step_ns if timed else 0,
+        dispensable=_dispensable(started, config, nodes) if best is default else (),
+        worth_excluding=worth_excluding(started, config) if best is default else (),
     )
+
+
+def _dispensable(view: View, config: Config, nodes: Sequence[NodeId]) -> tuple[NodeId, ...]:
+    if view.solo_trainer is None:
+        return view.standby
+    needed = view.solo_trainer, *first_followers(view, config, view.solo_trainer, nodes)
+    return tuple(node for node in nodes if node not in needed)
 
 
 def first_reports(
@@ -104,19 +120,25 @@ def first_reports(
         batch *= chosen.local_steps
         times = {node: _of_local_round(time, chosen.local_steps) for node, time in times.items()}
     return tuple(
-        RoundReport(
-            node,
-            batch,
-            time.step_us,
-            time.fixed_us,
-            0,
-            0,
-            0,
-            is_origin=node == origin,
-            solo_us=time.solo_us,
-        )
+        _report_of(node, time, batch, is_origin=node == origin)
         for node, time in sorted(times.items())
         if time.step_us
+    )
+
+
+def _report_of(node: NodeId, time: StepTime, batch: int, *, is_origin: bool) -> RoundReport:
+    apply_us = min(time.apply_us, time.fixed_us, time.step_us - 1)
+    return RoundReport(
+        node=node,
+        units=batch,
+        compute_us=time.step_us - apply_us,
+        fixed_us=time.fixed_us - apply_us,
+        wait_us=0,
+        transfer_us=0,
+        sent_bytes=0,
+        apply_us=apply_us,
+        is_origin=is_origin,
+        solo_us=time.solo_us,
     )
 
 
@@ -127,7 +149,7 @@ def _of_local_round(time: StepTime, steps: int) -> StepTime:
 
 @dataclass(frozen=True, slots=True)
 class _Estimator:
-    """The candidates for one set of step times. ``config`` lists only the participants."""
+    """The candidates for one set of step times."""
 
     idle: View
     config: Config
@@ -163,11 +185,11 @@ class _Estimator:
             yield from (solo, parallel)
         else:
             yield from (parallel, solo) if workload.solo_units else (parallel,)
-        if len(view.members) == 1:
+        if len(self.times) == 1:
             return
         dense_bytes = options.dense_bytes or workload.nbytes
         # Where the CPU limits the all-reduce, quantization costs more than it saves.
-        if is_int8 := options.int8_bytes > 0 and not network_of(view).is_cpu_bound:
+        if is_int8 := options.int8_bytes > 0 and not _participants_network(view).is_cpu_bound:
             sent_bytes = options.int8_bytes * workload.nbytes // dense_bytes
             view = self.first_view(replace(workload, nbytes=sent_bytes))
             yield replace(self._exact(view)[1], is_int8=True)
@@ -175,7 +197,7 @@ class _Estimator:
             dense = self.first_view(replace(workload, nbytes=dense_bytes))
             yield from self._low_rank(workload, _exchange_ns(dense), is_int8=is_int8)
         # The deltas of local SGD have no zero rows.
-        delta_bytes = options.int8_bytes if is_int8 else dense_bytes
+        delta_bytes = options.int8_bytes if is_int8 else options.float32_bytes or dense_bytes
         view = replace(view, workload=replace(workload, nbytes=delta_bytes))
         if found := best_split_steps(options, self.times.values(), _exchange_ns(view)):
             yield replace(found, is_int8=is_int8)
@@ -191,8 +213,9 @@ class _Estimator:
         limit_us = 2 * dense_ns // 1_000
         bounded = {n: replace(t, copy_us=min(t.copy_us, limit_us)) for n, t in self.times.items()}
         options, affordable = self.options, list[ModeCandidate]()
+        float32_bytes = options.float32_bytes or options.dense_bytes
         for rank, floats in permitted_matrix_ranks(options):
-            nbytes = floats * options.int8_bytes // options.dense_bytes if is_int8 else floats
+            nbytes = floats * options.int8_bytes // float32_bytes if is_int8 else floats
             times = {node: with_compression(time, rank) for node, time in bounded.items()}
             found = self._exact(self.first_view(replace(workload, nbytes=nbytes), times))[1]
             if affordable and is_faster(affordable[0].progress_ns, found.progress_ns):
@@ -212,4 +235,13 @@ class _Estimator:
 
 
 def _exchange_ns(view: View) -> int:
-    return ActiveSet.with_stripes(view.stripes, network_of(view), view.workload).exchange_ns
+    """Return the time of an all-reduce among all of the job's members."""
+    network = _participants_network(view)
+    if network.nodes != view.members:
+        return ActiveSet.of(network.nodes, links_of(view), view.workload).exchange_ns
+    return ActiveSet.with_stripes(view.stripes, network, view.workload).exchange_ns
+
+
+def _participants_network(view: View) -> Network:
+    excluded = view.workload.excluded_nodes
+    return links_of(view).among(tuple(node for node in view.members if node not in excluded))

@@ -31,6 +31,7 @@ class StepTime(Record, frozen=True):
             unknown.
         check_us: the time to check and time a program, without waits for a core or the device.
         copy_us: the part of ``fixed_us`` that copies the gradient to the host, and the result back.
+        apply_us: the part of ``fixed_us`` that applies a result.
     """
 
     step_us: Counter = 0
@@ -40,6 +41,7 @@ class StepTime(Record, frozen=True):
     compression_us: Counter = 0
     check_us: Counter = 0
     copy_us: Counter = 0
+    apply_us: Counter = 0
 
 
 class ModeOptions(Record, frozen=True):
@@ -56,6 +58,8 @@ class ModeOptions(Record, frozen=True):
         dense_bytes: the size of the gradient with its untouched embedding rows, which
             ``int8_bytes`` includes too; 0 if it is the workload's size.
         compressed_bytes: ``ProgramFindings.compressed_bytes``; empty if the format is fixed.
+        float32_bytes: the dense size in float32, to which low-rank factors and the deltas of local
+            SGD refer although gradients may be bfloat16; 0 if it is ``dense_bytes``.
     """
 
     batch: Annotated[int, msgspec.Meta(ge=1, lt=2**62)]
@@ -68,6 +72,7 @@ class ModeOptions(Record, frozen=True):
     compressed_bytes: Annotated[
         tuple[Counter, ...], msgspec.Meta(max_length=len(MATRIX_RANKS))
     ] = ()
+    float32_bytes: Counter = 0
 
 
 class ModeCandidate(Record, frozen=True):
@@ -108,6 +113,8 @@ class ChosenMode(Record, frozen=True):
         fastest: the member that would train in single-node mode.
         step_ns: the time of a step at the members' mean throughput; 0 if no member was timed.
         is_noise_measured: reserved.
+        dispensable: the members that the first rounds need neither for a share nor for the quorum.
+        worth_excluding: the members to exclude if only the quorum prevents faster rounds.
     """
 
     mode: ModeCandidate
@@ -117,6 +124,8 @@ class ChosenMode(Record, frozen=True):
     fastest: NodeIdField
     step_ns: Counter
     is_noise_measured: bool = False
+    dispensable: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    worth_excluding: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
     @property
     def local_steps(self) -> int:

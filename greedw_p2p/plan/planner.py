@@ -83,6 +83,7 @@ def make_plan(
             view.share_speeds,
             view.workload.micro_batch_size,
             view.workload.max_share_percent,
+            view.workload.min_share,
         ),
         chunk_bytes=parameters.chunk_bytes,
         window_chunks=parameters.window_chunks,

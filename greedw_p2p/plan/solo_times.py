@@ -42,8 +42,7 @@ def solo_times(
 def _solo_ns(extrapolated_ns: int, speed: Speed, percent: int) -> int:
     """Return a member's solo round time, given the time that its speed implies.
 
-    The speed of a former trainer recovers gradually (``plan.shares.speeds``). Once it stems from
-    shares again, it says less than the member's last segment.
+    Once the speed of a former trainer stems from shares again, it says less than its last segment.
     """
     timed_ns = speed.solo_ns * 100 // max(speed.allowed_percent, 1)
     estimate_ns = min(extrapolated_ns, timed_ns or extrapolated_ns)

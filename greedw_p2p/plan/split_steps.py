@@ -40,7 +40,7 @@ def best_split_steps(
 
 def _estimate(times: Collection[StepTime], exchange_ns: int, steps: int) -> ModeCandidate:
     timings = [(_ns(steps * t.fixed_us), _ns(max(t.step_us - t.fixed_us, 1))) for t in times]
-    round_ns = makespan_ns(timings, split(timings, steps)) + exchange_ns
+    round_ns = makespan_ns(timings, split(timings, steps, min_share=0)) + exchange_ns
     return ModeCandidate(
         ModeName.LOCAL_SGD, round_ns // steps, round_ns, exchange_ns, local_steps=steps
     )

@@ -114,6 +114,11 @@ class DeviceTurn:
         """Whether this process takes turns on a device."""
         return self._contents is not None
 
+    @property
+    def is_available(self) -> bool:
+        """Whether this process could use its device without waiting for another one."""
+        return not self.is_claimed or self.is_held or not self._locks.is_taken(DeviceLock.TURN)
+
     def memory(self) -> DeviceMemory | None:
         """Measure the device's memory; None if it has no statistics."""
         return self._measure()

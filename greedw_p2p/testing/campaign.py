@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 
 from greedw_p2p.testing import ranks
 from greedw_p2p.testing.faults import KINDS
+from greedw_p2p.testing.fleet import conditions as fleet
+from greedw_p2p.testing.fleet.run import run_fleet
 from greedw_p2p.testing.mutants import mutant_named
 from greedw_p2p.testing.mutants.mutant import SEEDS_BUDGET, Mutant
 from greedw_p2p.testing.pending import run as pending
@@ -16,8 +18,12 @@ from greedw_p2p.testing.steady.run import SteadyRun
 
 SHRINK_TRIES = 60
 
-PROTOCOL_PROFILES = {ranks.PROFILE: ranks.run_ranks, pending.PROFILE: pending.run_pending}
-"""The profiles that simulate one protocol without Paxos. Their faults cannot be selected."""
+SEPARATE_PROFILES = {
+    ranks.PROFILE: ranks.run_ranks,
+    pending.PROFILE: pending.run_pending,
+    fleet.PROFILE: run_fleet,
+}
+"""The profiles that draw their own runs. Their faults cannot be selected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,8 +102,8 @@ class CampaignTotals:
 
 def run_seed(campaign: CampaignSpec, seed: int) -> RunOutcome:
     """Run one seed."""
-    if campaign.profile in PROTOCOL_PROFILES:
-        return PROTOCOL_PROFILES[campaign.profile](seed, campaign.nodes)
+    if campaign.profile in SEPARATE_PROFILES:
+        return SEPARATE_PROFILES[campaign.profile](seed, campaign.nodes)
     if campaign.profile == STEADY.name:
         return SteadyRun(draw_conditions(seed, campaign.nodes)).go()
     return run(campaign.run_plan(seed))
@@ -105,13 +111,12 @@ def run_seed(campaign: CampaignSpec, seed: int) -> RunOutcome:
 
 def explain_failure(campaign: CampaignSpec, outcome: RunOutcome, *, minimize: bool) -> Failure:
     """Return a failed run's report, with a minimal set of faults if ``minimize`` is set."""
-    if campaign.profile in PROTOCOL_PROFILES:
+    fault = outcome.fault.partition("\nreplay: ")[0]
+    if campaign.profile in SEPARATE_PROFILES:
         seeds = f"{outcome.seed}:{outcome.seed + 1}"
         replay = f"greedw simulate --profile {outcome.profile} --seeds {seeds}"
         replay += f" --nodes {campaign.nodes}" if campaign.nodes else ""
-        return Failure(
-            outcome.seed, outcome.profile, outcome.stalled, outcome.fault, replay, "", ()
-        )
+        return Failure(outcome.seed, outcome.profile, outcome.stalled, fault, replay, "", ())
     plan = campaign.run_plan(outcome.seed)
     shrunk = ""
     if minimize and plan.profile is not STEADY:  # it plans no faults
@@ -121,7 +126,7 @@ def explain_failure(campaign: CampaignSpec, outcome: RunOutcome, *, minimize: bo
         seed=outcome.seed,
         profile=outcome.profile,
         stalled=outcome.stalled,
-        fault=outcome.fault.partition("\nreplay: ")[0],
+        fault=fault,
         replay=campaign.run_plan(outcome.seed).replay,
         shrunk=shrunk,
         faults=tuple(str(fault) for fault in plan.faults),

@@ -9,7 +9,7 @@ from greedw_p2p.config import Address, Member
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.executor import events as work
-from greedw_p2p.executor.reports import Report
+from greedw_p2p.executor.reports import Report, ShareTimed
 from greedw_p2p.ids import (
     EntryId,
     Incarnation,
@@ -39,6 +39,7 @@ from greedw_p2p.testing.programs import SimProgram
 from greedw_p2p.testing.queue_files import SimQueueFiles
 from greedw_p2p.testing.states import SimStates
 from greedw_p2p.testing.worker import SimWorker, measured_step_time
+from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import Heartbeat, StealingMessage
 
 RESULTS_KEPT = 8
@@ -320,6 +321,10 @@ class SimHost:
         """Return a new worker process for a job."""
         return SimProcess(self, spec, memory, state, report, self.program)
 
+    def timing_report(self, timed: ShareTimed) -> RoundReport:
+        """Return the report of a timing outside the rounds."""
+        return RoundReport(self.node_id, timed.units, timed.compute_us, FIXED_US, 0, 0, 0)
+
     def step_time(self, spec: JobSpec) -> StepTime:
         """Return the step time that this host measures when it loads a job."""
         return measured_step_time(spec, self.unit_us)
@@ -501,7 +506,7 @@ class SimHost:
                 self.queue_files.perform(effect)
             case effects.UnloadJob(job, _):
                 self._unload(job)
-            case effects.EndSegment(job):
+            case effects.EndSegment(job) | effects.TimeWorker(job):
                 if job in self.workers:
                     self.workers[job].post(effect)
             case effects.KeepState(state):

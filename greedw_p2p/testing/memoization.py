@@ -18,6 +18,7 @@ from greedw_p2p.node.consensus import attempts, leading
 from greedw_p2p.node.consensus.attempt_plan import plan_attempt
 from greedw_p2p.node.reporting import changes, report
 from greedw_p2p.plan.fold import next_view
+from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.shares import stealable_blocks
 from greedw_p2p.plan.shares.reported_speeds import implausible_reports
@@ -32,7 +33,7 @@ ResultT = TypeVar("ResultT")
 
 
 def memoize(
-    function: Callable[P, ResultT], by_value: tuple[type, ...] = (Workload,)
+    function: Callable[P, ResultT], by_value: tuple[type, ...] = (Workload, RemainingWork)
 ) -> Callable[P, ResultT]:
     """Memoize a function by the identity of its arguments, which must be immutable.
 

@@ -20,6 +20,7 @@ from greedw_p2p.executor.reports import (
     Computed,
     Report,
     SegmentTrained,
+    ShareTimed,
     SnapshotSaved,
     Stage,
     StageReached,
@@ -33,6 +34,7 @@ from greedw_p2p.executor.requests import (
     FinishSegment,
     Request,
     SaveSnapshot,
+    TimeShare,
     TrainSegment,
 )
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, JobId, NodeId, StateDigest
@@ -238,6 +240,8 @@ class SimProcess:
                     None, MetricSums(units, units * 0.5, units // 2)
                 )
                 self._report(Computed(index, ballot, metric_sums, elapsed_us))
+            case TimeShare():
+                yield from self._time_share(request)
             case Apply():
                 yield from self._apply(request)
             case Adopt(state):
@@ -331,6 +335,20 @@ class SimProcess:
         if not accumulate:
             self._add(request, UnitRun(0, 0), accumulate=False)
         yield from self._finish(request, units, elapsed_us)
+
+    def _time_share(self, request: TimeShare) -> ProcessCoroutine:
+        self._solo = None
+        units = self._spec.unit_samples
+        elapsed_us = compute_us = self._timed_pass_us(units)
+        if compute_us <= request.duration_us:
+            units = min(request.duration_us // compute_us * units, self._spec.round_samples)
+            compute_us = self._timed_pass_us(units)
+            elapsed_us += compute_us
+        yield elapsed_us
+        self._report(ShareTimed(units, compute_us, elapsed_us=elapsed_us))
+
+    def _timed_pass_us(self, units: int) -> int:
+        return FIXED_US + units * self._host.unit_us
 
     def _add(self, request: Compute, run: UnitRun, *, accumulate: bool) -> None:
         """Write the gradient of a run of samples, or add it to the partial sum."""

@@ -13,7 +13,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.executor import events as work
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
-from greedw_p2p.executor.reports import Applied, Report, SegmentTrained, SnapshotSaved
+from greedw_p2p.executor.reports import Applied, Report, SegmentTrained, ShareTimed, SnapshotSaved
 from greedw_p2p.executor.requests import Adopt, Apply, Request
 from greedw_p2p.ids import NO_STATE, EntryId, JobId, StateDigest
 from greedw_p2p.node import effects, events
@@ -24,6 +24,7 @@ from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.memory import SimMemory
 from greedw_p2p.testing.process import FIXED_US, ProcessHost, SimProcess
 from greedw_p2p.testing.programs import SimProgram
+from greedw_p2p.view import RoundReport
 
 PUBLISHED_KEPT: Final = 3
 """Number of newest rounds whose published parameters a host serves."""
@@ -43,6 +44,10 @@ class WorkerHost(ProcessHost, Protocol):
 
     def step_time(self, spec: JobSpec) -> StepTime:
         """Return the step time that the host measures when it loads a job."""
+        ...
+
+    def timing_report(self, timed: ShareTimed) -> RoundReport:
+        """Return the report of a timing outside the rounds."""
         ...
 
     def deliver_later(self, delay_us: int, event: events.Event) -> None:
@@ -374,6 +379,9 @@ class SimWorker:
                     0,
                     msgspec.structs.replace(effect, step_time=host.step_time(spec)),
                 )
+            case ShareTimed(elapsed_us=elapsed_us):
+                report = host.timing_report(effect)
+                host.deliver_later(0, events.WorkerTimed(self.spec.id, report, elapsed_us))
             case events.StateApplied(state=state):
                 self.digest = state
                 host.report_applied(self.spec.id, effect)

@@ -66,6 +66,7 @@ class WorkerStage(StrEnum):
     SETTING_UP = "setting-up"
     WAITING = "waiting"
     ADMITTING = "admitting"
+    ADMITTED = "admitted"
     PROBING = "probing"
     OPENING = "opening"
     READY = "ready"
@@ -82,6 +83,7 @@ class JobPending(Record, frozen=True):
         refusers: the nodes that have refused the job.
         analyst: the node that is to analyze the job. The others wait for ``analysis``.
         unsuitable: the refusers that have an unsuitable device or have failed admission.
+        wants_timings: whether the script stays alone at the members' speeds, which may still rise.
     """
 
     job: JobIdField
@@ -93,6 +95,7 @@ class JobPending(Record, frozen=True):
     analyst: NodeIdField | None = None
     analysis: Analysis | None = None
     unsuitable: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    wants_timings: bool = False
 
 
 class PendingJobLoaded(Record, frozen=True):

@@ -80,8 +80,8 @@ def test_only_the_passes_of_a_members_checks_are_scaled_to_a_slow_machine():
 
 
 def test_early_estimate_omits_a_member_behind_a_slow_link():
-    assert equal_members_us(SECOND_US, [30 * SECOND_US, 150_000]) == 600_000
-    assert equal_members_us(SECOND_US, []) == SECOND_US
+    assert equal_members_us(SECOND_US, 2, 150_000) == 600_000
+    assert equal_members_us(SECOND_US, 1, 0) == SECOND_US
 
 
 def test_turns_on_a_gpu_cost_the_set_up_and_four_moves_of_the_weights():

@@ -59,8 +59,8 @@ class Desk:
     def answer(self, number, stage, **fields):
         self.post(ev.Received(self.members[number].id, PendingJobLoaded("job", stage, **fields)))
 
-    def answer_ready(self, number):
-        loaded = LoadedJob(SPEC, StepTime(2 * SECOND_US, 200))
+    def answer_ready(self, number, step_s=2):
+        loaded = LoadedJob(SPEC, StepTime(step_s * SECOND_US, 200))
         self.answer(number, WorkerStage.READY, analysis=ANALYSIS, loaded=loaded)
 
     def load_here(self):
@@ -72,13 +72,15 @@ class Desk:
         return next((one for one in reversed(self.effects) if isinstance(one, kind)), None)
 
 
-def test_first_member_with_a_set_up_analyzes_once_the_reference_exists():
+def test_first_admitted_member_analyzes_although_another_finished_its_set_up_first():
     desk = Desk(offer=replace(OFFER, is_observing=True))
-    desk.answer(2, WorkerStage.WAITING)
-    desk.call(1)
     desk.answer(1, WorkerStage.WAITING)
-    assert desk.last(fx.SendPending).message.analyst is None
+    desk.call(1)
+    desk.answer(2, WorkerStage.WAITING)
     desk.call(offer=OFFER)
+    desk.answer(1, WorkerStage.ADMITTING)
+    assert desk.last(fx.SendPending).message.analyst is None
+    desk.answer(2, WorkerStage.ADMITTED)
     assert desk.last(fx.SendPending).message.analyst == desk.members[2].node
     desk.answer(2, WorkerStage.OPENING, analysis=ANALYSIS)
     assert desk.last(fx.SendPending).message.analysis == ANALYSIS
@@ -181,3 +183,21 @@ def test_state_is_due_only_after_the_script_could_ask_for_a_worker(slow_link):
 def test_expected_hand_over_postpones_the_state_for_ten_minutes_at_most(slow_link):
     assert not slow_link.call(599, wants_worker=True).wants_state
     assert slow_link.call(601).wants_state
+
+
+@pytest.mark.parametrize(("step_s", "waits"), [(1, False), (100, True)])
+def test_hand_over_waits_for_a_loading_member_only_if_the_ready_ones_gain_nothing(step_s, waits):
+    desk = Desk()
+    desk.answer_ready(1, step_s)
+    desk.load_here()
+    status = desk.call()
+    assert (status.loading, status.awaits_members) == (("node2",), waits)
+
+
+def test_job_starts_without_waiting_for_the_state_on_a_member_without_a_share():
+    desk = Desk()
+    desk.answer_ready(1, step_s=1)
+    desk.answer_ready(2, step_s=100)
+    desk.load_here()
+    desk.post(ev.HandOverRequested(ev.SavedState(7, b"")))
+    assert desk.last(fx.StartJob).late_nodes == (desk.members[2].node,)

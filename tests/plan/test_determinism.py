@@ -19,29 +19,29 @@ SCRIPT = Path(__file__).with_name("plan_digests.py")
 # nodes of this version and the previous one compute different plans: raise PROTOCOL_VERSION.
 GOLDEN: dict[str, str] = {
     "equal nodes, exact search": (
-        "7621ec293c66f88399d5f9106b00293d 2ff11511c7dc8abf015b31dcb6fffa84 "
-        "0c558af643cb13af2aec4344ec38fde0 b744723527701ab2a821d1392091e7d3 "
-        "1ff27d9e27717b02d2fda2416b6abc27"
+        "2fd9c829181f6dc99d775dd0e9b68683 759327844d6e518be20670c6e2954102 "
+        "bee3818feabd0436da903f1e759059dc 06ed1473d09bb4ba104da1bab3ede2ab "
+        "4baf35ba76c63f01ff6ecd8fa0171477"
     ),
     "unequal nodes, exact search": (
-        "f0d18718f5ab2ca60a9ac3b8228f5d39 d57b285a94cd957be51d87960deeacd7 "
-        "840c61bb1317f6959d56533c1d8d3954 7c556bed53fc8101ff31ac2a225ff93e "
-        "646bd508080f72011ea337b8690dfd1a"
+        "134a107a8039a4a45ae36cad4162e700 9523ce2ea43f1857ddb88302933e37fc "
+        "deed2f2261ddbea8e90ed73567618b88 d44b67a2887ed8450494c4df26b7d4db "
+        "c3c021d0b0f2eff783cd821cf3953a3d"
     ),
     "slow pairs, exact search": (
-        "db0ee972106da96c2e1ce4bf1d985ca6 6f605afa5b2cce8ab2c9b7eaaa4bc0ec "
-        "44f1d4ece2ca8e1f8d58b497047f7a89 edefaa4e8f32c833e9240a76c16824df "
-        "f19cd5e00f380a1d620682a58beae611"
+        "a65f72ae12ce2952959d01a39c7a1da1 18ee3a43fbc7ac1dd6feab18773e1417 "
+        "7eddbdcbe8905ea59edf6bf3659ee448 c250ebfa8650047cf85e33db55ead5c3 "
+        "3e88cede3f1b9ce5812b62570a7820a6"
     ),
     "unequal nodes, growth": (
-        "61b18f2674153fc77be992eb46cf0981 fcf4437e6f4a20566dcdeb8e4d95eead "
-        "3f8a63e325ec2c69e347ae4aa4b1a681 1cdb906966cb4ae292189622c603a395 "
-        "92fc973b37cc1f0adb239c49ae720ae3"
+        "9df09b1f15d5628349eeb7d979f40710 95eb343b755a7d82c5911f239aa98802 "
+        "9ddd316972684ba230f558dc88d8c376 e8edd532a3548fe0582c756025662b1f "
+        "450dd092e40064b23f2435dfb96c8a82"
     ),
     "slow pairs, growth": (
-        "dee2e2176857affe8e3a9772ad641d37 dfd7beb1ae967f523744d4d74e09778f "
-        "200d79f59cfb37616649950d0c5f113a b960aa89ff280b818e106ee0fc7a13fd "
-        "7a0791e05f1005c26a515739e3b8fdcf"
+        "5b991f3c729f665c92380e469ce2f286 d5cb9d13db99090316f2f825a150cb75 "
+        "f2eb8baeb83d4898a252970a21040623 3a904d7a8f7d0279f1440a5d840a6948 "
+        "3b637a368a9f403e8cf1d05b454f49a1"
     ),
 }
 

@@ -113,19 +113,21 @@ def test_solo_trainer_is_kept_through_occasional_short_slowdowns() -> None:
         assert {*chosen, view.solo_trainer} == {first}
 
 
-@pytest.mark.slow_variants
+def after_timing(view: View, node: NodeId, unit_us: int) -> View:
+    delta = ViewDelta(timings=(RoundReport(node, 50, 50 * unit_us, 0, 0, 0, 0),))
+    return next_view(view, config_of(3), delta, TRAFFIC_OF_VIEWS)
+
+
 @pytest.mark.parametrize("later_us", [50, 200])
-def test_replaced_solo_trainer_is_retried_and_kept_only_if_it_is_fast(later_us: int) -> None:
+def test_replaced_solo_trainer_returns_only_if_its_timing_is_fast(later_us: int) -> None:
     view = view_of(20)
     first, unit_times = view.solo_trainer, dict.fromkeys(NODES, 100)
     view, _ = after_segments(view, 3, unit_times | {first: 50})
     view, _ = after_segments(view, 4, unit_times | {first: 200})
     assert view.solo_trainer != first
-    _, chosen = after_segments(view, 600, unit_times | {first: later_us})
-    if later_us == 50:
-        assert set(chosen[250:]) == {first}
-    else:
-        assert 0 < chosen.count(first) <= 12
+    view = after_timing(view, first, later_us)
+    _, chosen = after_segments(view, 30, unit_times | {first: later_us})
+    assert chosen.count(first) == (30 if later_us == 50 else 0)
 
 
 def initial_view(*unit_us: int) -> View:
@@ -163,7 +165,8 @@ def test_node_that_was_slow_from_its_first_segment_is_retried() -> None:
     unit_times = dict(zip(NODES, (50, 200, 200), strict=False))
     view, _ = after_segments(initial_view(*unit_times.values()), 5, unit_times | {NODES[0]: 900})
     assert view.solo_trainer != NODES[0]
-    assert after_segments(view, 400, unit_times)[0].solo_trainer == NODES[0]
+    view = after_timing(view, NODES[0], 50)
+    assert after_segments(view, 4, unit_times)[0].solo_trainer == NODES[0]
 
 
 def test_fastest_uploader_is_chosen_among_nodes_of_similar_speed() -> None:
@@ -330,9 +333,14 @@ def test_node_with_high_latency_is_on_standby() -> None:
     assert view_on([1000] * 4, latencies=[0, 0, 0, 120]).standby == NODES[3:4]
 
 
-def test_no_standby_if_links_are_equal_or_communication_is_negligible() -> None:
+def test_two_of_four_equal_members_train_if_their_all_reduce_saves_more_than_the_others() -> None:
+    view = view_on([20] * 4)
+    assert view.active_nodes == NODES[:2]
+    assert estimates_of(view).active_ns < 0.95 * estimates_of(view).all_ns
+
+
+def test_no_standby_if_communication_is_negligible() -> None:
     assert view_on([1000] * 4).active_set is None
-    assert view_on([20] * 4).active_set is None
     much = msgspec.structs.replace(STANDBY_TRAFFIC, solo_units=40_000, standby_units=40_000)
     assert view_on([1000, 1000, 1000, 100], traffic=much).active_set is None
 

@@ -92,9 +92,10 @@ def test_job_that_must_keep_all_members_has_no_single_node_mode():
     assert SOLO not in candidates_of(chosen)
 
 
-def test_member_without_a_time_counts_as_the_slowest_and_an_excluded_one_not_at_all():
+def test_member_without_a_time_counts_as_the_slowest_and_an_excluded_one_only_as_a_voter():
     assert choice_of(30, (300, 300, 600, 0)) == choice_of(30)
-    assert choice_of((30, 30, 30, 30, 1)) == choice_of(30)
+    assert choice_of((30, 30, 30, 30, 1)) == choice_of((30,) * 5)
+    assert choice_of((30, 30, 30, 30, 1)).mode == choice_of(30).mode
 
 
 def test_first_round_of_local_sgd_is_shared_by_speed():

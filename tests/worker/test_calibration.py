@@ -289,6 +289,32 @@ def test_one_delayed_pass_does_not_distort_a_scripts_short_step(delayed):
     assert len(spent_ms) == 6
 
 
+@pytest.mark.parametrize(("sample_s", "first_factor"), [(0.5, 0.3), (0.5, 3), (20, 0.5), (20, 2)])
+def test_scripts_long_step_is_timed_on_a_typical_batch(monkeypatch, sample_s, first_factor):
+    monkeypatch.setattr("greedw_daemon.worker.calibration._typical_round", lambda *_: 3)
+    mode = SimpleNamespace(local=None, choice=None)
+    sizes = {"round_samples": 16, "unit_samples": 1, "rounds": 100, "first_round": 0}
+    spec = SimpleNamespace(kind="program", script=object(), mode=mode, **sizes)
+    spec.batch_range = lambda number: (16 * number, 16 * number + 16)
+    spent_s = []
+
+    def spend(number, start, samples, **_):
+        assert start == 16 * number
+        spent_s.append(samples * sample_s * (1 if number == 3 else first_factor))
+        return MetricSums(1, 1.0, 0)
+
+    replica = SimpleNamespace(
+        accumulates=True,
+        layout=None,
+        compute=spend,
+        train=lambda number: spend(number, 16 * number, 16),
+        **dict.fromkeys(("begin_share", "apply", "digest"), lambda *_, **__: None),
+    )
+    cost = calibrate_job(replica, aligned_floats(1), spec, lambda: round(1e9 * sum(spent_s)))
+    assert cost.duration_ns(16) == pytest.approx(16e9 * sample_s)
+    assert sum(spent_s) < 300
+
+
 def test_local_sgd_prefers_a_timed_whole_step_to_a_line_through_small_shares():
     noisy = Calibration(85, 17 * 420, apply_ns=7)
     plain = Calibration(120, 200, apply_ns=30, solo_ns=3_030)

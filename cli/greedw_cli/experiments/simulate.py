@@ -19,7 +19,7 @@ from greedw_daemon.system.cgroup_limits import processors
 from greedw_p2p.errors import Exit
 from greedw_p2p.testing import ranks
 from greedw_p2p.testing.campaign import (
-    PROTOCOL_PROFILES,
+    SEPARATE_PROFILES,
     CampaignSpec,
     CampaignTotals,
     Failure,
@@ -196,7 +196,7 @@ class _Campaign:
         The report comes first because the user may interrupt the minimization.
         """
         should_minimize = len(self._failures) < MINIMIZED_MAX and spec.only is None
-        should_minimize &= spec.profile not in PROTOCOL_PROFILES
+        should_minimize &= spec.profile not in SEPARATE_PROFILES
         failure = explain_failure(spec, outcome, minimize=False)
         self._failures.append(failure)
         self._print(_failure_lines(failure), progress)
@@ -322,14 +322,14 @@ def _campaign_spec(
     seeds: str, nodes: int | None, faults: str | None, profile: str | None, only: str | None
 ) -> CampaignSpec:
     first, stop = _seed_range(seeds)
-    if profile in PROTOCOL_PROFILES:
+    if profile in SEPARATE_PROFILES:
         if faults is not None or only is not None:
             raise typer.BadParameter(
                 f"{profile} takes no --faults or --only", param_hint="--profile"
             )
     elif profile is not None and profile_named(profile) is None:
         names = ", ".join(
-            (_PROFILE_NAMES, *(profile.name for profile in NAMED_ONLY), *PROTOCOL_PROFILES)
+            (_PROFILE_NAMES, *(profile.name for profile in NAMED_ONLY), *SEPARATE_PROFILES)
         )
         raise typer.BadParameter(f"{profile!r} is not one of {names}", param_hint="--profile")
     return CampaignSpec(

@@ -1,5 +1,6 @@
 """Text for a job's metrics and execution mode, for training and PageRank jobs."""
 
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -118,6 +119,28 @@ def work_text(estimates: ModeStatus, members: Sequence[MemberStatus]) -> str:
     if standby:
         text += f"; {', '.join(standby)} {'is' if len(standby) == 1 else 'are'} on standby"
     return text
+
+
+def without_options(names: Sequence[str]) -> list[str]:
+    """Return the words of a command that exclude these machines."""
+    return [word for name in names for word in ("--without", name)]
+
+
+def quorum_text(command: str) -> str:
+    """Recommend the command that excludes the machines that only the quorum needs."""
+    return (
+        "rounds need a quorum, which includes a machine that slows them down. Fewer machines "
+        f"would be faster, but survive fewer failures: {command}"
+    )
+
+
+def quorum_advice(job: JobDetails) -> str:
+    """Return the ``quorum_text`` for a running job; empty if the quorum costs it nothing."""
+    if job.mode is None or not job.mode.worth_excluding:
+        return ""
+    name = shlex.quote(job.run or job.id)
+    options = shlex.join(without_options(job.mode.worth_excluding))
+    return quorum_text(f"greedw stop {name} && greedw resume {name} {options}")
 
 
 def device_texts(members: Sequence[MemberStatus]) -> list[str]:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
+from greedw_cli.jobs.job_text import quorum_advice
 from greedw_cli.jobs.time_text import machines_text
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.jobs.replies import StepLimit
@@ -16,6 +17,9 @@ from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.status import Activity, JobStage, JobTiming
 
 _INTERVAL_S: Final = 3.0
+
+_QUORUM: Final = "quorum"
+_QUORUM_COST_S: Final = 10.0
 
 _LASTING_CHANGE_S: Final = 30.0
 """A shorter change of the machines or the mode, such as a drop-out or a trial, is not printed."""
@@ -46,6 +50,7 @@ class MemberNotices:
         """The time since which the job has differed from the last printed mode."""
 
         self._is_installing = False
+        self._quorum_costs_since_s: float | None = None
         self.step_limit: StepLimit | None = None
         self.expected: set[str] = set()
         """The machines that are to compute once they have loaded the job."""
@@ -96,6 +101,16 @@ class MemberNotices:
             return has_ended and timing.single_node
         return has_ended or time.monotonic() - self._outdated_since_s >= _LASTING_CHANGE_S
 
+    def print_quorum_advice(self, job: JobDetails) -> None:
+        """Print once how to avoid the cost of the quorum, if that cost has lasted."""
+        if not (advice := quorum_advice(job)) or _QUORUM in self._known:
+            self._quorum_costs_since_s = None
+        elif self._quorum_costs_since_s is None:
+            self._quorum_costs_since_s = time.monotonic()
+        elif time.monotonic() - self._quorum_costs_since_s >= _QUORUM_COST_S:
+            self._known.add(_QUORUM)
+            print_stderr(f"note: {advice}")
+
     def _late_machines(self, job: JobDetails) -> list[str]:
         # A machine that is left out has its own warning.
         if job.timing is None or job.state.has_ended or job.warnings or self.step_limit:
@@ -112,6 +127,7 @@ class MemberNotices:
             if (job := status()) is not None:
                 self.print_warnings(job)
                 self.print_mode(job)
+                self.print_quorum_advice(job)
                 is_installing = Activity.INSTALLING in job.activities
                 if is_installing and not self._is_installing:
                     print_stderr(f"note: {job.reason}")

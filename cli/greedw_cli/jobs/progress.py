@@ -254,6 +254,7 @@ def follow(
             missing_until_s = now_s + _MISSING_S_MAX
             record_progress(meter, job, now_s)
             notices.print_mode(job)
+            notices.print_quorum_advice(job)
             if job.mode is not None:
                 mode = job.mode.solo_trainer, job.mode.standby, len(unavailable_members(members))
                 if mode != shown_mode:

@@ -23,6 +23,7 @@ from greedw_cli.jobs.job_text import (
     device_texts,
     loss_text,
     metric_texts,
+    quorum_advice,
     score_text,
     terms_of,
     warnings_of,
@@ -215,6 +216,7 @@ def status_lines(
         if job.state is JobStage.RUNNING:
             if job.mode is not None:
                 lines.append(("work", work_text(job.mode, node.members)))
+            lines += _no_share_lines(node.members, job)
             if job.mode is None or not job.mode.solo_trainer:
                 lines += _balance_lines(node, job)
                 if not unavailable_members(
@@ -482,10 +484,23 @@ def _job_text(job: JobDetails) -> str:
     return f"{text}\n{job.reason}" if job.reason and job.state is not JobStage.WAITING else text
 
 
+def _no_share_lines(members: Sequence[MemberStatus], job: JobDetails) -> list[Line]:
+    """Say why members compute nothing, and how to avoid the cost of the quorum."""
+    idle = [m for m in members if m.no_share and m.state in PARTICIPATING_STATES]
+    reasons = [f"{member.name}: {member.no_share}" for member in idle[:NAMED_MAX]]
+    if len(idle) > NAMED_MAX:
+        reasons.append(f"and {len(idle) - NAMED_MAX} more")
+    text, _, command = quorum_advice(job).partition(": ")
+    lines = [("no share", "\n".join(reasons))] if reasons else []
+    if command:
+        lines.append(("quorum", "\n".join([*_wrapped(f"{text}:"), command])))
+    return lines
+
+
 def _balance_lines(node: NodeDetails, job: JobDetails) -> list[Line]:
     """Show how the members spend their time, and which one has the longest compute time."""
     present = [member for member in node.members if member.state in PARTICIPATING_STATES]
-    measured = [member for member in present if member.compute_ms > 0]
+    measured = [member for member in present if member.compute_ms > 0 and not member.no_share]
     if len(measured) < 2:
         return []
     lines: list[str] = []

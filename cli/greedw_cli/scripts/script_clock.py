@@ -29,6 +29,7 @@ from greedw_daemon.worker.run_queue import ProgramRunQueueWait
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.history import RunTimes, TimeParts
 from greedw_p2p.node.status import JobStatus, JobTiming, ModeStatus, TimeComparison
+from greedw_p2p.plan.mode import is_faster
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.garbage import fewer_collections
 
@@ -49,12 +50,17 @@ class ForecastCorrection:
 
     def __init__(self, error_us: int = 0, slow_jobs: int = 0) -> None:
         self._error_us: Final = error_us
-        self._end_s: Final = time.monotonic() + _CORRECTION_S * (1 << slow_jobs)
+        self._end_s = time.monotonic() + _CORRECTION_S * (1 << slow_jobs)
 
     @property
     def step_us(self) -> int:
         """The time to add to a forecast step now."""
         return self._error_us if time.monotonic() < self._end_s else 0
+
+    def observe(self, step_us: int, alone_us: int) -> None:
+        """End the correction if a forecast shows the cause, whose end the members then report."""
+        if not is_faster(step_us, alone_us):
+            self._end_s = 0.0
 
 
 class JobPace:

@@ -22,12 +22,14 @@ from greedw_daemon.jobs.attempts import (
     build_round_report,
     contributions_of,
     segment_finished_event,
+    timing_report,
 )
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.jobs.job_environment import JobEnvironment
 from greedw_daemon.jobs.job_snapshots import JobSnapshots
 from greedw_daemon.jobs.job_tracer import JobTracer
 from greedw_daemon.jobs.loading_reporter import LoadingReporter
+from greedw_daemon.jobs.recovered_speed import recovered_time
 from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, fetch_snapshot, obtain_state
 from greedw_daemon.jobs.stealing_driver import StealingDriver
 from greedw_daemon.network.content import Content
@@ -44,7 +46,7 @@ from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError, with_hint
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
-from greedw_p2p.executor.reports import Report, StageReached
+from greedw_p2p.executor.reports import Report, ShareTimed, StageReached
 from greedw_p2p.executor.requests import Request
 from greedw_p2p.ids import NO_STATE, ContentDigest, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo
@@ -62,6 +64,7 @@ from greedw_p2p.node.events import (
     StateNotInstalled,
     WorkerFailed,
     WorkerLost,
+    WorkerTimed,
 )
 from greedw_p2p.node.scheduling.installations import LoadingStep
 from greedw_p2p.plan.mode_records import StepTime
@@ -105,6 +108,7 @@ class ActiveJob:
         self.announcement: JobExpected | None = None
         self.environment = JobEnvironment(job, context)
         self.loading = LoadingReporter(job, self.environment, context.post)
+        self._recovered_time: StepTime | None = None
         self._script_time: StepTime | None = None
         self._load_request: LoadJob | None = None
         self._is_loading = False
@@ -230,6 +234,18 @@ class ActiveJob:
         assert state is not None, "initialization was requested"
         self.dispatch(ev.Loaded(state))
         return state
+
+    async def time_again(self) -> None:
+        """Update a pending job's timing if this machine has become faster; raises WorkerError."""
+        if (
+            self.spec is None
+            or self._worker is None
+            or self._executor.worker is not WorkerState.READY
+        ):
+            return
+        memory = self._require_memory()
+        if found := await recovered_time(self._worker, memory.step_time, self.spec.round_samples):
+            memory.step_time = self._recovered_time = found
 
     async def restore(self, spec: JobSpec, snapshot: Snapshot) -> None:
         """Load and compile a resumed job, and install the verified snapshot of its checkpoint.
@@ -428,19 +444,16 @@ class ActiveJob:
                     plane.own_bucket_ready(self._attempt.index, self._attempt.ballot, bucket)
             case ev.JoinAttempt():
                 self._join_all_reduce(effect)
-            case ev.AddOwnMetrics(attempt=attempt):
-                me, cost = self._context.me, self._require_memory().fixed_cost
-                report = build_round_report(self._context, effect, cost)
-                contributions, metrics = contributions_of(me, effect), effect.metrics.metric_sums
-                plane.own_finished(
-                    attempt.index, attempt.ballot, contributions, metrics, report, attempt.links
-                )
+            case ev.AddOwnMetrics():
+                self._finish_share(effect)
             case ev.OwnShareLost(attempt):
                 plane.own_failed(attempt.index, attempt.ballot, WORKER_LOST_REASON)
             case ev.SegmentEnded():
                 self._context.post(
                     segment_finished_event(self._context, effect, self._require_memory().fixed_cost)
                 )
+            case ShareTimed():
+                self._report_timing(effect)
             case ev.OfferShare():
                 self._stealing = StealingDriver(self._context, effect, self._require_memory())
             case ev.CloseShare():
@@ -475,6 +488,20 @@ class ActiveJob:
                 self._context.post(effect)
             case _:
                 self._send_request(effect)
+
+    def _finish_share(self, share: ev.AddOwnMetrics) -> None:
+        attempt = share.attempt
+        report = build_round_report(self._context, share, self._require_memory().fixed_cost)
+        contributions = contributions_of(self._context.me, share)
+        metrics = share.metrics.metric_sums
+        self._context.data_plane.own_finished(
+            attempt.index, attempt.ballot, contributions, metrics, report, attempt.links
+        )
+
+    def _report_timing(self, timed: ShareTimed) -> None:
+        report = timing_report(self._context.me.node, timed, self._require_memory().fixed_cost)
+        log.info("share timed", job=self.id, samples=timed.units, seconds=timed.compute_us / 1e6)
+        self._context.post(WorkerTimed(self.id, report, timed.elapsed_us))
 
     def _send_request(self, request: Request) -> None:
         worker = self._worker
@@ -747,6 +774,8 @@ class ActiveJob:
         memory = self._require_memory()
         if self._script_time is not None and not memory.step_time.step_us:
             memory.step_time = round_time(self._script_time, spec)
+        elif self._recovered_time is not None:  # the worker repeats its first timing
+            memory.step_time = round_time(self._recovered_time, spec)
 
     def _notify_opened(self, spec: JobSpec, worker: Worker) -> None:
         self._complete_timing(spec)

@@ -10,6 +10,7 @@ from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.worker.calibration import FixedCost
 from greedw_p2p.description.round_traffic import untouched_bytes
 from greedw_p2p.executor.events import AddOwnMetrics, SegmentEnded
+from greedw_p2p.executor.reports import ShareTimed
 from greedw_p2p.executor.shares import ShareMetrics
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.log.entry import EntryKind
@@ -42,13 +43,15 @@ def build_round_report(
     metrics, attempt = share.metric_sums, finished.attempt
     units = sum(run.units for run in finished.runs)
     run_queue_us = fixed_us = apply_us = 0
-    if attempt.kind.trains:
+    if attempt.kind.trains and not units:
+        apply_us = cost.record_empty_share(share.apply_us)
+    elif attempt.kind.trains:
         run_queue_us = min(share.run_queue_us, max(share.compute_us - 1, 0))
         cpu_time_us = share.compute_us - run_queue_us
         if share.is_representative:
             cost.record_share(units, cpu_time_us)
         fixed_us = cost.fixed_us_of(cpu_time_us, units, share.computations)
-        sample_us = (cpu_time_us - fixed_us) / max(units, 1)
+        sample_us = (cpu_time_us - fixed_us) / units
         cost.record_apply(share.apply_us, sample_us)
         apply_us = cost.estimate_apply_us(sample_us)
     if metrics.skipped and attempt.kind.trains:
@@ -69,6 +72,24 @@ def build_round_report(
         allowed_percent=context.throttle.percent,
         fault=metrics.fault,
         diagnosis=metrics.diagnosis,
+    )
+
+
+def timing_report(node: NodeId, timed: ShareTimed, cost: FixedCost) -> RoundReport:
+    """Return the report of a timing outside the rounds."""
+    run_queue_us = min(timed.run_queue_us, timed.compute_us - 1)
+    cpu_time_us = timed.compute_us - run_queue_us
+    fixed_us = cost.fixed_us_of(cpu_time_us, timed.units)
+    return RoundReport(
+        node=node,
+        units=timed.units,
+        compute_us=timed.compute_us,
+        fixed_us=fixed_us,
+        wait_us=0,
+        transfer_us=0,
+        sent_bytes=0,
+        apply_us=cost.estimate_apply_us((cpu_time_us - fixed_us) / timed.units),
+        run_queue_us=run_queue_us,
     )
 
 

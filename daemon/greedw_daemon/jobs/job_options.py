@@ -104,7 +104,8 @@ class JobOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         JobOption(
             "Number format of the gradient all-reduce. exact: bit-identical results "
             "on any number of nodes, even after failures. int8: quantization to a "
-            "quarter of the bytes, for slow links. Default: float32."
+            "quarter of the bytes, for slow links. Default: float32, which sends the "
+            "gradients of bfloat16 parameters as bfloat16."
         ),
     ] = None
     local_steps: Annotated[

@@ -53,6 +53,7 @@ from greedw_p2p.node.effects import (
     InstallState,
     LoadJob,
     StoreJob,
+    TimeWorker,
 )
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -308,8 +309,8 @@ class JobTable:
         elif self._jobs.keys() <= self._ending_jobs and message.job not in self._jobs:
             self._announced.load(message, sender)
 
-    def end_segment(self, request: EndSegment) -> None:
-        """Ask a job's worker to end its solo segment early."""
+    def ask_worker(self, request: EndSegment | TimeWorker) -> None:
+        """Pass a request to a job's worker, if this node has the job."""
         if request.job in self._jobs:
             self._jobs[request.job].dispatch(request)
 

@@ -27,7 +27,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from statistics import median
+from statistics import median, median_low
 from typing import Final
 
 from greedw_daemon.worker.shared_memory import release_scratch
@@ -64,6 +64,10 @@ WHOLE_STEP_NS_MAX: Final = 1_000_000_000
 SOLO_STEP_NS_PER_ROUND: Final = 40_000_000
 SOLO_STEP_NS_MAX: Final = 5_000_000_000
 """A longer job can afford to time a longer step whole, up to this limit."""
+
+SCRIPT_STEP_NS_MAX: Final = 120_000_000_000
+"""The limit for a script, which trains meanwhile. Its samples may differ so much in cost that a few
+say little about a step. A longer step is timed on as much of a typical one as fits the limit."""
 
 REPEATED_STEP_ROUNDS_MIN: Final = 100
 """Length of a job that times its step twice. Page faults make the first pass about 10 % slower."""
@@ -116,6 +120,7 @@ class FixedCost:
         self._shares: list[tuple[int, int]] = []
         self._last, self._jitter_per_mille, self._recorded = (0, 0), 0, 0
         self._apply_units = [apply_units] if apply_units else []
+        self._idle_apply_us: list[int] = []
 
     def fixed_us_of(self, compute_us: int, count: int, computations: int = 1) -> int:
         """Return the fixed part of the time that a share of ``count`` samples took.
@@ -154,6 +159,12 @@ class FixedCost:
         if apply_us and sample_us:
             self._apply_units = [*self._apply_units, apply_us / sample_us][-SHARES_KEPT:]
 
+    def record_empty_share(self, apply_us: int) -> int:
+        """Record the time to apply a result before an empty share, and return the recent median."""
+        if apply_us:
+            self._idle_apply_us = [*self._idle_apply_us, apply_us][-SHARES_KEPT:]
+        return median_low(self._idle_apply_us or [0])
+
     def estimate_apply_us(self, sample_us: float) -> int:
         """Return the time to apply a result, given the current time per sample.
 
@@ -181,11 +192,14 @@ def initialize_for_timing(replica: Replica, spec: JobSpec) -> None:
         replica.initialize()
 
 
-def compute_for_timing(replica: Replica, gradient: Gradient | None, count: int) -> float:
-    """Compute a share of the first ``count`` samples, and return their total loss."""
+def compute_for_timing(
+    replica: Replica, gradient: Gradient | None, count: int, round_number: int = 0, start: int = 0
+) -> float:
+    """Compute a share of ``count`` samples from ``start``, and return their total loss."""
     # Local SGD would split the batches of a small share.
     replica.begin_share(sys.maxsize, lambda: None, extends=False)
-    return replica.compute(0, 0, count, gradient=gradient, ready=lambda _bucket: None).loss_sum
+    metrics = replica.compute(round_number, start, count, gradient=gradient, ready=lambda _: None)
+    return metrics.loss_sum
 
 
 def calibrate_job(
@@ -220,8 +234,9 @@ def calibrate_job(
         wait_ns = run_queue_ns() - before
         return max(now_ns() - started - wait_ns, quota_ns() - quota_before)
 
-    def time_of(count: int) -> int:
-        elapsed_ns = timed(lambda: losses.append(compute_for_timing(replica, gradient, count)))
+    def time_of(count: int, number: int = 0, start: int = 0) -> int:
+        share = count, number, start
+        elapsed_ns = timed(lambda: losses.append(compute_for_timing(replica, gradient, *share)))
         times.append((count, elapsed_ns))
         return elapsed_ns
 
@@ -235,8 +250,15 @@ def calibrate_job(
     times_solo = replica.accumulates and spec.mode.local is None and rounds >= APPLY_PASSES
     measure = program_cost if spec.kind == PROGRAM and not times_solo else fit_cost
     cost = JobCost()
+    solo_ns_max = _affordable_step_ns(rounds) if spec.script is None else SCRIPT_STEP_NS_MAX
     if times_solo and spec.script is not None:
-        cost = _cost_before_solo(time_of, samples, spec.unit_samples, _affordable_step_ns(rounds))
+        cost = _upper_bound(time_of, samples, spec.unit_samples)
+        if cost.duration_ns(samples) > solo_ns_max:
+            count = (
+                max(int(solo_ns_max / cost.sample_ns) // spec.unit_samples, 1) * spec.unit_samples
+            )
+            number = _typical_round(spec, replica)
+            cost = JobCost(time_of(count, number, spec.batch_range(number)[0]) / count)
     elif spec.mode.local is None:
         cost = measure(time_of, samples, spec.unit_samples)
     if (local := spec.mode.local) is not None and local.splits_batches:
@@ -249,7 +271,7 @@ def calibrate_job(
         return Calibration()
     if spec.kind == PROGRAM and not (math.isfinite(sum(losses)) and is_finite(gradient)):
         return Calibration()
-    if times_solo and cost.duration_ns(samples) <= _affordable_step_ns(rounds):
+    if times_solo and cost.duration_ns(samples) <= solo_ns_max:
         solo = _time_solo(replica, gradient, min(times), spec, timed)
         return replace(solo, compression_ns=_time_compression(replica, spec, timed))
     if spec.kind != PROGRAM:  # for a program, all zeros would mark every parameter as unused
@@ -259,19 +281,21 @@ def calibrate_job(
     return Calibration(cost.sample_ns, cost.fixed_ns, apply_ns, compression_ns=compression_ns)
 
 
-def _cost_before_solo(
-    time_of: Callable[[int], int], samples: int, micro_batch_size: int, whole_ns_max: int
-) -> JobCost:
-    """Return ``fit_cost``, or an upper bound if a small pass shows that a step is timed whole."""
+def _upper_bound(time_of: Callable[[int], int], samples: int, micro_batch_size: int) -> JobCost:
+    """Return the cost of a small pass, as if it had no fixed part."""
     if not (sizes := _timed_sizes(samples, micro_batch_size)):
         return JobCost()
-    first = {sizes[0]: time_of(sizes[0])}
-    bound = JobCost(first[sizes[0]] / sizes[0])
-    if bound.duration_ns(samples) <= BUDGET_NS:  # one delay can double so short a pass
-        return JobCost(min(first[sizes[0]], time_of(sizes[0])) / sizes[0])
-    if bound.duration_ns(samples) <= whole_ns_max:
-        return bound
-    return fit_cost(lambda count: first.pop(count, 0) or time_of(count), samples, micro_batch_size)
+    elapsed_ns = time_of(sizes[0])
+    if elapsed_ns * samples <= BUDGET_NS * sizes[0]:  # one delay can double so short a pass
+        elapsed_ns = min(elapsed_ns, time_of(sizes[0]))
+    return JobCost(elapsed_ns / sizes[0])
+
+
+def _typical_round(spec: JobSpec, replica: Replica) -> int:
+    from greedw_p2p.pytorch.training.typical_round import typical_round  # noqa: PLC0415
+
+    deadline_ns = time.monotonic_ns() + BUDGET_NS
+    return typical_round(spec, replica, lambda: time.monotonic_ns() < deadline_ns)
 
 
 def _affordable_step_ns(steps: int) -> int:
@@ -317,12 +341,8 @@ def _time_solo(
     at most ``APPLY_PASSES`` steps.
     """
     (count, share_ns), are_usable = smallest, list[bool]()
-    samples, number = spec.round_samples, 0
-    if spec.script is not None:
-        from greedw_p2p.pytorch.training.typical_round import typical_round  # noqa: PLC0415
-
-        deadline_ns = time.monotonic_ns() + BUDGET_NS
-        number = typical_round(spec, replica, lambda: time.monotonic_ns() < deadline_ns)
+    samples = spec.round_samples
+    number = 0 if spec.script is None else _typical_round(spec, replica)
 
     def train_ns() -> int:
         return timed(lambda: are_usable.append(replica.train(number).is_usable))
@@ -364,8 +384,9 @@ def _time_solo(
 
 def step_time(cost: JobCost, samples: int, step_us: int) -> StepTime:
     """Return the time of a step of ``samples`` samples, with the fixed fraction of ``cost``."""
-    total_ns = cost.duration_ns(samples) + cost.apply_ns
-    return StepTime(step_us, int(step_us * (cost.fixed_ns + cost.apply_ns) / max(total_ns, 1)))
+    scale = step_us / max(cost.duration_ns(samples) + cost.apply_ns, 1)
+    fixed_us = int(scale * (cost.fixed_ns + cost.apply_ns))
+    return StepTime(step_us, fixed_us, apply_us=int(scale * cost.apply_ns))
 
 
 def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int = 1) -> JobCost:

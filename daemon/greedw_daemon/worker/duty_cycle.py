@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from greedw_daemon.worker.messages import Report, Stage, StageReached
+from greedw_p2p.limits import PAUSED_PERCENT
 
 FULL_SPEED_PERCENT = 100
 """CPU limit, in percent, that means no throttling."""
@@ -79,10 +80,6 @@ class WorkerThrottle:
 # A host with a CPU limit of 50 % gets half the share that it could compute, and waits for the other
 # nodes for the rest of each round. If it is the only node, or all nodes are throttled equally, no
 # node waits. The worker then enforces the limit by sleeping before its next computation.
-PAUSED_PERCENT: Final = 5
-"""Duty cycle, in percent, if all hosts are paused. Rounds must continue, because a host announces
-that it is available again only in its round reports."""
-
 TOLERATED_DEBT_US: Final = 250_000
 """Required sleep time that may accumulate before the worker sleeps. Rounds vary in length, and no
 round should wait for a brief sleep of one host."""

@@ -56,10 +56,12 @@ from greedw_daemon.worker.messages import (
     Report,
     Request,
     SaveSnapshot,
+    ShareTimed,
     SnapshotSaved,
     Stage,
     StageReached,
     Started,
+    TimeShare,
     TrainSegment,
     send_message,
     truncate_text,
@@ -69,6 +71,7 @@ from greedw_daemon.worker.process.compilations import report_compilations
 from greedw_daemon.worker.process.job_loading import JobLoader
 from greedw_daemon.worker.process.live_state import LiveState
 from greedw_daemon.worker.process.share_computer import ShareComputer, share_report
+from greedw_daemon.worker.process.share_timer import time_share
 from greedw_daemon.worker.process.solo_trainer import SoloTrainer
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.shared_memory import available_bytes
@@ -224,6 +227,9 @@ class JobRunner:
         """Number of committed rounds, as of the newest request. Stored in snapshot headers."""
 
         self._apply_ns = 0
+        self._has_open_share = False
+        """Whether a later attempt may extend the newest share, or commit its residual."""
+
         self._solo: SoloTrainer | None = None
         self._has_freed_gradients = True
         """Whether the heap may have the free pages of a whole gradient, after the calibration or
@@ -291,6 +297,7 @@ class JobRunner:
         """Execute one request and send its reports."""
         if isinstance(request, Apply | Adopt | TrainSegment):
             self._initial = None
+            self._has_open_share = False
         self._interrupt_solo(request)
         match request:
             case Preload():
@@ -309,6 +316,8 @@ class JobRunner:
                 self._compute(request)
             case Evaluate():
                 self._evaluate(request)
+            case TimeShare():
+                self._time_share(request)
             case Apply():
                 self._apply(request)
             case Adopt():
@@ -437,6 +446,7 @@ class JobRunner:
 
     def _compute(self, request: Compute) -> None:
         apply_ns, self._apply_ns = self._apply_ns, 0
+        self._has_open_share = bool(request.ranges)
         if self._has_freed_gradients:
             self._has_freed_gradients = False
             system_calls.trim_heap()
@@ -444,6 +454,13 @@ class JobRunner:
             system_calls.retain_heap(retained_bytes)
         self._restore(request.round_number, request.evaluation)
         self._require_share_computer().compute(request, apply_ns)
+
+    def _time_share(self, request: TimeShare) -> None:
+        timed = ShareTimed()
+        if not self._has_open_share:
+            opened = self._require_share_computer().opened
+            timed = time_share(opened, self._rounds_done, request.duration_us)
+        self._report(timed)
 
     def _evaluate(self, request: Evaluate) -> None:
         opened = self._require_share_computer().opened

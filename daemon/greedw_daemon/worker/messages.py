@@ -32,6 +32,7 @@ from greedw_p2p.executor.reports import BucketReady as BucketReady
 from greedw_p2p.executor.reports import Computed as Computed
 from greedw_p2p.executor.reports import Report as WorkReport
 from greedw_p2p.executor.reports import SegmentTrained as SegmentTrained
+from greedw_p2p.executor.reports import ShareTimed as ShareTimed
 from greedw_p2p.executor.reports import SnapshotSaved as SnapshotSaved
 from greedw_p2p.executor.reports import Stage as Stage
 from greedw_p2p.executor.reports import StageReached as StageReached
@@ -45,6 +46,7 @@ from greedw_p2p.executor.requests import FinishSegment as FinishSegment
 from greedw_p2p.executor.requests import Request as WorkRequest
 from greedw_p2p.executor.requests import SaveSnapshot as SaveSnapshot
 from greedw_p2p.executor.requests import ShareBlocks as ShareBlocks
+from greedw_p2p.executor.requests import TimeShare as TimeShare
 from greedw_p2p.executor.requests import TrainSegment as TrainSegment
 from greedw_p2p.ids import NO_STATE, ContentDigestField, Counter, StateDigestField
 from greedw_p2p.jobs.job import DataOptions

@@ -10,12 +10,14 @@ Rules:
 """
 
 from greedw_p2p.config import Member
-from greedw_p2p.ids import MemberId
+from greedw_p2p.ids import NO_ENTRY, MemberId
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.peers import Peer
 from greedw_p2p.node.consensus.holds import Holds
 from greedw_p2p.node.context import Context
+from greedw_p2p.node.scheduling.timings import unpublished_timings
+from greedw_p2p.view import ViewDelta
 
 IDLE_LAG = 4
 """Maximum lag, in entries, of a joining node at its admission while no job is running."""
@@ -25,8 +27,7 @@ RUNNING_LAG = 1
 (``holds.py``)."""
 
 STANDBY_LAG = 32
-"""Maximum lag, in entries, of a standby member's new incarnation, which will also be on standby and
-needs no state."""
+"""Maximum lag, in entries, of a joining node that will be on standby."""
 
 
 class Admissions:
@@ -35,6 +36,8 @@ class Admissions:
     def __init__(self, context: Context) -> None:
         self._context = context
         self.holds = Holds(context)
+        self._placed_at = NO_ENTRY
+        self._is_placed_on_standby: dict[MemberId, bool] = {}
 
     def ready(self, removed: tuple[MemberId, ...]) -> tuple[Member, ...]:
         """Return the ready joining nodes, within the limit of rule 2."""
@@ -80,9 +83,31 @@ class Admissions:
             return False
         if ledger.running_job is None:
             return peer.committed + IDLE_LAG >= ledger.index
-        if peer.member.node in ledger.view.standby:
+        if self._will_be_on_standby(peer, ledger):
             return peer.committed + STANDBY_LAG >= ledger.index
         # While the next round waits for this node, it is about to have the newest result. Requiring
         # that result keeps its first round from stalling on it.
         lag = 0 if self.holds.is_granted(peer.member.node) else RUNNING_LAG
         return heartbeat.capable and peer.committed + lag >= ledger.index
+
+    def _will_be_on_standby(self, peer: Peer, ledger: Ledger) -> bool:
+        """Return whether rounds are faster without a joining node, by its timing and links."""
+        context = self._context
+        member = peer.member
+        view = ledger.view
+        if member.node in view.members:
+            return member.node in view.standby
+        is_timed = peer.heartbeat is not None and peer.heartbeat.timing is not None
+        if not is_timed or view.workload.min_share or len(view.members) >= MEMBERS_MAX:
+            return False
+        # This runs after every event, and a view with other members is expensive.
+        if self._placed_at != ledger.entry_id:
+            self._placed_at = ledger.entry_id
+            self._is_placed_on_standby.clear()
+        if member.id not in self._is_placed_on_standby:
+            config = ledger.config.changed(joined=(member,))
+            links = context.links.newer_than(view.links, config.nodes)
+            delta = ViewDelta(links, timings=unpublished_timings(context, config))
+            after = ledger.view_after(config, delta, ledger.job)
+            self._is_placed_on_standby[member.id] = member.node in after.standby
+        return self._is_placed_on_standby[member.id]

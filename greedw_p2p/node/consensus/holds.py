@@ -5,7 +5,8 @@ requests a hold in its heartbeats (``StateCatchUp``), and so does a member that 
 results too slowly. Rules:
 
 1. The attempt in progress finishes, and config entries continue. The hold lasts until the node is a
-   capable member with the newest entry, withdraws its request, leaves, or becomes unreachable.
+   capable member with the newest entry, withdraws its request, leaves, goes on standby, or
+   becomes unreachable.
 2. Only the time in which the leader could have started an attempt counts against a node. The holds
    of a node, over all its incarnations, share one budget. The budget is used up after
    ``hold_limit_us``, after ``STALL_US`` without progress, or after more than ``SEGMENTS_ENDED_MAX``
@@ -176,7 +177,8 @@ class Holds:
             return False
         if budget.cooldown_until_us is not None or not context.peers.is_reachable(peer.member.id):
             return False
-        if heartbeat.leaving:  # it will not be admitted, or is about to be removed
+        # A node learns that it is on standby only after its transfer.
+        if heartbeat.leaving or node in ledger.view.standby:
             return False
         gain_us = self._gain_us(node, ledger)
         if gain_us is not None and max(budget.transfer_us, budget.waited_us) > gain_us:

@@ -14,9 +14,9 @@ Rules:
    a change to propose.
 5. A leader that cannot compute, or cannot reach a joining node, proposes an entry that hands the
    leadership to a member that can.
-6. In single-node mode, a separate entry publishes changes among the *followers* (the other
-   members): a new member's speed, or a CPU limit. If the solo trainer cannot lead, the next best
-   member does.
+6. Every entry of a running job has the members' new timings. A first speed or a CPU limit gets a
+   separate entry, because the next attempt depends on it.
+7. If the solo trainer cannot lead, the next best member does. A standby member comes last.
 """
 
 import math
@@ -48,6 +48,7 @@ from greedw_p2p.node.peers.tie_breaker import TieBreaker
 from greedw_p2p.node.scheduling.exclusions import with_job_quorum
 from greedw_p2p.node.scheduling.queue_changes import QueueChange
 from greedw_p2p.node.scheduling.submission import JobSubmission
+from greedw_p2p.node.scheduling.timings import has_urgent_timings, unpublished_timings
 from greedw_p2p.plan.fold import preferred_root
 from greedw_p2p.plan.mode import substitutes
 from greedw_p2p.record import Record
@@ -113,7 +114,8 @@ class Proposals:
             return Change(tie_breaker=tie_breaker)
         if with_job_quorum(self._context, ledger.config, ledger.job) is not ledger.config:
             return Change()  # every config entry suspends or restores votes as needed
-        return Change() if self._should_hand_over() or self._follower_reports() else None
+        is_needed = self._should_hand_over() or has_urgent_timings(self._context, ledger)
+        return Change() if is_needed else None
 
     def should_publish_links(self) -> bool:
         """Return whether new measurements should be published in a separate entry."""
@@ -136,9 +138,7 @@ class Proposals:
         starts_job = (
             job is not None and ledger.running_job is None and job.phase is JobPhase.RUNNING
         )
-        reports = (
-            self._submission.first_reports(job) if job and starts_job else self._follower_reports()
-        )
+        reports = self._submission.first_reports(job) if job and starts_job else ()
         delta = self._delta(config, reports)
         return self._entry(entry, EntryKind.CONFIG, config, job, delta, queue_change=change.queue)
 
@@ -205,7 +205,8 @@ class Proposals:
 
     def _delta(self, config: Config, reports: tuple[RoundReport, ...]) -> ViewDelta:
         rounding_signatures = self._participant_selection.new_rounding_signatures()
-        return ViewDelta(self._new_link_cells(config), reports, rounding_signatures)
+        timings = unpublished_timings(self._context, config)
+        return ViewDelta(self._new_link_cells(config), reports, rounding_signatures, timings)
 
     def _entry(
         self,
@@ -256,7 +257,9 @@ class Proposals:
         order = (me, *config.nodes)
         if not keeps_leadership:
             view = ledger.view_after(config, delta, job)
-            order = (preferred_root(view), *substitutes(view, me), *order)
+            standby = view.standby
+            others = sorted(order, key=lambda node: node in standby)
+            order = (preferred_root(view), *substitutes(view, me), *others)
         continuing_members = [
             m.id for node in order if (m := config.find(node)) and m.id in ledger.config
         ]
@@ -300,32 +303,6 @@ class Proposals:
             return False
         capable = [m for m in ledger.config.ids if self._participant_selection.is_capable(m)]
         return ledger.config.is_quorum(capable) and any(self._can_lead(m) for m in capable)
-
-    def _follower_reports(self) -> tuple[RoundReport, ...]:
-        """Return the followers' reported speeds and CPU limits that the view lacks."""
-        ledger = self._ledger()
-        job = ledger.running_job
-        if job is None or ledger.view.solo_trainer is None:
-            return ()
-        units = job.spec.round_samples
-        allowed = {speed.node: speed.allowed_percent for speed in ledger.view.speeds}
-        reports: list[RoundReport] = []
-        for peer in self._context.peers.all():
-            member, heartbeat = peer.member.id, peer.heartbeat
-            if heartbeat is None or allowed.get(member.node) == heartbeat.allowed_percent:
-                continue
-            units_and_time = (0, 0) if member.node in allowed else (units, heartbeat.round_us)
-            has_changed = member.node in allowed or heartbeat.round_us > 0
-            if (
-                has_changed
-                and member in ledger.config
-                and self._participant_selection.is_capable(member)
-            ):
-                percent = heartbeat.allowed_percent
-                reports.append(
-                    RoundReport(member.node, *units_and_time, 0, 0, 0, 0, allowed_percent=percent)
-                )
-        return tuple(sorted(reports))
 
     def _next_job_state(self) -> JobState | None:
         """Return the job state for the next entry, or None if it is unchanged."""

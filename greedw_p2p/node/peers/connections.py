@@ -302,7 +302,7 @@ class PeerConnections:
     def _heartbeat(self) -> Heartbeat:
         context = self._context
         ledger = context.ledger
-        job, estimate = None if ledger is None else ledger.running_job, context.round_estimate
+        job = None if ledger is None else ledger.running_job
         return Heartbeat(
             committed=EntryIndex(0) if ledger is None else ledger.index,
             entry_id=NO_ENTRY if ledger is None else ledger.entry_id,
@@ -318,7 +318,7 @@ class PeerConnections:
             sent_us=context.now_us,
             echo_us=0,
             echo_delay_us=0,
-            round_us=estimate[1] if job and estimate and estimate[0] == job.spec.id else 0,
+            timing=None if job is None else context.timing,
             allowed_percent=context.allowed_percent,
             rounding_signature=context.rounding_signature,
             requests_hold=context.requests_hold,

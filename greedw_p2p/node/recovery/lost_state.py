@@ -130,7 +130,7 @@ class LostStateMonitor:
         context, job, checkpoint = self._context, ledger.running_job, self._context.boot.checkpoint
         if job is None or checkpoint is None or job.spec.id == context.lost_job:
             return False
-        is_loaded = context.round_estimate is not None and context.round_estimate[0] == job.spec.id
+        is_loaded = context.loaded_job == job.spec.id
         return not is_loaded and checkpoint.state == ledger.logged_state_digest
 
     def _rollback_obstacle(self, job: JobId) -> str:

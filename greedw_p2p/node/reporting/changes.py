@@ -231,7 +231,7 @@ class ChangeReporter:
             return  # single-node mode has no shares
         if set(job.excluded_nodes).issuperset(view.members):
             return  # all participants have left
-        cache_key = (view.members, view.share_speeds, job.spec.id)
+        cache_key = (view.active_nodes, view.share_speeds, job.spec.id)
         if cache_key != self._shares_cache_key:  # otherwise the cached shares are still valid
             self._shares_cache_key = cache_key
             self._current_shares = shares_of(view, job.spec)
@@ -311,9 +311,8 @@ class ChangeReporter:
 
 
 def shares_of(view: View, spec: JobSpec) -> tuple[tuple[NodeId, int], ...]:
-    """Return each non-excluded member's sample count in a full round."""
-    nodes = tuple(node for node in view.members if node not in view.workload.excluded_nodes)
-    units = spec.round_samples
-    micro_batch, max_share_percent = view.workload.micro_batch_size, view.workload.max_share_percent
-    spans = spans_for_attempt((nodes,), units, view.share_speeds, micro_batch, max_share_percent)
+    """Return each active member's sample count in a full round."""
+    workload = view.workload
+    limits = workload.micro_batch_size, workload.max_share_percent, workload.min_share
+    spans = spans_for_attempt((view.active_nodes,), spec.round_samples, view.share_speeds, *limits)
     return tuple((span.node, span.units) for span in spans)

@@ -90,11 +90,13 @@ class HealthMonitor:
         context = self._context
         ledger, known = context.ledger, self._idle_since_us
         is_job_running = ledger is not None and ledger.running_job is not None
+        standby = () if ledger is None else ledger.view.standby
         idle = [
             peer.member.id
             for peer in (context.peers.all() if is_job_running else ())
             if peer.heartbeat is not None
             and not peer.heartbeat.capable
+            and peer.member.node not in standby
             and context.peers.is_reachable(peer.member.id)
         ]
         self._idle_since_us = {member: known.get(member, context.now_us) for member in idle}

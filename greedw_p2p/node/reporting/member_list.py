@@ -6,6 +6,7 @@ from greedw_p2p.membership.gossip_update import Liveness
 from greedw_p2p.membership.peers import Condition, Peer
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.peers.reachability import dials_only, reachable_through
+from greedw_p2p.node.reporting.idle_members import no_share_reason
 from greedw_p2p.node.status import MemberStatus, NewcomerStatus
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.view import RoundReport
@@ -88,6 +89,7 @@ def _member(
         is_standby=is_standby,
         is_vote_suspended=member.node in config.suspended and member.id not in config.voter_ids,
         device=context.device if is_self else _device_of(context, peer),
+        no_share="" if ledger is None else no_share_reason(ledger.view, member.node),
     )
 
 

@@ -36,6 +36,7 @@ from greedw_p2p.node.status import (
 from greedw_p2p.plan.mode import estimate_modes, trains_solo
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
+from greedw_p2p.plan.quorum_cost import worth_excluding
 from greedw_p2p.plan.stripe_selection import IDLE_BYTES
 
 
@@ -77,7 +78,8 @@ def report_status(
         pause=pause,
         members=() if config is None else member_statuses(context, config, reachable_plan),
         newcomers=() if ledger is None else newcomer_statuses(context, ledger),
-        catching_up=context.catch_up_status,
+        # The periodic copies of a standby member are no lag.
+        catching_up="" if context.is_on_standby else context.catch_up_status,
         jobs=_jobs(context, submission, pause),
         topology=topology_status(context, plan, reachable_plan),
         advice=_advice(context),
@@ -337,6 +339,7 @@ def _mode_status(context: Context, spec: JobSpec) -> ModeStatus | None:
     if estimates is None:
         return None
     solo_ns = estimates.solo_ns
+    config = context.ledger.config
     trainer = min(solo_ns, key=lambda node: (solo_ns[node], node), default=None)
     is_solo = trains_solo(view, leader)
     trainer = leader if is_solo else trainer
@@ -347,6 +350,7 @@ def _mode_status(context: Context, spec: JobSpec) -> ModeStatus | None:
         active_ms=estimates.active_ns / 1e6,
         standby=tuple(context.name_of(node) for node in view.standby),
         all_ms=estimates.all_ns / 1e6,
+        worth_excluding=tuple(sorted(map(context.name_of, worth_excluding(view, config)))),
     )
 
 

@@ -10,7 +10,7 @@ Rules:
    does not exclude. After ``DATA_WAIT_US``, it no longer waits for a member that lacks the job's
    files, or is still loading an immediate built-in job that permits single-node mode. Such a member
    catches up later. So does a member that needs ``SET_UP_WAIT_US`` for a script, and one that was
-   still loading a pending job.
+   still loading a pending job or would get no share of it.
 4. A refusal fails an immediate job, whose user can exclude the member. A job that has waited starts
    without that member, and fails only if the others are not a quorum. So does any job if the
    member lacks only disk space or a suitable device, or has failed admission.

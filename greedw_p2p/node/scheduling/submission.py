@@ -172,7 +172,7 @@ class JobSubmission:
 
     def loaded(self, event: JobLoaded) -> None:
         """Report to the leader that this member is ready."""
-        self._context.round_estimate = event.spec.id, event.step_time.step_us
+        self._context.loaded_job = event.spec.id
         self._loading.loaded(event)
 
     def stored(self, event: JobStored) -> None:

@@ -46,7 +46,7 @@ from greedw_p2p.node.events import JobLoaded, StateInstalled, StateNotInstalled
 from greedw_p2p.node.peers.reachability import nearest_first
 from greedw_p2p.node.state_sync.final_state import FinalStateTransfer
 from greedw_p2p.node.state_sync.lag import Lag
-from greedw_p2p.plan.costs.snapshots import is_large, snapshot_interval_us
+from greedw_p2p.plan.costs.snapshots import snapshot_interval_us
 from greedw_p2p.wire.messages import CatchUp, Entries, GetSnapshot, SnapshotOffer
 
 SNAPSHOT_TIMEOUT_TICKS = 8
@@ -72,8 +72,8 @@ STALL_TICKS = 2
 """The log counts as stalled if nothing was committed for this many ticks."""
 
 STALL_ENTRY_FACTOR = 4
-"""With a large state, a stall must also last this multiple of the job's longest interval between
-commits, unless no round is possible. Otherwise every long round would cause a transfer."""
+"""A stall must also last this multiple of the job's longest interval between commits, unless no
+round is possible. Otherwise every long round would cause a transfer."""
 
 
 @dataclass(slots=True)
@@ -315,7 +315,7 @@ class StateCatchUp:
             self._segment_wait = None
             self._request_load(self._load, job.spec)
             return
-        if self._should_wait(job.spec):
+        if self._should_wait():
             self._segment_wait = None
             return
         local_checkpoint = self._checkpoint_of(ledger, job)
@@ -426,7 +426,7 @@ class StateCatchUp:
             self._commit_interval_us_max = max(self._commit_interval_us_max, now_us - last[1])
         self._last_commit = ledger.index, now_us
 
-    def _should_wait(self, spec: JobSpec) -> bool:
+    def _should_wait(self) -> bool:
         """Return whether to postpone the transfer, during a backoff or between standby copies.
 
         A stalled log ends the wait.
@@ -436,7 +436,7 @@ class StateCatchUp:
         if context.now_us >= until_us or self._last_commit is None:
             return False
         stall_us = STALL_TICKS * TICK_US
-        if is_large(spec.state_bytes) and not context.no_round_reason:
+        if not context.no_round_reason:
             stall_us = max(stall_us, STALL_ENTRY_FACTOR * self._commit_interval_us_max)
         if context.now_us - self._last_commit[1] < stall_us:
             return True

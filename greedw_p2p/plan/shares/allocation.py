@@ -11,19 +11,22 @@ If samples must be computed together, whole micro-batches are allocated instead 
 
 A node throttled to 50 % counts as half as fast, and a paused node gets no work unless all are
 paused. A job may cap the share of any one node.
+
+A node gets no unit if it would finish its first one last, unless the job has a minimum share.
 """
 
 from collections import deque
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from heapq import heapify, heapreplace
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from greedw_p2p.ids import NodeId
+from greedw_p2p.limits import PAUSED_PERCENT
 from greedw_p2p.plan.plan import NodeUnits, Quota
-from greedw_p2p.view import Speed, View
+from greedw_p2p.view import Speed, View, Workload
 
 PAUSED: Final = (0, 0)
 """The timing that marks a node paused by its CPU throttle."""
@@ -33,13 +36,44 @@ SPLIT_CACHE_SIZE: Final = 16
 """
 
 
+class RoundShares(NamedTuple):
+    """Each participant's timing per micro-batch, its share, and its time to apply a result."""
+
+    timings: Sequence[tuple[int, int]]
+    micro_batches: Sequence[int]
+    apply_ns: Sequence[int]
+
+    @property
+    def makespan_ns(self) -> int:
+        """The time of the longest share."""
+        return makespan_ns(self.timings, self.micro_batches)
+
+    @property
+    def busy_ns(self) -> int:
+        """The time until the all-reduce has all parts, including the zeros of empty shares."""
+        pairs = zip(self.apply_ns, self.micro_batches, strict=True)
+        return max([self.makespan_ns, *(ns for ns, share in pairs if not share)])
+
+
+def round_shares(
+    nodes: Sequence[NodeId], speeds: Sequence[Speed], workload: Workload, units: int
+) -> RoundShares:
+    """Return the shares of a first attempt with ``units`` samples, for sorted nodes."""
+    timings = timings_of(nodes, per_micro_batch(speeds, workload.micro_batch_size))
+    micro_batches = count_micro_batches(units, workload.micro_batch_size)
+    shares = split(timings, micro_batches, workload.max_share_percent, workload.min_share)
+    apply_ns = {s.node: s.apply_ns * 100 // max(s.allowed_percent, PAUSED_PERCENT) for s in speeds}
+    return RoundShares(timings, shares, [apply_ns.get(node, 0) for node in nodes])
+
+
 def allocate(
-    nodes: Sequence[NodeId], units: int, speeds: Iterable[Speed], max_share_percent: int = 100
+    nodes: Sequence[NodeId],
+    units: int,
+    speeds: Iterable[Speed],
+    max_share_percent: int = 100,
+    min_share: int = 1,
 ) -> tuple[Quota, ...]:
     """Split ``units`` among ``nodes``; the quotas are sorted by node and add up exactly.
-
-    Every node that is not paused gets at least one unit if there are enough; otherwise the fastest
-    nodes get one each.
 
     Args:
         nodes: the participants, in any order; at least one.
@@ -47,9 +81,11 @@ def allocate(
         speeds: the known speeds; a node without one gets the median.
         max_share_percent: cap on one node's share, in percent of ``units``, if there are enough
             nodes.
+        min_share: 1 if every node that is not paused must get a unit, else 0. If there are too few
+            units for that, the fastest nodes get one each.
     """
     timings = timings_of(sorted(nodes), speeds)
-    shares = split(timings, units, max_share_percent)
+    shares = split(timings, units, max_share_percent, min_share)
     return tuple(Quota(node, share) for node, share in zip(sorted(nodes), shares, strict=True))
 
 
@@ -69,6 +105,7 @@ def spans_for_attempt(
     speeds: Sequence[Speed],
     micro_batch_size: int = 1,
     max_share_percent: int = 100,
+    min_share: int = 1,
 ) -> tuple[NodeUnits, ...]:
     """Return an attempt's unit ranges, sorted by start; they cover ``units`` exactly.
 
@@ -79,6 +116,7 @@ def spans_for_attempt(
         speeds: the known speeds, as for ``allocate``.
         micro_batch_size: the micro-batch size; every range starts at a multiple of it.
         max_share_percent: cap on one node's share in the first attempt, as for ``allocate``.
+        min_share: the smallest share in micro-batches, as for ``allocate``.
     """
     return _spans_for_attempt(
         tuple(map(tuple, participant_lists)),
@@ -86,6 +124,7 @@ def spans_for_attempt(
         tuple(speeds),
         micro_batch_size,
         max_share_percent,
+        min_share,
     )
 
 
@@ -96,13 +135,14 @@ def _spans_for_attempt(
     known: tuple[Speed, ...],
     micro_batch_size: int,
     max_share_percent: int,
+    min_share: int,
 ) -> tuple[NodeUnits, ...]:
     first, *later = participant_lists
     speeds = per_micro_batch(known, micro_batch_size)
     micro_batches = count_micro_batches(units, micro_batch_size)
-    spans = spans_of(allocate(first, micro_batches, speeds, max_share_percent))
+    spans = spans_of(allocate(first, micro_batches, speeds, max_share_percent, min_share))
     for remaining_nodes in later:
-        spans = _reallocate_lost(spans, sorted(remaining_nodes), speeds)
+        spans = _reallocate_lost(spans, sorted(remaining_nodes), speeds, min_share)
     return (
         spans
         if micro_batch_size == 1
@@ -133,13 +173,17 @@ def _to_unit_range(span: NodeUnits, units: int, micro_batch_size: int) -> NodeUn
 
 
 def _reallocate_lost(
-    spans: Sequence[NodeUnits], remaining_nodes: Sequence[NodeId], speeds: Iterable[Speed]
+    spans: Sequence[NodeUnits],
+    remaining_nodes: Sequence[NodeId],
+    speeds: Iterable[Speed],
+    min_share: int,
 ) -> tuple[NodeUnits, ...]:
     """Reallocate the ranges of dropped nodes among the remaining nodes, by speed."""
     present = frozenset(remaining_nodes)
     kept = [span for span in spans if span.node in present]
     lost = deque((span.start, span.units) for span in spans if span.node not in present)
-    shares = split(timings_of(remaining_nodes, speeds), sum(units for _, units in lost))
+    lost_units = sum(units for _, units in lost)
+    shares = split(timings_of(remaining_nodes, speeds), lost_units, min_share=min_share)
     for node, share in zip(remaining_nodes, shares, strict=True):
         needed = share
         while needed:
@@ -184,7 +228,7 @@ def _throttled(timing: tuple[int, int], percent: int) -> tuple[int, int]:
 
 
 def split(
-    timings: Sequence[tuple[int, int]], units: int, max_share_percent: int = 100
+    timings: Sequence[tuple[int, int]], units: int, max_share_percent: int = 100, min_share: int = 1
 ) -> list[int]:
     """Split ``units`` among nodes with the given timings; ties go to the earlier node.
 
@@ -195,7 +239,7 @@ def split(
     positions = [position for position, timing in enumerate(timings) if timing != PAUSED]
     max_share = max(-(-units * max_share_percent // 100), -(-units // len(positions)))
     while True:
-        found = _split(tuple(timings[position] for position in positions), units)
+        found = _split(tuple(timings[position] for position in positions), units, min_share)
         full = {
             position for position, share in zip(positions, found, strict=True) if share > max_share
         }
@@ -208,13 +252,13 @@ def split(
 
 
 @lru_cache(SPLIT_CACHE_SIZE)
-def _split(timings: tuple[tuple[int, int], ...], units: int) -> tuple[int, ...]:
+def _split(timings: tuple[tuple[int, int], ...], units: int, min_share: int) -> tuple[int, ...]:
     count = len(timings)
-    if units < count:
+    if units < count * min_share:
         first_done = sorted((fixed + unit, index) for index, (fixed, unit) in enumerate(timings))
         chosen = {index for _, index in first_done[:units]}
         return tuple(1 if index in chosen else 0 for index in range(count))
-    shares = _proportional_start(timings, units)
+    shares = _proportional_start(timings, units, min_share)
     heap = [
         (fixed + (shares[index] + 1) * unit, index) for index, (fixed, unit) in enumerate(timings)
     ]
@@ -242,13 +286,12 @@ def compute_ns(view: View, units: int) -> int:
     """Return the compute makespan of a round of the view's members; 0 without speeds."""
     if not view.speeds or not units:
         return 0
-    micro_batch_size = view.workload.micro_batch_size
-    timings = timings_of(view.members, per_micro_batch(view.speeds, micro_batch_size))
-    micro_batches = count_micro_batches(units, micro_batch_size)
-    return makespan_ns(timings, split(timings, micro_batches, view.workload.max_share_percent))
+    return round_shares(view.members, view.speeds, view.workload, units).makespan_ns
 
 
-def _proportional_start(timings: Sequence[tuple[int, int]], units: int) -> list[int]:
+def _proportional_start(
+    timings: Sequence[tuple[int, int]], units: int, min_share: int
+) -> list[int]:
     """Return lower bounds on the greedy shares, so that few units remain to be assigned.
 
     The shares are the units that each node finishes by a deadline at which at most ``units`` are
@@ -258,7 +301,7 @@ def _proportional_start(timings: Sequence[tuple[int, int]], units: int) -> list[
     """
 
     def finished(time_ns: int) -> list[int]:
-        return [max((time_ns - fixed) // unit, 1) for fixed, unit in timings]
+        return [max((time_ns - fixed) // unit, min_share) for fixed, unit in timings]
 
     each = units // len(timings)
     low = min(fixed + each * unit for fixed, unit in timings)

@@ -1,23 +1,23 @@
-"""Decide when the shares follow the estimated speeds.
+"""Decide when the shares and the active set follow the estimated speeds.
 
 An estimate reacts to a single slow round, and a small share says little about a large one. New
 shares must therefore also have been faster in each of the newest rounds, as these were measured.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.shares.allocation import (
-    count_micro_batches,
+    RoundShares,
     makespan_ns,
     per_micro_batch,
-    split,
+    round_shares,
     timings_of,
 )
-from greedw_p2p.view import RoundReport, Speed, Workload
+from greedw_p2p.view import Speed, ViewDelta, Workload
 
 REBALANCE_GAIN_PERCENT: Final = 3
 """Minimum reduction of a round's compute time for which shares are rebalanced."""
@@ -26,47 +26,60 @@ UNEVEN_PERCENT: Final = 5
 """Share difference above which nodes of indistinguishable speed get equal shares again, regardless
 of the gain. Such differences come from the noise of the first rounds."""
 
+DRIFT_PERCENT: Final = 15
+"""Change of a round's compute time that counts although the shares stay the same. It may call for
+another active set."""
+
 
 def next_share_speeds(
     before: tuple[Speed, ...],
     speeds: tuple[Speed, ...],
-    reports: Iterable[RoundReport],
-    members: tuple[NodeId, ...],
+    delta: ViewDelta,
+    active: tuple[NodeId, ...],
     workload: Workload,
 ) -> tuple[Speed, ...]:
-    """Return the speeds that determine the shares of the next round.
+    """Return the speeds that determine the active set and the shares of the next round.
 
-    Shares are whole micro-batches. A changed CPU limit applies immediately, regardless of the gain.
+    A member's first speed, a timing outside the rounds and a changed CPU limit apply immediately.
     """
-    present = frozenset(members)
-    current = tuple(speed for speed in before if speed.node in present)
-    allowed = {speed.node: speed.allowed_percent for speed in current}
-    if any(speed.allowed_percent != allowed.get(speed.node, 100) for speed in speeds):
+    earlier = {speed.node: speed for speed in before}
+    allowed = {speed.node: speed.allowed_percent for speed in before}
+    if any(speed.allowed_percent != allowed.get(speed.node) for speed in speeds):
         return speeds
-    units = sum(report.units for report in reports if report.node in present)
+    for timing in delta.timings:
+        earlier.pop(timing.node, None)
+    current = tuple(earlier.get(speed.node, speed) for speed in speeds)
+    present = frozenset(active)
+    units = sum(report.units for report in delta.reports if report.node in present)
     if not units:
         return current
-    micro_batches = count_micro_batches(units, workload.micro_batch_size)
+    old = round_shares(active, current, workload, units)
+    new = round_shares(active, speeds, workload, units)
+    recent = (
+        timings_of(active, per_micro_batch(one, workload.micro_batch_size))
+        for one in _recent_rounds([speed for speed in speeds if speed.node in present])
+    )
+    return speeds if _is_outdated(old, new, recent) else current
 
-    def timings(known: Sequence[Speed]) -> list[tuple[int, int]]:
-        return timings_of(members, per_micro_batch(known, workload.micro_batch_size))
 
-    estimated = timings(speeds)
-    old = split(timings(current), micro_batches, workload.max_share_percent)
-    new = split(estimated, micro_batches, workload.max_share_percent)
+def _is_outdated(
+    old: RoundShares, new: RoundShares, recent: Iterator[list[tuple[int, int]]]
+) -> bool:
+    """Return whether both the estimates and the recent rounds contradict the old speeds."""
 
-    def gains(known: Sequence[tuple[int, int]], percent: int) -> bool:
-        old_ns = makespan_ns(known, old)
-        return (old_ns - makespan_ns(known, new)) * 100 >= percent * old_ns
+    def gains(timings: Sequence[tuple[int, int]], percent: int) -> bool:
+        old_ns = makespan_ns(timings, old.micro_batches)
+        return (old_ns - makespan_ns(timings, new.micro_batches)) * 100 >= percent * old_ns
 
-    if gains(estimated, REBALANCE_GAIN_PERCENT):
-        needed_percent = REBALANCE_GAIN_PERCENT
-    elif _are_uneven(estimated, old):
-        needed_percent = -UNEVEN_PERCENT
-    else:
-        return current
-    rounds = _recent_rounds([speed for speed in speeds if speed.node in present])
-    return speeds if all(gains(timings(one), needed_percent) for one in rounds) else current
+    def has_drifted(timings: Sequence[tuple[int, int]]) -> bool:
+        busy_ns = RoundShares(timings, old.micro_batches, new.apply_ns).busy_ns
+        return abs(busy_ns - old.busy_ns) * 100 > DRIFT_PERCENT * old.busy_ns
+
+    if gains(new.timings, REBALANCE_GAIN_PERCENT):
+        return all(gains(one, REBALANCE_GAIN_PERCENT) for one in recent)
+    if _are_uneven(new.timings, old.micro_batches):
+        return all(gains(one, -UNEVEN_PERCENT) for one in recent)
+    return has_drifted(new.timings) and all(map(has_drifted, recent))
 
 
 def _recent_rounds(speeds: Sequence[Speed]) -> Iterator[list[Speed]]:

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.plan.shares.allocation import split
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
 from greedw_p2p.view import Speed
 
@@ -45,22 +46,28 @@ def equalize_similar(speeds: Sequence[Speed], units: int) -> tuple[Speed, ...]:
 
     Args:
         speeds: the known speeds of the members, in any order; the result has the same order.
-        units: an equal share of a round; nodes are compared by their time for this share.
+        units: the size of a round. Two nodes are compared by their times for their mean share.
     """
     waits = [speed.run_queue_us_per_s for speed in speeds]
     median_wait = (median_low(waits) + median_high(waits)) // 2
     timings = [_timing(speed, median_wait) for speed in speeds]
-    order = sorted(
-        (fixed_ns + units * unit_ns, speeds[at].node, at)
-        for at, (fixed_ns, unit_ns) in enumerate(timings)
-    )
+    shares = split(timings, units, min_share=0)
+
+    def time_ns(at: int, share: int) -> int:
+        return timings[at][0] + max(share, 1) * timings[at][1]
+
+    def are_similar(one: int, other: int) -> bool:
+        share = (shares[one] + shares[other]) // 2
+        faster_ns, slower_ns = sorted((time_ns(one, share), time_ns(other, share)))
+        tolerance = max(_tolerance_per_mille(speeds[one]), _tolerance_per_mille(speeds[other]))
+        return slower_ns * 1000 <= faster_ns * (1000 + tolerance)
+
+    equal_share = units // len(speeds)
+    order = sorted((time_ns(at, equal_share), speed.node, at) for at, speed in enumerate(speeds))
     groups: list[list[int]] = []
-    fastest_ns = tolerance = 0
-    for time_ns, _, at in order:
-        own_tolerance = _tolerance_per_mille(speeds[at])
-        if not groups or time_ns * 1000 > fastest_ns * (1000 + max(tolerance, own_tolerance)):
+    for _, _, at in order:
+        if not groups or not are_similar(groups[-1][0], at):
             groups.append([])
-            fastest_ns, tolerance = time_ns, own_tolerance
         groups[-1].append(at)
     equalized = list(speeds)
     for group in groups:

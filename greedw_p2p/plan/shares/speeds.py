@@ -12,7 +12,7 @@ Otherwise one much faster report resets an estimate, because interference can on
 In a lab, and where the kernel does not report it, the run-queue wait counts as compute time.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -53,40 +53,70 @@ SUSTAINED_PERCENT_MAX: Final = 200
 """Maximum time per sample in a solo segment, in percent of the time measured before the node's
 first segment. Beyond that, the machine itself is assumed to have become slower."""
 
-RECOVERY_DIVISOR: Final = 128
-"""Decay of a former solo trainer's slowdown: 1/128 for each segment of another node.
-
-A solo trainer that was replaced for being slow computes nothing, so its speed is not measured
-again. With the decay, it is chosen again after some minutes. If it is permanently slow, these
-retries cost about 3 segments in 150.
-"""
-
 
 def fold_speeds(
-    before: Iterable[Speed], reports: Iterable[RoundReport], members: tuple[NodeId, ...]
+    before: Iterable[Speed],
+    reports: Iterable[RoundReport],
+    members: tuple[NodeId, ...],
+    timings: Sequence[RoundReport] = (),
+    round_units: int = 0,
 ) -> tuple[Speed, ...]:
-    """Return the members' speeds after the reports of one entry."""
+    """Return the members' speeds after one entry's reports, and its timings outside the rounds.
+
+    ``round_units`` is the size of a round, by default the reports' total.
+    """
     speeds = {speed.node: _with_cpu_timings(speed) for speed in before}
+    earlier = dict(speeds)
     reported = reported_speeds(reports)
-    if any(speed.is_from_segment for speed in reported.values()):
-        speeds |= {
-            node: _with_decayed_slowdown(speed)
-            for node, speed in speeds.items()
-            if node not in reported
-        }
     for report in sorted(reports):
-        speed, allowed = speeds.get(report.node), report.allowed_percent
+        speed = speeds.get(report.node)
         if report.node in reported:
             recent = _recent_timings(speed, reported[report.node])
             speed = _fold_report(speed, report.node, reported[report.node])
             speed = _with_solo_time(msgspec.structs.replace(speed, recent=recent), report)
-        if speed is not None and speed.allowed_percent != allowed:
-            speed = msgspec.structs.replace(speed, allowed_percent=allowed)
         if speed is not None:
-            speeds[report.node] = speed
+            speeds[report.node] = _with_limit_and_apply_time(speed, report)
+    # If all participants change at once, or from their timing at loading, the cause may be the
+    # costs of rounds, which a solo step does not have.
+    if any(not speeds[node].is_new and not speeds[node].outliers for node in reported):
+        for node in reported:
+            if speeds[node].is_new and node in earlier and not earlier[node].is_new:
+                speeds[node] = _with_changed_solo_time(speeds[node], earlier[node], round_units)
+    for timing in sorted(timings):
+        if (speed := _fold_timing(speeds.get(timing.node), timing, round_units)) is not None:
+            speeds[timing.node] = _with_limit_and_apply_time(speed, timing)
     known = tuple(speeds[node] for node in members if node in speeds)
     units = sum(report.units for report in reports if report.node in members)
-    return equalize_similar(known, units // len(members)) if known and units else known
+    is_measured = units or any(timing.units for timing in timings)
+    return equalize_similar(known, round_units or units) if known and is_measured else known
+
+
+def has_changed_clearly(before: Speed, after: Speed) -> bool:
+    """Return whether a node's own time per sample, with its run-queue wait, is an outlier."""
+    return _is_outlier(*(s.cpu_unit_ns * (10**6 + s.run_queue_us_per_s) for s in (before, after)))
+
+
+def _fold_timing(before: Speed | None, timing: RoundReport, round_units: int) -> Speed | None:
+    """Update a speed with a timing. Timings are far apart, so an outlier replaces the estimate."""
+    reported = reported_speeds((timing,)).get(timing.node)
+    if reported is None:
+        return before
+    if before is None:
+        return _with_solo_time(_fold_report(None, timing.node, reported), timing)
+    # A former solo trainer has shown how much slower it is than in a short burst.
+    sustained_ns = min(before.best_cpu_unit_ns, reported.unit_ns * SUSTAINED_PERCENT_MAX // 100)
+    unit_ns = max(reported.unit_ns, sustained_ns)
+    speed = _with_timings(_reset(before), reported, unit_ns, reported.fixed_ns)
+    if has_changed_clearly(before, speed):
+        return _with_changed_solo_time(speed, before, round_units)
+    speed = _smoothed(before, msgspec.structs.replace(reported, unit_ns=unit_ns), unit_ns)
+    return msgspec.structs.replace(speed, is_new=before.is_new, recent=())
+
+
+def _with_limit_and_apply_time(speed: Speed, report: RoundReport) -> Speed:
+    """Add the values that a report has even without a share."""
+    apply_ns = min(1_000 * report.apply_us, TIME_NS_MAX) or speed.apply_ns
+    return msgspec.structs.replace(speed, allowed_percent=report.allowed_percent, apply_ns=apply_ns)
 
 
 def _recent_timings(before: Speed | None, reported: ReportedSpeed) -> tuple[tuple[int, int], ...]:
@@ -115,25 +145,40 @@ def _with_cpu_timings(speed: Speed) -> Speed:
     return msgspec.structs.replace(speed, cpu_unit_ns=speed.unit_ns, cpu_fixed_ns=speed.fixed_ns)
 
 
-def _with_decayed_slowdown(speed: Speed) -> Speed:
-    """Return a node's speed after another node's segment, with its slowdown decayed."""
-    cpu_unit_ns = speed.cpu_unit_ns
-    if 0 < speed.best_cpu_unit_ns < cpu_unit_ns:
-        cpu_unit_ns -= -(-(cpu_unit_ns - speed.best_cpu_unit_ns) // RECOVERY_DIVISOR)
-    return msgspec.structs.replace(
-        speed,
-        cpu_unit_ns=cpu_unit_ns,
-        cpu_fixed_ns=speed.cpu_fixed_ns * cpu_unit_ns // max(speed.cpu_unit_ns, 1),
-        run_queue_us_per_s=speed.run_queue_us_per_s - speed.run_queue_us_per_s // RECOVERY_DIVISOR,
+def _with_changed_solo_time(speed: Speed, before: Speed, round_units: int) -> Speed:
+    """Let the solo time follow a change of the machine's speed.
+
+    It is scaled only upward, because it may not have followed the slowdown that has now ended.
+    """
+    solo_ns = (
+        before.solo_ns * max(speed.cpu_unit_ns, before.cpu_unit_ns) // max(before.cpu_unit_ns, 1)
+    )
+    extrapolated_ns = speed.cpu_fixed_ns + round_units * speed.cpu_unit_ns
+    if round_units:
+        return msgspec.structs.replace(speed, solo_ns=min(solo_ns, extrapolated_ns, TIME_NS_MAX))
+    return speed
+
+
+def _reset(speed: Speed) -> Speed:
+    """Return a speed without its estimates."""
+    return Speed(
+        speed.node,
+        0,
+        0,
+        0,
+        0,
+        is_new=True,
+        best_cpu_unit_ns=speed.best_cpu_unit_ns,
+        solo_ns=speed.solo_ns,
+        is_origin=speed.is_origin,
+        apply_ns=speed.apply_ns,
     )
 
 
 def _fold_report(before: Speed | None, node: NodeId, reported: ReportedSpeed) -> Speed:
     """Update a node's speed with one report."""
     best_cpu_unit_ns = 0 if before is None else before.best_cpu_unit_ns
-    fresh = Speed(node, 0, 0, 0, 0, is_new=True, best_cpu_unit_ns=best_cpu_unit_ns)
-    if before is not None:
-        fresh = msgspec.structs.replace(fresh, solo_ns=before.solo_ns, is_origin=before.is_origin)
+    fresh = _reset(before or Speed(node, 0, 0, 0, 0))
     if reported.is_from_segment:
         # A segment lasts seconds, so it is never an outlier. ``plan.mode`` decides whether a
         # slowdown persists.

@@ -8,6 +8,7 @@ seeds of the budget reveals a gap in the oracle or in the injected faults.
 from greedw_p2p.testing.mutants.acceptors import ACCEPTORS
 from greedw_p2p.testing.mutants.durability import DURABILITY
 from greedw_p2p.testing.mutants.executor import EXECUTOR
+from greedw_p2p.testing.mutants.fleet import FLEET
 from greedw_p2p.testing.mutants.job_queue import JOB_QUEUE
 from greedw_p2p.testing.mutants.mutant import Mutant as Mutant
 from greedw_p2p.testing.mutants.pending import PENDING
@@ -30,9 +31,10 @@ MUTANTS: tuple[Mutant, ...] = (
     *DURABILITY,
     *JOB_QUEUE,
     *PENDING,
+    *FLEET,
 )
 """All mutants: acceptors, proposers, rounds, work stealing, the executor, states, programs,
-recovery, durability, the job queue and pending jobs."""
+recovery, durability, the job queue, pending jobs and the choice of machines."""
 
 
 def mutant_named(name: str) -> Mutant | None:

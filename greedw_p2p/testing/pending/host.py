@@ -148,7 +148,13 @@ class PendingHost:
 
     def _act(self, name: JobId, job: _Job, effect: fx.JobAction) -> None:
         match effect:
-            case fx.RunSetUp() | fx.ProbeJob() | fx.OpenPendingJob() | fx.StartJob():
+            case (
+                fx.RunSetUp()
+                | fx.ProbeJob()
+                | fx.OpenPendingJob()
+                | fx.TimePendingJob()
+                | fx.StartJob()
+            ):
                 self._request(name, job, effect)
             case fx.StopWorker():
                 job.worker = None
@@ -220,7 +226,7 @@ class PendingHost:
                 worker.findings = shared or findings_of(is_partial=is_partial)
                 worker.is_timed = assignment.is_timed
                 return ev.Probed(Analysis(worker.findings, () if shared else (ANALYSIS_NOTE,)))
-            case fx.OpenPendingJob():
+            case fx.OpenPendingJob() | fx.TimePendingJob():
                 assert worker.findings is not None, "the request was checked"
                 step_time = StepTime(SECOND_US if worker.is_timed else 0)
                 return ev.WorkerOpened(LoadedJob(spec_of(name, worker.findings), step_time))

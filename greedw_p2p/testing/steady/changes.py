@@ -55,6 +55,9 @@ class ChangeLog(FaultHooks):
         self.committed_us: dict[int, int] = {}
         """The time at which each number of rounds was first committed."""
 
+        self.state_fetches: Counter[str] = Counter()
+        """The number of states that each host has fetched in data-parallel mode."""
+
         self.rounds = 0
         """The number of committed rounds."""
 
@@ -77,6 +80,7 @@ class ChangeLog(FaultHooks):
             return
         view = host.node.ledger.view
         if isinstance(effect, effects.InstallState):
+            self.state_fetches[host.name] += view.solo_trainer is None
             is_expected = view.solo_trainer is not None or host.node_id in view.standby
             if not (is_expected or effect.is_last or effect.holder == host.node_id):
                 self._record(

@@ -5,9 +5,10 @@ import random
 from typing import Final
 
 from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.limits import TICK_US
 from greedw_p2p.node import effects, events
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem
-from greedw_p2p.testing.cluster import SimCluster
+from greedw_p2p.testing.cluster import FORMATION_TIMEOUT_US, SimCluster
 from greedw_p2p.testing.connections import BULK
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.network import NetworkOptions, SimNetwork
@@ -22,6 +23,9 @@ from greedw_p2p.wire.messages import ProbeChunk
 
 LATENCY: Final = NetworkOptions(delay_us_min=200, delay_us_max=600, jitter_us_max=200)
 
+PROBING_US_PER_HOST: Final = 3_000_000
+"""The time for the initial probes of all links, before the job is submitted."""
+
 
 class SteadyCluster(SimCluster):
     """The cluster that ``conditions`` describe."""
@@ -34,6 +38,20 @@ class SteadyCluster(SimCluster):
         for number, mbit in enumerate(conditions.mbit):
             self.set_bandwidth(number, mbit)
 
+    def form_and_probe(self, count: int) -> None:
+        """Form a cluster of the first hosts, and let it measure its links."""
+        numbers = range(count)
+        self.found()
+        self.run_for(TICK_US)
+        for number in numbers[1:]:
+            self.join(number)
+        self.run_until(lambda: self.are_members(*numbers), within_us=FORMATION_TIMEOUT_US)
+        self.run_for(PROBING_US_PER_HOST * count)
+
+    def computed_us(self, round_number: int) -> int:
+        """Return the time at which the last host finished computing a round, or 0."""
+        return max(host.computed_us.get(round_number, 0) for host in self.steady_hosts.values())
+
     def set_bandwidth(self, number: int, mbit: float) -> None:
         """Set the bandwidth of a host's uplink and downlink."""
         self._shared_network.set_bandwidth(self.hosts[number].node_id, mbit)
@@ -43,6 +61,7 @@ class SteadyCluster(SimCluster):
         host = self.steady_hosts[self.hosts[number].node_id]
         host.device.slowdown = factor
         host.unit_us = host.device.unit_us
+        host.apply_us = host.device.apply_us
 
     def submit_script(self) -> JobId:
         """Submit the job of the conditions, and return its id."""

@@ -12,9 +12,6 @@ from greedw_p2p.description.tasks import OwnUpdates, ProgramTask
 from greedw_p2p.ids import ContentDigest, JobId
 from greedw_p2p.testing.profiles import SECOND, STEADY
 
-STATE_FACTOR: Final = 100
-"""The size of the state in results."""
-
 RESULT_BYTES_MAX: Final = 2_000_000
 """Limits the state to 200 MB. A run with long steps therefore gets none of the fastest links."""
 
@@ -66,10 +63,16 @@ class SteadyConditions:
     replay: str
     """Command line that reproduces the run."""
 
+    apply_part: float = 0.01
+    """The time to apply a result, relative to a pass over the whole batch."""
+
+    state_factor: int = 100
+    """The size of the state in results."""
+
     @property
     def state_bytes(self) -> int:
         """The size of the job's state."""
-        return STATE_FACTOR * self.result_bytes
+        return self.state_factor * self.result_bytes
 
     def job_spec(self) -> JobSpec:
         """Return the job: one epoch of a script that trains a small part of a large model."""

@@ -9,9 +9,6 @@ from typing import Final, NamedTuple
 
 from greedw_p2p.testing.steady.conditions import SteadyConditions
 
-APPLY_PART: Final = 0.01
-"""The time to apply a result, relative to a pass over the whole batch."""
-
 
 class PassTime(NamedTuple):
     """The time of a forward and backward pass, which includes ``run_queue_us``."""
@@ -30,7 +27,7 @@ class Device:
         self._is_submitter = number == conditions.submitter
         step_us = conditions.step_us / conditions.speeds[number]
         self._unit_us = step_us / (conditions.batch + conditions.fixed_units)
-        self.apply_us: Final = round(APPLY_PART * step_us)
+        self._apply_us = conditions.apply_part * step_us
         rng = random.Random(f"device/{conditions.seed}/{number}")  # noqa: S311 - not a secret
         self.timing_error: Final = rng.gauss(1, conditions.noise)
         """The factor on the step time that the host measures when it loads the job."""
@@ -41,6 +38,12 @@ class Device:
             else rng.gauss(1, conditions.noise)
             for _ in range(conditions.rounds)
         ]
+        self._rng = rng
+
+    @property
+    def apply_us(self) -> int:
+        """The time to apply a result."""
+        return round(self._apply_us * self.slowdown)
 
     @property
     def unit_us(self) -> int:
@@ -53,6 +56,10 @@ class Device:
         compute_us = usual_us * self._factor(round_number, runs_script=self._is_submitter)
         run_queue_us = max(compute_us - usual_us, 0) * self._conditions.run_queue_part
         return PassTime(round(compute_us), round(run_queue_us))
+
+    def timed_pass_us(self, units: int) -> int:
+        """Return the time of a pass outside the rounds."""
+        return round((self.fixed_units + units) * self.unit_us * self._rng.choice(self._noise))
 
     def time_alone_us(self, first_round: int) -> int:
         """Return this host's time alone from a round to the end, with both kinds of evaluation."""

@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.executor.reports import Report
+from greedw_p2p.executor.reports import Report, ShareTimed
 from greedw_p2p.ids import NodeId, StateDigest
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node import effects, events
@@ -65,7 +65,13 @@ class SteadyHost(SimHost):
         unit_us = self.unit_us * self.device.timing_error
         fixed_us = round(self.device.fixed_units * unit_us) + self.apply_us
         step_us = fixed_us + round(spec.batch * unit_us)
-        return StepTime(step_us, fixed_us, solo_us=step_us)
+        return StepTime(step_us, fixed_us, solo_us=step_us, apply_us=self.apply_us)
+
+    def timing_report(self, timed: ShareTimed) -> RoundReport:
+        """Return the report of a timing, with the device's fixed cost."""
+        fixed_units = self.device.fixed_units
+        fixed_us = int(timed.compute_us * fixed_units / (fixed_units + timed.units))
+        return replace(super().timing_report(timed), fixed_us=fixed_us, apply_us=self.apply_us)
 
     def record_content(self) -> None:
         """Count a received piece of a transfer as progress."""

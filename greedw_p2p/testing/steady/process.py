@@ -69,6 +69,9 @@ class SteadyProcess(SimProcess):
         metric_sums = MetricSums(units, units * 0.5, units // 2)
         self._report(Computed(*position, metric_sums, compute_us, run_queue_us=run_queue_us))
 
+    def _timed_pass_us(self, units: int) -> int:
+        return self._machine.device.timed_pass_us(units)
+
     def _train_segment(self, request: TrainSegment) -> ProcessCoroutine:
         """Train a segment, starting with the rounds since the previous one was delivered.
 

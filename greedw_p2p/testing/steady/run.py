@@ -10,13 +10,12 @@ After ``WARM_UP_ROUNDS`` rounds:
 """
 
 import traceback
+from collections.abc import Callable
 from typing import Final
 
-from greedw_p2p.limits import TICK_US
-from greedw_p2p.testing.cluster import FORMATION_TIMEOUT_US
 from greedw_p2p.testing.memoization import memoized_plans
 from greedw_p2p.testing.oracle import ViolationError
-from greedw_p2p.testing.profiles import SECOND, STEADY
+from greedw_p2p.testing.profiles import STEADY
 from greedw_p2p.testing.runner import RunOutcome
 from greedw_p2p.testing.steady.changes import WARM_UP_ROUNDS, ChangeKind, ChangeLog
 from greedw_p2p.testing.steady.cluster import SteadyCluster
@@ -29,9 +28,6 @@ TIME_RATIO_MAX: Final = 1.1
 
 STALL_RATIO: Final = 4
 """A run ends as stalled after this multiple of the submitter's time alone."""
-
-PROBING_US_PER_HOST: Final = 3 * SECOND
-"""The time for the initial probes of all links, before the job is submitted."""
 
 HICCUP_ROUNDS: Final = 5
 """A hiccup lasts until the paused member has computed this many rounds again."""
@@ -54,42 +50,17 @@ class SteadyRun:
 
     def go(self) -> RunOutcome:
         """Run the job to its end, and return the outcome with all broken rules as its fault."""
-        stalled = False
-        try:
-            self.start()
-            stalled = not self.run_to_round(self.conditions.rounds)
-            fault = "; ".join(self.broken_rules())
-            if stalled:
-                fault += f"\n{self.cluster.describe()}"
-        except ViolationError as violation:
-            fault = str(violation).partition("\nreplay: ")[0]
-        except Exception as error:  # noqa: BLE001 - any exception in a node is a finding
-            frame = traceback.extract_tb(error.__traceback__)[-1]
-            fault = f"{type(error).__name__}: {error} ({frame.name}, line {frame.lineno})"
-        oracle = self.cluster.oracle
-        return RunOutcome(
-            seed=self.conditions.seed,
-            profile=STEADY.name,
-            fault=fault and f"{fault}\nreplay: {self.conditions.replay}",
-            stalled=stalled,
-            progress_required=True,
-            rounds=oracle.rounds,
-            entries=oracle.entries,
-            recoveries=oracle.recovery.count,
-            triggered=(),
-            virtual_us=self.cluster.agenda.now_us,
-            trace=self.cluster.trace_digest(),
-        )
+        return outcome_of(self.cluster, STEADY.name, self._execute)
+
+    def _execute(self) -> tuple[list[str], bool]:
+        self.start()
+        stalled = not self.run_to_round(self.conditions.rounds)
+        return self.broken_rules(), stalled
 
     def start(self) -> None:
         """Form the cluster, let it measure its links, and submit the job."""
-        cluster, numbers = self.cluster, range(len(self.cluster.hosts))
-        cluster.found()
-        cluster.run_for(TICK_US)
-        for number in numbers[1:]:
-            cluster.join(number)
-        cluster.run_until(lambda: cluster.are_members(*numbers), within_us=FORMATION_TIMEOUT_US)
-        cluster.run_for(PROBING_US_PER_HOST * len(numbers))
+        cluster = self.cluster
+        cluster.form_and_probe(len(cluster.hosts))
         cluster.submit_script()
         self._deadline_us = cluster.agenda.now_us + STALL_RATIO * self._time_alone_us(0)
 
@@ -104,7 +75,9 @@ class SteadyRun:
         def is_done() -> bool:
             self._advance_hiccup()
             is_solo = self.log.view is not None and self.log.view.solo_trainer is not None
-            return self.log.rounds >= rounds or (is_solo and self._computed_us(last_round) > 0)
+            return self.log.rounds >= rounds or (
+                is_solo and self.cluster.computed_us(last_round) > 0
+            )
 
         with memoized_plans():
             within_us = self._deadline_us - cluster.agenda.now_us
@@ -112,8 +85,8 @@ class SteadyRun:
 
     def time_ratio(self) -> float:
         """Return the job's time after the warm-up, relative to that of the submitter alone."""
-        end_us = self._computed_us(self.conditions.rounds - 1) or self.cluster.agenda.now_us
-        elapsed_us = end_us - self._computed_us(WARM_UP_ROUNDS - 1)
+        end_us = self.cluster.computed_us(self.conditions.rounds - 1) or self.cluster.agenda.now_us
+        elapsed_us = end_us - self.cluster.computed_us(WARM_UP_ROUNDS - 1)
         if self.paused_host is not None and self.conditions.hiccup is not None:
             elapsed_us -= self.conditions.hiccup.duration_us
         return elapsed_us / self._time_alone_us(WARM_UP_ROUNDS)
@@ -131,10 +104,6 @@ class SteadyRun:
         if (ratio := self.time_ratio()) > TIME_RATIO_MAX:
             broken.append(f"time: {ratio:.2f} times that of the submitter alone")
         return broken
-
-    def _computed_us(self, round_number: int) -> int:
-        hosts = self.cluster.steady_hosts.values()
-        return max(host.computed_us.get(round_number, 0) for host in hosts)
 
     def _time_alone_us(self, first_round: int) -> int:
         submitter = self.cluster.hosts[self.conditions.submitter].node_id
@@ -157,3 +126,34 @@ class SteadyRun:
         rounds = range(self._resumed_round, log.rounds)
         computed = sum(n in log.shares and log.shares[n][self.paused_host] > 0 for n in rounds)
         log.is_in_hiccup = computed < HICCUP_ROUNDS and len(rounds) < HICCUP_ROUNDS_MAX
+
+
+def outcome_of(
+    cluster: SteadyCluster, profile: str, execute: Callable[[], tuple[list[str], bool]]
+) -> RunOutcome:
+    """Return a run's outcome. ``execute`` returns the broken rules, and whether the job stalled."""
+    stalled = False
+    try:
+        broken, stalled = execute()
+        fault = "; ".join(broken)
+        if stalled:
+            fault += f"\n{cluster.describe()}"
+    except ViolationError as violation:
+        fault = str(violation).partition("\nreplay: ")[0]
+    except Exception as error:  # noqa: BLE001 - any exception in a node is a finding
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        fault = f"{type(error).__name__}: {error} ({frame.name}, line {frame.lineno})"
+    oracle = cluster.oracle
+    return RunOutcome(
+        seed=cluster.conditions.seed,
+        profile=profile,
+        fault=fault and f"{fault}\nreplay: {cluster.conditions.replay}",
+        stalled=stalled,
+        progress_required=True,
+        rounds=oracle.rounds,
+        entries=oracle.entries,
+        recoveries=oracle.recovery.count,
+        triggered=(),
+        virtual_us=cluster.agenda.now_us,
+        trace=cluster.trace_digest(),
+    )

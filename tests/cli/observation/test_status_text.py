@@ -363,6 +363,15 @@ def test_work_line_counts_only_members_that_train(
     assert text_of(node(members=members, jobs=(running,)))["work"] == expected
 
 
+def test_status_says_why_a_member_has_no_share_and_how_to_train_without_the_quorum() -> None:
+    members = member("attic"), member("pi-1"), member("old pi", no_share="it is slow")
+    running = job(id="job-1", mode=ModeStatus("", "", 5.0, 9.0, worth_excluding=("old pi",)))
+    lines = text_of(node(members=members, jobs=(running,)))
+    assert "healthy" in lines
+    assert lines["no share"] == "old pi: it is slow"
+    assert lines["quorum"].endswith("\ngreedw stop job-1 && greedw resume job-1 --without 'old pi'")
+
+
 def test_job_of_a_program_is_named_after_its_file() -> None:
     lines = text_of(node(jobs=(job(kind="program", id="my-net-1a2b3c"),)))
     assert lines["job"].startswith("my-net (my-net-1a2b3c) running")

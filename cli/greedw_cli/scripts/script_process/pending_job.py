@@ -64,7 +64,7 @@ _BUSY_HOST_FACTOR: Final = 5
 
 _PROGRESS_INTERVAL_S: Final = 10.0
 _RELOAD_AFTER_S: Final = 120.0
-"""Time before this machine loads a job again, after its forecast has stopped promising a gain."""
+"""Time before this machine loads a job again, for each earlier worker loaded in vain."""
 
 _LOADING_S_MIN: Final = 120.0
 _LOADING_FACTOR: Final = 5
@@ -119,6 +119,7 @@ class RemotePendingJob:
         """None while the members wait for it; empty if the job's files include it."""
 
         self._published_step = self._sent_step = 0
+        self._unloads = 0
         self._next_load_s = self._next_progress_s = 0.0
         self._notices: Final = notices
         self._draft: JobDraft | None = None
@@ -368,6 +369,8 @@ class RemotePendingJob:
         self._choose_worker()
         self._call()
         status = self.status
+        if status.forecast is not None and not (status.loading or status.absent):
+            self.correction.observe(status.forecast.step_us, status.forecast.alone_us)
         if status.refusal:
             causes = status.refusal_causes
             is_temporary = any(cause.is_temporary for cause in causes)
@@ -416,7 +419,9 @@ class RemotePendingJob:
                 self._worker = _Worker.WANTED
         elif status.forecast is not None and not (self._promises_gain() or status.awaits_members):
             self._worker = _Worker.UNWANTED
-            self._next_load_s = time.monotonic() + _RELOAD_AFTER_S
+            # The first worker may have been a guess, made before any member was timed.
+            self._next_load_s = time.monotonic() + _RELOAD_AFTER_S * self._unloads
+            self._unloads += 1
 
     def _is_loaded(self) -> bool:
         status = self.status

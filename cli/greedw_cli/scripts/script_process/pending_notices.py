@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
+from greedw_cli.jobs.job_text import quorum_text, without_options
 from greedw_cli.jobs.jobs import reply_lines
 from greedw_cli.jobs.member_notices import print_submission_warning
 from greedw_cli.jobs.run_advice import command_with, step_limit_reason
@@ -119,6 +120,12 @@ class PendingNotices:
             )
         if (limit := forecast.reply.step_limit) is not None and limit.parts == 1:
             return step_limit_reason(limit, self._record)
+        if forecast.worth_excluding:
+            options = without_options(forecast.worth_excluding)
+            reason = quorum_text(command_with(self._record, *options))
+            if self._is_new("quorum"):
+                print_stderr(f"note: {reason}")
+            return reason
         if is_faster:
             return too_short_reason(self._record)
         if forecast.reply.fastest_speedup:

@@ -57,7 +57,7 @@ class JobActions:
             case fx.KeepImports():
                 if self.imports is not None:
                     self._services.jobs.load_own_announcement(self.imports)
-            case fx.RunSetUp() | fx.ProbeJob() | fx.OpenPendingJob():
+            case fx.RunSetUp() | fx.ProbeJob() | fx.OpenPendingJob() | fx.TimePendingJob():
                 self.imports = None
                 self._worker_task = self._spawn(partial(self._loader.perform, effect))
             case fx.StopWorker():

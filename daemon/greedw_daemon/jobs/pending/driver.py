@@ -168,7 +168,9 @@ class PendingJobs:
         forecast = None
         if (known := status.forecast) is not None:
             reply = _reply(known.plan)
-            forecast = Forecast(known.step_us, known.alone_us, reply, known.loading_loss_us)
+            nodes = () if status.loading else known.plan.chosen.worth_excluding
+            names = tuple(sorted(known.plan.names[node] for node in nodes))
+            forecast = Forecast(known.step_us, known.alone_us, reply, known.loading_loss_us, names)
         is_idle = ledger.running_job is None
         specs = [one.spec for one in (ledger.running_job, *ledger.waiting_jobs) if one]
         order = [spec.id for spec in specs]

@@ -35,8 +35,8 @@ class PendingLoader:
                     return await self._load(assignment)
                 case fx.ProbeJob():
                     return await self._probe(request)
-                case fx.OpenPendingJob():
-                    return await self._open()
+                case fx.OpenPendingJob() | fx.TimePendingJob():
+                    return await self._time(request)
         except DaemonError as error:
             self._services.jobs.discard_pending(self._job)
             reason = with_hint(error, error.hint)
@@ -66,10 +66,13 @@ class PendingLoader:
             self._spec = replace(request.spec(self._job, info), continued_run=run)
         return ev.Probed(Analysis(info.findings, info.description, info.warnings))
 
-    async def _open(self) -> ev.WorkerOpened:
+    async def _time(self, request: fx.OpenPendingJob | fx.TimePendingJob) -> ev.WorkerOpened:
         assert self._spec is not None, "the job has been probed"
         async with self._services.jobs.loading_pending(self._job) as active_job:
-            await active_job.initialise(self._spec)
+            if isinstance(request, fx.OpenPendingJob):
+                await active_job.initialise(self._spec)
+            else:
+                await active_job.time_again()
         step_time = self._services.jobs.step_time_of(self._job)
         warning = active_job.machine_warning[:TEXT_CHARS_MAX]
         return ev.WorkerOpened(

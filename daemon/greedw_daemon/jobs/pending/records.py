@@ -54,6 +54,9 @@ class Forecast(msgspec.Struct, frozen=True):
     loading_loss_us: int = 0
     """The time that the script would lose while its own machine loads the job."""
 
+    worth_excluding: tuple[str, ...] = ()
+    """The names of ``ChosenMode.worth_excluding``, once all members are timed."""
+
 
 class PendingStatus(msgspec.Struct, frozen=True):
     """A pending job as the daemon sees it.

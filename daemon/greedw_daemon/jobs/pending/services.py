@@ -49,6 +49,7 @@ class PendingServices:
             is_resubmitted=job in self.jobs.submitted,
             has_new_links=self.node.rank_facts().has_new_links,
             has_spare_core=self.has_spare_core,
+            allowed_percent=self.context.throttle.percent,
         )
 
     def place_of(self, job: JobId) -> LogPlace:

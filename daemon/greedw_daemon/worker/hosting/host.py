@@ -64,7 +64,8 @@ from greedw_p2p.errors import (
     MalformedMessageError,
     WorkerError,
 )
-from greedw_p2p.executor.reports import Report, SegmentTrained, SnapshotSaved
+from greedw_p2p.executor.reports import Report, SegmentTrained, ShareTimed, SnapshotSaved
+from greedw_p2p.executor.requests import TimeShare
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo, JobLayout
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
@@ -146,8 +147,8 @@ STDERR_TAIL_LINES_MAX: Final = 20
 _PACKETS_PER_WAKE: Final = 64
 """Maximum number of packets handled before control returns to the event loop."""
 
-Reply = Started | ProgramLoaded | DataProbed | JobOpened
-ReplyT = TypeVar("ReplyT", Started, ProgramLoaded, DataProbed, JobOpened)
+Reply = Started | ProgramLoaded | DataProbed | JobOpened | ShareTimed
+ReplyT = TypeVar("ReplyT", Started, ProgramLoaded, DataProbed, JobOpened, ShareTimed)
 
 
 class Worker:
@@ -358,6 +359,10 @@ class Worker:
         self._record_timing(opened)
         return opened.state
 
+    async def time_share(self, duration_us: int) -> ShareTimed:
+        """Time a share of a job that has not started; raises WorkerError."""
+        return await self._call(TimeShare(duration_us), ShareTimed)
+
     def _record_timing(self, opened: JobOpened) -> None:
         self.memory.fixed_cost = FixedCost(opened.fixed_units, opened.apply_units)
         self.memory.step_time = opened.step_time
@@ -531,7 +536,9 @@ class Worker:
         if self._is_stopping or self._has_lost_report:
             return
         match report:
-            case Started() | ProgramLoaded() | DataProbed() | JobOpened():
+            case ShareTimed() if not self._pending_replies:  # a running job's executor has asked
+                self._listener.on_report(report)
+            case Started() | ProgramLoaded() | DataProbed() | JobOpened() | ShareTimed():
                 reply_future = self._pending_replies.popleft()
                 if not reply_future.done():  # the caller may have been canceled
                     reply_future.set_result(report)
