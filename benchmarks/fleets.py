@@ -1,0 +1,165 @@
+"""Compare the steps of very unequal machines with the ideal, with python and with torchrun.
+
+    python benchmarks/fleets.py [--rows laptop,lab-64,lab-16] [--logs DIRECTORY]
+
+Needs root and iproute2. Each device is a sleep per sample, and the first machine submits the
+script. The ideal step is the compute time of the best quorum, plus the gradient over its slowest
+link. python runs on the fastest machine, and torchrun divides each batch equally. Their totals are
+projected from their first steps; python then continues without sleeping, for its final loss. The
+exit code is 1 if the later steps of greedw take more than 1.15 times the ideal.
+"""
+
+import argparse
+import contextlib
+import re
+import shutil
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from contest.commands import Commands
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.testing.fleet.best_step import Machine, Subset, best_step
+from network.bed import Bed, prepare_process
+from network.cluster import BedCluster, CommandError
+from network.peers import torchrun_commands
+from network.programs import print_progress
+from network.topology import TCP_PER_WIRE, Node, Topology
+from report import failed, table
+
+SCRIPT: Final = Path(__file__).parent / "models" / "paced_training.py"
+GOAL: Final = 1.15
+PEER_STEPS: Final = 4
+LINKS_S: Final = 90.0
+COMMAND_S: Final = 1_800.0
+
+
+class Fleet(NamedTuple):
+    """The machines, and a job whose sample takes ``sample_s`` at speed 1."""
+
+    title: str
+    speeds: tuple[float, ...]
+    mbit: tuple[int, ...]
+    sample_s: float
+    batch: int
+    width: int
+    steps: int
+
+    def script(self, steps: int, paced_steps: int) -> list[str]:
+        """Return the script with its arguments."""
+        seconds = (self.sample_s / speed for speed in self.speeds)
+        return [SCRIPT.name, *map(str, (self.batch, steps, paced_steps, self.width, *seconds))]
+
+    def ideal_s(self) -> float:
+        """Return the time of the ideal step."""
+        gradient_mbit = 32 * (self.width * (self.width + 13) + 3) / 1e6
+
+        def exchange_s(subset: Subset, _computing_s: float) -> float:
+            return gradient_mbit / (TCP_PER_WIRE * min(self.mbit[number] for number in subset))
+
+        machines = [Machine(self.sample_s / speed, 0, 0) for speed in self.speeds]
+        return best_step(machines, self.batch, exchange_s)[0]
+
+
+_LAB: Final = (1, 1, 0.8, 0.6, 0.5, 0.4, 0.3, 0.2), (1000, 1000, 1000, 300, 100, 100, 50, 20)
+FLEETS: Final = {
+    "laptop": Fleet("laptop, batch 16, 1 MB", (0.04, 1, 1), (1000,) * 3, 0.06, 16, 500, 300),
+    "lab-64": Fleet("lab, batch 64, 4 MB", *_LAB, 0.1, 64, 1_000, 80),
+    "lab-16": Fleet("lab, batch 16, 1 MB", *_LAB, 0.2, 16, 500, 120),
+}
+
+
+class Run(NamedTuple):
+    """A command's time, the Unix time of each step's end, and the final held-out loss."""
+
+    total_s: float
+    ends_s: list[float]
+    loss: float
+
+    def step_s(self, steps: int) -> float:
+        """Return the mean time of the later half of the first steps."""
+        later = self.ends_s[steps // 2 - 1 : steps]
+        return (later[-1] - later[0]) / (len(later) - 1)
+
+    def projected_s(self, steps: int) -> float:
+        """Return a peer's time if all steps took as long as its first ones."""
+        unpaced_s = self.ends_s[-1] - self.ends_s[PEER_STEPS - 1]
+        return self.total_s - unpaced_s + (steps - PEER_STEPS) * self.step_s(PEER_STEPS)
+
+
+def timed(lines: Sequence[Sequence[str]], project: Path, output: Path) -> Run:
+    """Run a command on each of the first machines; raises CommandError."""
+    output.unlink(missing_ok=True)
+    began_s = time.monotonic()
+    with contextlib.closing(Commands(lines, project, output)) as commands:
+        for machine in range(len(lines)):
+            commands.start(machine)
+        codes = commands.exit_codes(COMMAND_S)
+    total_s = time.monotonic() - began_s
+    text = output.read_text(encoding="utf-8")
+    if set(codes) != {0}:
+        raise CommandError(f"{output.stem} ended with {codes}:\n{text[-4_000:]}")
+    print_progress(f"{output.stem}: {total_s:.0f} s")
+    ends_s = list(map(float, re.findall(r"step \d+ at (\d+\.\d{3})", text)))
+    return Run(total_s, ends_s, float(re.findall(r"held-out (\d+\.\d{6})", text)[0]))
+
+
+def measure(name: str, logs: Path | None) -> tuple[list[str], float]:
+    """Return a fleet's row, and the step of greedw relative to the ideal."""
+    fleet = FLEETS[name]
+    with Bed(Topology(name, "", tuple(Node(mbit, mbit) for mbit in fleet.mbit))) as bed:
+        project = bed.scratch / "project"
+        project.mkdir()
+        shutil.copy(SCRIPT, project)
+        directory = (logs or bed.scratch) / name
+        directory.mkdir(parents=True, exist_ok=True)
+        with BedCluster(bed, encrypts=True) as cluster:
+            cluster.form(LINKS_S)
+            line = cluster.command_line(0, "run", *fleet.script(fleet.steps, fleet.steps))
+            try:
+                greedw = timed([line], project, directory / "greedw.txt")
+            finally:
+                for daemon in cluster.daemons:
+                    shutil.copy(daemon.log_path, directory / f"{daemon.name}.log")
+        line = [*bed.command_prefix(fleet.speeds.index(1)), sys.executable]
+        line += fleet.script(fleet.steps, PEER_STEPS)
+        python = timed([line], project, directory / "python.txt")
+        lines = torchrun_commands(bed, sys.executable, fleet.script(PEER_STEPS, PEER_STEPS))
+        torchrun = timed(lines, project, directory / "torchrun.txt")
+    step_s = greedw.step_s(fleet.steps)
+    ratio = step_s / fleet.ideal_s()
+    peers = (
+        f"{peer.step_s(PEER_STEPS):.2f} s; {peer.projected_s(fleet.steps):,.0f} s"
+        for peer in (python, torchrun)
+    )
+    own = f"{step_s:.2f} s; {greedw.total_s:,.0f} s", f"{fleet.ideal_s():.2f} s", f"{ratio:.2f}"
+    losses = f"{python.loss:.5f}; {greedw.loss:.5f}"
+    return [f"{fleet.title}, {fleet.steps} steps", *peers, *own, losses], ratio
+
+
+def main() -> int:
+    """Run the benchmark and print the table."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--rows", default=",".join(FLEETS))
+    parser.add_argument("--logs", type=Path, help="keep the output and the daemons' logs here")
+    options = parser.parse_args()
+    names = options.rows.split(",")
+    if not set(names) <= FLEETS.keys():
+        parser.error(f"the rows are {', '.join(FLEETS)}")
+    prepare_process()
+    try:
+        rows, ratios = zip(*(measure(name, options.logs) for name in names), strict=True)
+    except (CommandError, DaemonError) as error:
+        return failed(error)
+    contenders = "`python`", "torchrun", "greedw"
+    head = "fleet", *contenders, "ideal step", "greedw / ideal", "loss of `python`; greedw"
+    sys.stdout.write(table(head, rows))
+    return int(max(ratios) > GOAL)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
