@@ -56,7 +56,7 @@ class Fleet(NamedTuple):
         """Return the time of the ideal step."""
         gradient_mbit = 32 * (self.width * (self.width + 13) + 3) / 1e6
 
-        def exchange_s(subset: Subset, _computing_s: float) -> float:
+        def exchange_s(subset: Subset) -> float:
             return gradient_mbit / (TCP_PER_WIRE * min(self.mbit[number] for number in subset))
 
         machines = [Machine(self.sample_s / speed, 0, 0) for speed in self.speeds]

@@ -11,7 +11,8 @@ than the current one includes the state transfers of a switch, spread over the r
 Rules:
 
 1. A job starts in the cheapest mode. It also switches to that mode at once if the conditions are
-   new, or if the transfers of a round have become much slower than a solo trainer.
+   new, if its solo trainer has just joined or recovered, or if the transfers of a round have become
+   much slower than a solo trainer.
 2. A mode's first measurement is compared at once with the other measured modes. The second
    window of rounds is also compared with the predicted ones.
 3. Otherwise a switch needs evidence: the time lost against the cheapest other mode must add up to
@@ -54,7 +55,7 @@ from greedw_p2p.plan.measured_steps import (
     with_segment,
 )
 from greedw_p2p.plan.shares.allocation import round_shares
-from greedw_p2p.plan.shares.speeds import has_changed_clearly
+from greedw_p2p.plan.shares.speeds import is_clearly_faster
 from greedw_p2p.plan.solo_times import first_segment_percent, solo_times, with_own_waits
 from greedw_p2p.plan.standby import current_active_set, included_nodes, next_active_set
 from greedw_p2p.view import ActiveMembers, MeasuredSteps, RoundReport, Speed, View, Workload
@@ -291,6 +292,8 @@ def next_mode(
     state = ModeState(solo, error_ns, active_set, percent, 0, steps)
     modes = _compare(state, active, all_members, config, links, speeds, workload, remaining)
     chosen, lost_ns = modes.best, 0
+    if view is not None and chosen.solo is not None:
+        is_new |= chosen.solo in _new_or_recovered(view, speeds)
     if view is not None and not is_new and modes.current in modes.costs and len(modes.costs) > 1:
         if solo is None:
             is_known = view.steps is not None and view.steps.transfer_ns == active.transfer_ns
@@ -340,7 +343,7 @@ def _next_steps(
         return steps, is_new and not measured_round_ns(steps)
     if segment_ns := sum(1_000 * report.solo_rounds * report.busy_us for report in reports):
         steps = with_segment(steps, segment_ns)
-    is_new |= _has_recovered(view, speeds)
+    is_new |= bool(_new_or_recovered(view, speeds))
     if is_new or is_faster(active.transfer_ns, steps.transfer_ns, HOPELESS_PERCENT):
         return MeasuredSteps(entries=steps.entries), True
     return steps, False
@@ -351,11 +354,16 @@ def _has_one_share(active: ActiveSet, speeds: Sequence[Speed], workload: Workloa
     return sum(map(bool, shares.micro_batches)) == 1
 
 
-def _has_recovered(view: View, speeds: Sequence[Speed]) -> bool:
-    """Return whether a follower's new timing shows that it has become clearly faster."""
-    earlier = {speed.node: speed for speed in with_own_waits(view.speeds)}
-    pairs = ((earlier.get(s.node, s), s) for s in speeds if s.node != view.solo_trainer)
-    return any(new.unit_ns < old.unit_ns and has_changed_clearly(old, new) for old, new in pairs)
+def _new_or_recovered(view: View, speeds: Sequence[Speed]) -> list[NodeId]:
+    """Return the members with a first timing, and the idle ones with a clearly faster timing."""
+    earlier = {speed.node: speed for speed in view.speeds}
+    computing = view.active_nodes if view.solo_trainer is None else (view.solo_trainer,)
+    return [
+        speed.node
+        for speed in speeds
+        if speed.node not in earlier
+        or (speed.node not in computing and is_clearly_faster(speed, earlier[speed.node]))
+    ]
 
 
 def _state_bytes_per_round(remaining: RemainingWork | None) -> int:

@@ -57,7 +57,7 @@ class Job:
     def links(self):
         return Links(self.cells, (), {})
 
-    def exchange_s(self, subset, _computing_s=0):
+    def exchange_s(self, subset):
         nodes = tuple(NODES[number] for number in subset)
         return ActiveSet.of(nodes, self.links, self.workload).exchange_ns / 1e9
 

@@ -91,9 +91,10 @@ def fold_speeds(
     return equalize_similar(known, round_units or units) if known and is_measured else known
 
 
-def has_changed_clearly(before: Speed, after: Speed) -> bool:
-    """Return whether a node's own time per sample, with its run-queue wait, is an outlier."""
-    return _is_outlier(*(s.cpu_unit_ns * (10**6 + s.run_queue_us_per_s) for s in (before, after)))
+def is_clearly_faster(speed: Speed, other: Speed) -> bool:
+    """Return whether a node's own time per sample, with its run-queue wait, is a fast outlier."""
+    own, others = (one.cpu_unit_ns * (10**6 + one.run_queue_us_per_s) for one in (speed, other))
+    return own < others and _is_outlier(own, others)
 
 
 def _fold_timing(before: Speed | None, timing: RoundReport, round_units: int) -> Speed | None:
@@ -107,7 +108,7 @@ def _fold_timing(before: Speed | None, timing: RoundReport, round_units: int) ->
     sustained_ns = min(before.best_cpu_unit_ns, reported.unit_ns * SUSTAINED_PERCENT_MAX // 100)
     unit_ns = max(reported.unit_ns, sustained_ns)
     speed = _with_timings(_reset(before), reported, unit_ns, reported.fixed_ns)
-    if has_changed_clearly(before, speed):
+    if is_clearly_faster(speed, before) or is_clearly_faster(before, speed):
         return _with_changed_solo_time(speed, before, round_units)
     speed = _smoothed(before, msgspec.structs.replace(reported, unit_ns=unit_ns), unit_ns)
     return msgspec.structs.replace(speed, is_new=before.is_new, recent=())

@@ -41,17 +41,14 @@ def quorums(count: int) -> Iterator[Subset]:
 def best_step(
     machines: Sequence[Machine],
     batch: int,
-    exchange_s: Callable[[Subset, float], float],
+    exchange_s: Callable[[Subset], float],
 ) -> tuple[float, Subset]:
-    """Return the shortest step of any machine alone or of any quorum, and its machines.
-
-    ``exchange_s`` returns the time that a subset's all-reduce adds to a computation's time.
-    """
+    """Return the shortest step of any machine alone or of any quorum, and its machines."""
     best = min((machine.busy_s(batch), (at,)) for at, machine in enumerate(machines))
     found: list[tuple[float, Subset]] = [best]
     for subset in quorums(len(machines)):
         members = [machines[at] for at in subset]
         seconds = computing_s(members, best_shares(members, batch))
         if seconds < min(found)[0]:  # the exchange is expensive to predict
-            found.append((seconds + exchange_s(subset, seconds), subset))
+            found.append((seconds + exchange_s(subset), subset))
     return min(found)

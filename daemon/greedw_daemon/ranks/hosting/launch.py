@@ -29,13 +29,13 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.gpus import installed_gpus, is_cpu_only, isolate_gpu
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.upgrading.installation import installation_of_process
-from greedw_daemon.worker.duty_cycle import PAUSED_PERCENT, SLEEP_US_MAX
+from greedw_daemon.worker.duty_cycle import SLEEP_US_MAX
 from greedw_daemon.worker.hosting.process import ProcessExit
 from greedw_daemon.worker.resources import resolve_threads, threads_per_node
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, GreedwError
 from greedw_p2p.ids import NodeId
-from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.limits import PAUSED_PERCENT, TEXT_CHARS_MAX
 from greedw_p2p.log.history import DeviceLoad
 from greedw_p2p.ranks import effects as fx
 from greedw_p2p.ranks.participant import Participant
