@@ -19,12 +19,17 @@ WINDOW_ROUNDS: Final = 8
 ROUNDS_MIN: Final = 3
 """The fewest rounds that count as a measurement."""
 
+LASTING_ROUNDS: Final = 64
+"""The number of rounds after which a retry has succeeded, so that the next one need not wait."""
+
 
 def with_round(steps: MeasuredSteps, round_ns: int, transfer_ns: int) -> MeasuredSteps:
     """Add a round, for which the links predicted ``transfer_ns``."""
     entries = steps.entries + 1
     if entries <= WARM_UP_ROUNDS:
         return replace(steps, entries=entries)
+    if entries == LASTING_ROUNDS:
+        steps = replace(steps, retries=0)
     window = (*steps.rounds_ns, round_ns)[-WINDOW_ROUNDS:]
     return replace(steps, entries=entries, rounds_ns=window, transfer_ns=transfer_ns)
 

@@ -283,8 +283,10 @@ def next_mode(
             state_bytes_per_round=_state_bytes_per_round(remaining) if has_rounds else 0,
         )
     active_set = None if active is all_members else ActiveMembers(active.nodes, active.stripes)
-    if (active_set and active_set.nodes) != (recorded and recorded.nodes):
-        steps, error_ns = replace(steps, rounds_ns=()), None  # the rounds had other members
+    has_one_share = _has_one_share(active, share_speeds, workload)
+    has_other_members = (active_set and active_set.nodes) != (recorded and recorded.nodes)
+    if has_other_members if solo is None else has_one_share:
+        steps, error_ns = replace(steps, rounds_ns=()), None  # the rounds had other shares
     if len(included := included_nodes(all_members, workload)) == 1:
         only = included[0] if workload.solo_units else None
         return ModeState(only, error_ns, active_set, percent, 0, steps)
@@ -306,7 +308,7 @@ def next_mode(
                 chosen, lost_ns = _after_round(modes, steps, view.lost_ns, reports)
         else:
             chosen, lost_ns = _after_segment(modes, steps, view.lost_ns, reports)
-    if chosen.solo is None and _has_one_share(active, share_speeds, workload):
+    if chosen.solo is None and has_one_share:
         fastest = min(modes.costs, key=lambda m: (modes.costs[m], not m.solo, m.solo))
         chosen = fastest if solo is None or modes.best == chosen else modes.best
     if chosen == modes.current:
@@ -343,9 +345,11 @@ def _next_steps(
         return steps, is_new and not measured_round_ns(steps)
     if segment_ns := sum(1_000 * report.solo_rounds * report.busy_us for report in reports):
         steps = with_segment(steps, segment_ns)
-    is_new |= bool(_new_or_recovered(view, speeds))
     if is_new or is_faster(active.transfer_ns, steps.transfer_ns, HOPELESS_PERCENT):
         return MeasuredSteps(entries=steps.entries), True
+    # Timings may be faster than a member ever is in rounds, so only one retry rests on them.
+    if _new_or_recovered(view, speeds) and not (steps.retries and steps.rounds_ns):
+        return replace(steps, rounds_ns=(), retries=steps.retries + bool(steps.rounds_ns)), True
     return steps, False
 
 

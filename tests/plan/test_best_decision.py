@@ -10,12 +10,13 @@ from greedw_p2p.config import config_for_job
 from greedw_p2p.node.reporting.idle_members import no_share_reason
 from greedw_p2p.plan.active_set import ActiveSet, Links, is_quorum
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
+from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.plan.mode_choice import first_reports
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.quorum_cost import worth_excluding
 from greedw_p2p.testing.fleet.best_step import Machine, best_step, computing_s
-from greedw_p2p.view import ViewDelta, Workload
+from greedw_p2p.view import RoundReport, ViewDelta, Workload
 from tests.support.plan.mode_views import NODES, cells, config_of
 
 FAST, SLOW = Machine(0.06, 0, 0.001), Machine(1.5, 0, 0.025)
@@ -43,8 +44,23 @@ class Job:
 
     def time_again(self, number, machine):
         self.machines[number] = machine
-        delta = ViewDelta(timings=self.timings([number]))
-        self.view = next_view(self.view, self.config, delta, self.workload)
+        self.commit(ViewDelta(timings=self.timings([number])))
+
+    def run_rounds(self, count, round_s):
+        for _ in range(count):
+            shares = ((NODES[n], share, self.machines[n]) for n, share in self.shares.items())
+            reports = (
+                RoundReport(
+                    node, share, round(1e6 * m.busy_s(share)), 0, 0, 0, 0, round(1e6 * round_s)
+                )
+                for node, share, m in shares
+            )
+            if self.view.solo_trainer is None:
+                self.commit(ViewDelta(reports=tuple(reports)))
+
+    def commit(self, delta):
+        remaining = RemainingWork(100_000, self.workload.nbytes)
+        self.view = next_view(self.view, self.config, delta, self.workload, remaining)
 
     @property
     def shares(self):
@@ -119,6 +135,24 @@ def test_standby_member_returns_after_one_faster_timing():
     job = Job([SLOW, FAST, FAST], [1_000] * 3, batch=12)
     job.time_again(0, FAST)
     assert job.shares == {0: 4, 1: 4, 2: 4}
+
+
+def test_recovered_member_on_a_slow_link_trains_alone_at_once_if_that_beats_the_rounds():
+    job = Job([FAST, FAST, SLOW], [1_000, 1_000, 10])
+    job.run_rounds(30, 0.5)
+    job.time_again(2, FAST._replace(sample_s=0.02))
+    assert job.view.solo_trainer == NODES[2]
+
+
+def test_optimistic_timings_cause_only_one_retry_of_slow_rounds():
+    job, retries = Job([FAST, FAST], [1_000] * 2), 0
+    for _ in range(4):
+        job.machines[1] = FAST._replace(sample_s=0.12)
+        job.run_rounds(30, 2.0)
+        assert job.view.solo_trainer == NODES[0]
+        job.time_again(1, FAST)
+        retries += job.view.solo_trainer is None
+    assert retries == 1
 
 
 def test_standby_is_chosen_among_the_members_that_the_job_includes():

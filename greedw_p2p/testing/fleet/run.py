@@ -5,7 +5,7 @@ time to settle, and is then measured. Rules:
 
 1. The mean step takes at most ``STEP_RATIO_MAX`` times as long as the best one, which follows from
    the true speeds and bandwidths. The slowest tenth of the steps does not count, because of spikes.
-   After a slowdown or a recovery, a change of the mode may first lose ``MODE_CHANGE_LOSS_S``.
+   The choice between rounds and single-node mode may first lose ``MODE_CHANGE_LOSS_S``.
 2. In data-parallel mode, each member receives at most one state per ``COPY_INTERVAL_US``, and two
    more.
 3. A newcomer's first round takes it at most twice as long as a step did without it.
@@ -89,7 +89,7 @@ class FleetRun:
             self._measure("join")
             self._check_first_share(last, step_s)
         cluster.set_slowdown(fleet.loaded, fleet.slowdown)
-        self._measure("slowdown", MODE_CHANGE_LOSS_S)
+        self._measure("slowdown")
         timing_s = self._machine(fleet.loaded).busy_s(1)
         cluster.set_slowdown(fleet.loaded, 1)
         recovered_at = cluster.oracle.entries
@@ -99,14 +99,15 @@ class FleetRun:
             within_us=TIMING_WAIT_US + int(TIMING_WAIT_FACTOR * timing_s * SECOND),
             demand=False,
         )
-        self._measure("recovery", MODE_CHANGE_LOSS_S)
+        self._measure("recovery")
 
-    def _measure(self, phase: str, loss_s: float = 0) -> float:
+    def _measure(self, phase: str) -> float:
         """Let the job settle, check its next rounds, and return their mean duration."""
         self._run_rounds(SETTLING_ROUNDS)
         running = [number for number, host in enumerate(self._hosts) if host.node is not None]
         machines = list(map(self._machine, running))
         best_s, best = best_step(machines, self.fleet.conditions.batch, self._exchange_s)
+        loss_s: float = MODE_CHANGE_LOSS_S
         while True:
             needs_other_mode = len(best) == 1 or self.log.rounds - 1 not in self.log.shares
             step_s = self._next_step_s(phase)
