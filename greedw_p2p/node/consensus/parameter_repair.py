@@ -52,7 +52,7 @@ def publishes_parameters(context: Context, value: Entry) -> bool:
         and (peer.member.id in participants or _follows_rounds(heartbeat))
         for peer in context.peers.all()
         if peer.connected
-        and peer.member.node not in standby
+        and (peer.member.node not in standby or peer.member.id in participants)
         and (heartbeat := peer.heartbeat) is not None
     )
 

@@ -26,7 +26,8 @@ def time_share(opened: OpenedJob, rounds_done: int, duration_us: int) -> ShareTi
     round_number = min(rounds_done, opened.spec.rounds - 1)
     timed = _time_units(opened, round_number, 1)
     if timed.units and timed.compute_us <= duration_us:
-        timed = _time_units(opened, round_number, duration_us // timed.compute_us)
+        larger = _time_units(opened, round_number, duration_us // timed.compute_us)
+        timed = larger if larger.units else timed  # a further sample may exceed the memory
     elapsed_us = (time.perf_counter_ns() - started_ns) // 1_000
     return ShareTimed(timed.units, timed.compute_us, timed.run_queue_us, elapsed_us)
 
