@@ -40,7 +40,18 @@ PAIR_INTERVAL_US: Final = 1_000_000
 """Minimum time between probes of one link, so that the result can return by gossip."""
 
 STALE_AFTER_US: Final = 600_000_000
-"""Maximum time between probes of a link while no rounds run: 10 minutes."""
+"""Maximum time between probes of a link while no rounds run, if the budget allows: 10 minutes."""
+
+BUDGET_BYTES_PER_S: Final = 5_000
+BUDGET_BYTES_MAX: Final = 20 * MIB
+"""Rate and size of the token bucket for a node's repeat probes while no rounds run.
+
+Their traffic would otherwise grow with the cluster. The size covers the early repeats in a small
+cluster. A link's first probes of each size and capacity checks are exempt.
+"""
+
+BAD_RESERVE_BYTES: Final = 4 * MIB
+"""The part of that budget that only the probes of bad links may use."""
 
 REPROBE_AFTER_US: Final = 10_000_000
 """Delay before a link's first repeat probe; it doubles with each repeat.
@@ -241,6 +252,8 @@ class ProbeSchedule:
         self._last_peer: NodeId = me
         self._last_us: int | None = None
         self._probe_count = 0
+        self._budget_full_us = 0
+        """The time at which the budget of repeat probes is full again."""
 
     def next_probe(
         self,
@@ -277,13 +290,18 @@ class ProbeSchedule:
                 duration_us = len(peers) * self._last_probe_duration_us(peer, table)
                 if not self._is_allowed_during_rounds(peer, urgency, now_us, duration_us):
                     continue
-            if urgency is not None:
+            if urgency is None:
+                continue
+            if checks.is_throttled or self._fits_budget(peer, urgency, now_us):
                 candidates.append((urgency, peer <= self._last_peer, peer))
         if not candidates:
             return None
         # Take the peer after the last probed one in id order, so that nodes that start together
         # begin with different receivers.
-        _, _, peer = min(candidates)
+        urgency, _, peer = min(candidates)
+        if not checks.is_throttled:
+            refill_us = 1_000_000 * self._repeat_bytes(peer, urgency) // BUDGET_BYTES_PER_S
+            self._budget_full_us = max(self._budget_full_us, now_us) + refill_us
         node_cell = table.get(writer=peer, peer=peer)
         if node_cell is not None:
             self._download_checks[peer] = node_cell.version, now_us
@@ -337,6 +355,20 @@ class ProbeSchedule:
         self._histories.pop(peer, None)
         self._download_checks.pop(peer, None)
 
+    def _repeat_bytes(self, peer: NodeId, urgency: int) -> int:
+        """Return the bytes that a probe takes from the budget; 0 if it is exempt."""
+        history = self._histories.get(peer)
+        if history is None:
+            return 0
+        is_repeat = urgency in (BAD, STALE) or (urgency == UNTRUSTED and history.reprobes > 0)
+        return history.nbytes if is_repeat else 0
+
+    def _fits_budget(self, peer: NodeId, urgency: int, now_us: int) -> bool:
+        nbytes = self._repeat_bytes(peer, urgency)
+        used_bytes = max(self._budget_full_us - now_us, 0) * BUDGET_BYTES_PER_S // 1_000_000
+        reserved_bytes = 0 if urgency == BAD else BAD_RESERVE_BYTES
+        return not nbytes or used_bytes + nbytes + reserved_bytes <= BUDGET_BYTES_MAX
+
     def _probed_within(self, time_us: int, now_us: int) -> bool:
         """Return whether this node has sent any probe within the last ``time_us``."""
         return self._last_us is not None and now_us - self._last_us < time_us
@@ -367,7 +399,8 @@ class ProbeSchedule:
         if is_check:
             return CHECK
         if history is None or not _is_trusted(history, cell.cost):
-            return UNTRUSTED
+            is_repeat = history is not None and history.reprobes > 0
+            return BAD if is_repeat and self._is_bad(cell, table) else UNTRUSTED
         is_bad = self._is_bad(cell, table)
         doublings = min(history.reprobes_in_state(is_bad=is_bad), 10)
         pause_us = (BAD_REPROBE_AFTER_US if is_bad else REPROBE_AFTER_US) << doublings
@@ -443,14 +476,18 @@ class ProbeSchedule:
                 INCONCLUSIVE_US_MAX if was_inconclusive else TRUSTED_US
             )
             nbytes = min(history.nbytes * 2, PROBE_BYTES_MAX) if grows else history.nbytes
-            is_same_size = nbytes == history.nbytes and now_us - history.at_us < STALE_AFTER_US
-            probes_at_size = history.probes_at_size + 1 if is_same_size else 1
+            is_complete = history.probes_at_size >= PROBES_OF_LAST_SIZE
+            is_stale = is_complete and now_us - history.at_us >= STALE_AFTER_US
+            is_new_series = is_stale or nbytes != history.nbytes
+            probes_at_size = 1 if is_new_series else history.probes_at_size + 1
             is_reprobe = not self.is_provisional(peer, table, now_us)
         is_bad = cell is not None and self._is_bad(cell, table)
         inconclusive, reprobes = 0, 0
         if history is not None:
             inconclusive = history.inconclusive
-            if probes_at_size > PROBES_OF_LAST_SIZE:
+            # Only a larger size restarts the backoff, not the new series of a stale link.
+            is_repeat = history.reprobes > 0 or history.probes_at_size >= PROBES_OF_LAST_SIZE
+            if is_repeat and nbytes == history.nbytes:
                 reprobes = history.reprobes_in_state(is_bad=is_bad) + 1
         self._histories[peer] = _ProbeHistory(
             now_us, nbytes, probes_at_size, inconclusive, reprobes, is_bad, is_reprobe

@@ -9,6 +9,7 @@ from greedw_p2p.links.cell import LinkCell, Source
 from greedw_p2p.links.estimate import LinkEstimator
 from greedw_p2p.links.probe import (
     BAD_REPROBE_AFTER_US,
+    BUDGET_BYTES_PER_S,
     CHECK_SLOT_US,
     INCONCLUSIVE_PROBES_MAX,
     PAIR_INTERVAL_US,
@@ -365,6 +366,50 @@ def test_pair_that_became_slow_is_reprobed_soon_regardless_of_earlier_backoff() 
     times = range(before[-1], before[-1] + 60_000_000, TICK_US)
     after = [t for t in times if schedule.next_probe([PEER], slow, t)]
     assert after[0] - before[-1] <= BAD_REPROBE_AFTER_US + TICK_US
+
+
+# -- idle clusters -----------------------------------------------------------------------------
+
+PEERS = tuple(NodeId(f"{number:032x}") for number in range(1, 16))
+HOUR_US = 3_600_000_000
+
+
+def _idle_probes(schedule: ProbeSchedule, table: LinkTable, times: range) -> list[Probe]:
+    peers = sorted(table.nodes() - {ME})
+    return [probe for now_us in times if (probe := schedule.next_probe(peers, table, now_us))]
+
+
+def _sixteen_nodes() -> tuple[ProbeSchedule, LinkTable]:
+    """Return the schedule and the table of a node with gigabit links after two minutes."""
+    table = LinkTable(_cell(peer, ME, 64) for peer in PEERS)
+    table.merge(_node_cell(node, 64) for node in (ME, *PEERS))
+    schedule = ProbeSchedule(ME)
+    _idle_probes(schedule, table, range(0, LATER_US, TICK_US))
+    assert not any(schedule.is_provisional(peer, table, LATER_US) for peer in PEERS)
+    return schedule, table
+
+
+def test_probes_of_a_stale_link_do_not_restart_the_backoff() -> None:
+    schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, 200)])
+    _idle_probes(schedule, table, range(0, HOUR_US, PAIR_INTERVAL_US))
+    probes = _idle_probes(schedule, table, range(HOUR_US, 2 * HOUR_US, PAIR_INTERVAL_US))
+    assert len(probes) == PROBES_OF_LAST_SIZE * HOUR_US // STALE_AFTER_US
+
+
+def test_repeat_probes_stay_within_the_budget_and_reach_every_peer() -> None:
+    schedule, table = _sixteen_nodes()
+    probes = _idle_probes(schedule, table, range(LATER_US, 3 * HOUR_US, REPROBE_AFTER_US))
+    sent_bytes = sum(probe.pieces * probe.size for probe in probes)
+    assert sent_bytes <= 3 * 3600 * BUDGET_BYTES_PER_S
+    assert {probe.peer for probe in probes} == set(PEERS)
+
+
+@pytest.mark.parametrize("peer", [PEER, NodeId("f" * 32)], ids=["bad link", "new peer"])
+def test_urgent_probes_do_not_wait_for_routine_ones_to_refill_the_budget(peer: NodeId) -> None:
+    schedule, table = _sixteen_nodes()
+    table.merge([_cell(peer, ME, 200, version=2)])
+    probes = _idle_probes(schedule, table, range(LATER_US, LATER_US + 12_000_000, TICK_US))
+    assert [probe.peer for probe in probes][:2] == [peer, peer]
 
 
 # -- both ends over a shaped link --------------------------------------------------------------

@@ -10,7 +10,8 @@ Rules:
    measurements. A node that is connected to all others then has all measurements, and forming a
    cluster of n nodes transfers O(n³) link measurements rather than O(n⁴). Later updates are
    retransmitted a bounded number of times, to a few peers per tick. A full exchange every
-   ``FULL_EXCHANGE_TICKS`` repairs losses.
+   ``FULL_EXCHANGE_TICKS`` repairs losses. Between members it omits the view's measurements, which
+   each takes from its own log.
 4. Nodes that were known at startup, or were dropped from this node's lineage, are dialed
    indefinitely, at least once a minute, so that two lineages of one cluster discover each other.
 5. Incomplete measurements of a peer are discarded when it disconnects, and all its measurements
@@ -338,6 +339,8 @@ class PeerConnections:
         if not connected:
             return
         if self._ticks % FULL_EXCHANGE_TICKS == 0:
+            if context.ledger is not None:
+                context.links.merge(context.ledger.view.links)
             partner = connected[context.rng.randrange(len(connected))]
             self._send_full_state(partner.member.id, requests_reply=True)
             return
@@ -354,6 +357,8 @@ class PeerConnections:
         """Send all known state in messages of bounded size. Only the last may request a reply."""
         context = self._context
         cells = context.links.cells()
+        if context.ledger is not None and to in context.ledger.config:
+            cells = context.links.newer_than(context.ledger.view.links)
         pieces = [
             cells[start : start + CELLS_PER_MESSAGE]
             for start in range(0, len(cells), CELLS_PER_MESSAGE)
