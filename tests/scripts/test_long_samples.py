@@ -76,6 +76,24 @@ def test_larger_gpu_computes_the_long_samples_with_the_result_of_python(
     assert reports[-1] == "final", "the smaller machine must compute again"
 
 
+@needs_qlora
+def test_qlora_script_without_options_stays_in_one_job(machines, passes, greedw):
+    script, (name, reports) = with_device("long_samples.py"), passes
+    machines.python(script, "alone", "qlora", "late")
+
+    with machines.shell_of("gpu") as command:
+        words = "--env", f"EVENTS={name}", script, "out", "qlora", "late"
+        done = greedw(*command, *words, limit_s=2 * WAIT_S)
+
+    assert done.code == 0, done
+    assert done.err.count("The job continues the training") == 1, done
+    assert done.err.count("warning: ") == 1, done
+    assert "warning: gpu-small lacks the memory" in done.err, done
+    assert_same_log("out", "alone", 1e-3)
+    assert "long" in reports
+    assert reports[-1] == "final", "the smaller machine must compute again"
+
+
 def test_local_steps_continue_in_the_same_job(machines, passes):
     options = "--together", "--local-steps", "1", "--env", f"EVENTS={passes[0]}"
     done = machines.run("gpu", *options, with_device("long_samples.py"), "out")

@@ -60,6 +60,8 @@ def first_outcome_difference(recipe: Recipe, own: CheckedOutcome, expected: Chec
             continue
         if (excess := abs(found - wanted) - factor * tolerance * abs(wanted)) <= 0:
             continue
+        if math.isnan(found):
+            return f"the {name} of the same samples is nan or fails, as with too little memory"
         rerounded = rerounded or compute_outcome(recipe, 0, rerounds=True)
         if not excess <= NOISE_FACTOR * abs(rerounded[field] - found) < math.inf:
             return f"the {name} of the same samples is {found:.5g} instead of {wanted:.5g}"

@@ -1,4 +1,4 @@
-"""long_samples.py DIRECTORY [qlora|all-long]: some late samples exceed the memory of ``gpu-small``.
+"""long_samples.py DIRECTORY [qlora] [all-long|late]: some samples exceed ``gpu-small``'s memory.
 
 It needs the test device. The long samples have different positions in their batches, so some are in
 any share. Their memory is needed in the backward pass, after the last layer has its gradient.
@@ -27,6 +27,9 @@ if "all-long" in sys.argv:
     STEPS = 44
     # The admission computes the first and the middle sample.
     LONG_SAMPLES = tuple(range(23 * BATCH, STEPS * BATCH))
+if "late" in sys.argv:  # long enough for a hand-over
+    LONG_SAMPLES = tuple(number + 400 * BATCH for number in LONG_SAMPLES)
+    STEPS += 400
 
 
 def qlora_model():
@@ -53,7 +56,8 @@ def report(event):
 
 def loss_of(model, batch):
     tokens = batch.to(DEVICE)
-    time.sleep(0.1 * len(tokens))  # equal speeds give each member a share
+    if EVENTS:
+        time.sleep(0.1 * len(tokens))  # equal speeds give each member a share
     hidden = model[2](model[1](model[0](tokens)))
     if hidden.requires_grad and LONG_TOKEN in tokens[:, 0].tolist():
         report("long")
