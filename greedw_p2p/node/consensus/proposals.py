@@ -32,6 +32,7 @@ from greedw_p2p.diagnosis import NO_DIAGNOSIS
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, EntryIndex, MemberId, NodeId
 from greedw_p2p.limits import ENTRY_LINKS_MAX
 from greedw_p2p.links.cell import LinkCell
+from greedw_p2p.links.publication import PublicationSchedule
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.job_queue import queue_after
 from greedw_p2p.log.ledger import Ledger
@@ -57,9 +58,6 @@ from greedw_p2p.reduction.parts import Evaluation, MetricSums
 from greedw_p2p.view import RoundReport, ViewDelta
 
 Cells: TypeAlias = tuple[LinkCell, ...]
-
-MEASUREMENT_INTERVAL_US = 1_000_000
-"""Minimum interval between two entries that contain only measurements."""
 
 
 class Change(Record, frozen=True):
@@ -92,7 +90,7 @@ class Proposals:
         self._participant_selection = participant_selection
         self._reachability = reachability
         self._tie_breaker = tie_breaker
-        self._links_published_us = 0
+        self._publication = PublicationSchedule(context.now_us)
         self._link_update_inputs: tuple[Cells, Cells, tuple[NodeId, ...]] = (), (), ()
         """The link table, view links and members from which ``_link_updates`` was computed."""
 
@@ -122,13 +120,21 @@ class Proposals:
         ledger = self._ledger()
         if ledger.running_job is not None:
             return False
-        if self._context.now_us - self._links_published_us < MEASUREMENT_INTERVAL_US:
+        # Other nodes do not know the leader's interval, and would replace it for being late.
+        if ledger.leader != self._context.me.node:
             return False
-        return bool(self._new_link_cells(ledger.config))
+        if self._publication.is_too_soon(self._context.now_us):
+            return False
+        return self._publication.is_due(
+            self._new_link_cells(ledger.config),
+            ledger.view.links,
+            self._context.now_us,
+            has_queue=bool(ledger.waiting_jobs),
+        )
 
     def config_entry(self, entry: OpenEntry, change: Change) -> Entry:
         """Return the entry that applies a change and publishes new measurements."""
-        self._links_published_us = self._context.now_us
+        self._publication.record_entry(self._context.now_us)
         ledger = self._ledger()
         config = ledger.config.changed(removed=change.removed, joined=change.joined)
         if change.tie_breaker is not None:
