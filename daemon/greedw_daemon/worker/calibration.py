@@ -250,8 +250,9 @@ def calibrate_job(
     times_solo = replica.accumulates and spec.mode.local is None and rounds >= APPLY_PASSES
     measure = program_cost if spec.kind == PROGRAM and not times_solo else fit_cost
     cost = JobCost()
-    solo_ns_max = _affordable_step_ns(rounds) if spec.script is None else SCRIPT_STEP_NS_MAX
+    solo_ns_max = _affordable_step_ns(rounds)
     if times_solo and spec.script is not None:
+        solo_ns_max = SCRIPT_STEP_NS_MAX
         cost = _upper_bound(time_of, samples, spec.unit_samples)
         if cost.duration_ns(samples) > solo_ns_max:
             count = (
