@@ -61,7 +61,7 @@ def test_data_parallel_replicas_stay_identical_and_follow_the_plain_loop(
     spec, _ = examine_program(path, batch=24, reduction=reduction)
     rounds = Rounds(spec, 2)
     for number in range(1, spec.rounds + 1):
-        rounds.step([(8, 4), (0, 8)])
+        rounds.step([(16, 8), (0, 16)])
         assert len({replica.digest() for replica in rounds.replicas}) == 1
         if spec.is_evaluated_after(number):
             for replica in rounds.replicas:

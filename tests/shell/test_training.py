@@ -196,9 +196,8 @@ def past_round(job: dict[str, Any] | None, round_number: int) -> dict[str, Any] 
 
 
 def test_status_and_topology_show_the_running_cluster(four: LocalCluster, greedw: Run) -> None:
-    detached = greedw(
-        "train", "mnist-2nn", "--epochs", 5000, "--detach", "--state-dir", four.first.state_dir
-    )
+    options = "--epochs", 5000, "--together", "--detach"  # the tree omits standby members
+    detached = greedw("train", "mnist-2nn", *options, "--state-dir", four.first.state_dir)
     assert detached.code == 0, detached
     job_id = detached.out.strip()
     four.wait_for(lambda: past_round(running_job(four.first), 10), TRAIN_S, "ten rounds")

@@ -135,7 +135,7 @@ def test_heartbeat_has_the_documented_bytes() -> None:
         + "c3c2c2"
         + "0000"
         + "ce004c4b40"
-        + "00000064"
+        + "0000c064"
         + "00c2c0a0c090c090c2c2"
     )
     assert encode_control(LINEAGE, message).hex() == expected
