@@ -11,7 +11,8 @@ Groups start small and double up to the batch size, as time and memory allow. A 
 compute whole batches, so its second group is one, unless that fails or needs too much memory.
 
 Smaller groups then find the smallest pass, which becomes the unit of the shares. A single sample
-may raise an error or silently give another loss, as with ``squeeze()``.
+may raise an error or silently give another loss, as with ``squeeze()``. To save those passes, a
+script's first group is split after its first sample, and into halves only if that differs.
 """
 
 import math
@@ -97,6 +98,12 @@ class _GroupComparison:
     positions: range
     halves_loss: float
     call: LossCall
+    smaller_part: int
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the parts give the group's result, as a mean or as a sum."""
+        return min(map(max, self.deviation.values())) <= 1 and not self.unsplittable_write
 
 
 def analyze_splitting(
@@ -187,6 +194,8 @@ def _smallest_part(
     first = groups[0]
     # Observations use the running statistics, which hides an error on a single sample.
     size = 2 if any(group.whole.has_batch_norm for group in groups) else 1
+    if first.smaller_part == 1:
+        return min(size, verified)
     while size < verified:
         with suppress(SlicingError):
             group = _compare_group(observe, first.positions[: 2 * size], first.call)
@@ -278,7 +287,9 @@ def _compare_groups(
                 step_offset=_STEP_OFFSETS[group_number % len(_STEP_OFFSETS)],
                 is_initial=is_initial,
             )
-            if (group := _compare_group(observe, positions, call)) is not None:
+            is_uneven = jumps and not group_number and len(positions) == _FIRST_GROUP_SIZE
+            group = _compare_first_sample(observe, positions, call) if is_uneven else None
+            if group := group or _compare_group(observe, positions, call):
                 groups.append(group)
 
         known = len(groups)
@@ -292,31 +303,51 @@ def _compare_groups(
             size = int(min(growth * size, largest))
 
 
-def _compare_group(observe: Observe, positions: range, call: LossCall) -> _GroupComparison | None:
-    """Return how a group differs from its halves; None if it fails or has nothing to compare."""
-    middle, size = len(positions) // 2, len(positions)
+def _compare_first_sample(
+    observe: Observe, positions: range, call: LossCall
+) -> _GroupComparison | None:
+    """Compare a group with its first sample and the rest; None unless they give its result."""
+    with suppress(SlicingError):
+        group = _compare_group(observe, positions, call, middle=1)
+        if group is not None and group.is_exact:
+            return group
+    return None
+
+
+def _compare_group(
+    observe: Observe, positions: range, call: LossCall, middle: int = 0
+) -> _GroupComparison | None:
+    """Return how a group differs from two parts; None if it fails or has nothing to compare.
+
+    The first part has ``middle`` samples, by default half of them.
+    """
+    size = len(positions)
+    middle = middle or size // 2
+    weights = middle / size, 1 - middle / size
     try:
         whole = observe(positions, call)
         if not whole.is_finite or not (whole.loss or whole.gradient.any()):
             return None
         one = observe(positions[:middle], replace(call, part=range(middle)))
+        if 2 * middle < size and not one.gradient.any():
+            return None
         other = observe(positions[middle:], replace(call, part=range(middle, size)))
-        deviation = _deviations(whole, one, other)
+        deviation = _deviations(whole, one, other, weights)
         if whole.has_half_precision and min(map(max, deviation.values())) > 1:
             rounded = observe(positions, replace(call, part=range(size), rerounds=True))
-            rounding = max(_deviation(whole, rounded, rounded, 0.5)) * whole.tolerance
+            rounding = max(_deviation(whole, rounded, rounded)) * whole.tolerance
             if rounding <= _ROUNDING_MAX:
                 tolerance = max(whole.tolerance, _ROUNDING_FACTOR * rounding)
                 deviation = {
                     kind: (loss, gradient * whole.tolerance / tolerance)
                     for kind, (loss, gradient) in deviation.items()
                 }
-        written, noise = _find_unsplittable_write(whole, one, other), (0.0, 0.0)
+        written, noise = _find_unsplittable_write(whole, one, other, weights), (0.0, 0.0)
         if written or min(map(max, deviation.values())) > 1:
             again = observe(
                 positions, replace(call, seed=call.seed + _GROUPS_MAX, part=range(size))
             )
-            noise = _deviation(whole, again, again, 0.5)
+            noise = _deviation(whole, again, again)
     except UnsupportedError:
         raise
     except ProgramError:
@@ -337,20 +368,24 @@ def _compare_group(observe: Observe, positions: range, call: LossCall) -> _Group
         positions,
         one.loss + other.loss,
         call,
+        middle,
     )
 
 
 def _deviations(
-    whole: Observation, one: Observation, other: Observation
+    whole: Observation, one: Observation, other: Observation, weights: tuple[float, float]
 ) -> dict[LossKind, tuple[float, float]]:
-    factors = {LossKind.MEAN: 0.5, LossKind.SUM: 1.0}
+    factors = {LossKind.MEAN: weights, LossKind.SUM: (1.0, 1.0)}
     return {kind: _deviation(whole, one, other, factor) for kind, factor in factors.items()}
 
 
 def _deviation(
-    whole: Observation, one: Observation, other: Observation, factor: float
+    whole: Observation,
+    one: Observation,
+    other: Observation,
+    weights: tuple[float, float] = (0.5, 0.5),
 ) -> tuple[float, float]:
-    """Return the loss and gradient errors against ``factor`` times the halves' sum.
+    """Return the loss and gradient errors against the weighted sum of two parts.
 
     Both are in multiples of the tolerance.
     """
@@ -360,8 +395,8 @@ def _deviation(
     def relative_error(
         found: float | Floats, first: float | Floats, second: float | Floats
     ) -> float:
-        scale = _norm(found) + factor * (_norm(first) + _norm(second))
-        distance = _norm(found - factor * (first + second))
+        scale = _norm(found) + weights[0] * _norm(first) + weights[1] * _norm(second)
+        distance = _norm(found - (weights[0] * first + weights[1] * second))
         return 2 * distance / scale / whole.tolerance if scale else 0.0
 
     return (
@@ -370,7 +405,9 @@ def _deviation(
     )
 
 
-def _find_unsplittable_write(whole: Observation, one: Observation, other: Observation) -> str:
+def _find_unsplittable_write(
+    whole: Observation, one: Observation, other: Observation, weights: tuple[float, float]
+) -> str:
     for name, (before, after) in whole.writes.items():
         found = before, after, one.writes[name][1], other.writes[name][1]
         old, new, first, second = (
@@ -378,7 +415,8 @@ def _find_unsplittable_write(whole: Observation, one: Observation, other: Observ
         )
         change = max(_norm(values - old) for values in (new, first, second))
         rounding = 1e-6 * _norm(new[new != old])
-        if _norm(new - (first + second) / 2) > whole.tolerance * change + rounding:
+        mean = weights[0] * first + weights[1] * second
+        if _norm(new - mean) > whole.tolerance * change + rounding:
             return name
     return ""
 
