@@ -319,8 +319,7 @@ class MeasuredSteps(Record, frozen=True):
         transfer_ns: the part of the last such round that the links predicted.
         solo_ns: the time of the solo segments since that round.
         retries: the number of returns to rounds that had been measured before.
-        best_computing_ns: the lowest predicted time of a round without its transfers. The members'
-            current speeds may stem from a load that has passed.
+        best_computing_ns: reserved. A stored value is ignored.
     """
 
     entries: Counter = 0

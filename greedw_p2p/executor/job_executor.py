@@ -185,9 +185,9 @@ class JobExecutor:
             case SegmentTrained(rounds=rounds, compute_us=compute_us):
                 context = queue.on_reply(compute_us // max(rounds, 1))
                 self._attempts.on_segment_finished(context, report)
-            case ShareTimed(units=units):
+            case ShareTimed(elapsed_us=elapsed_us):
                 queue.on_reply()
-                if units:
+                if elapsed_us:
                     queue.out.append(report)
             case Applied(state=state):
                 self._state.on_applied(queue.on_reply(), state)

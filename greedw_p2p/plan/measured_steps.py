@@ -34,16 +34,8 @@ def with_round(steps: MeasuredSteps, round_ns: int, transfer_ns: int) -> Measure
     return replace(steps, entries=entries, rounds_ns=window, transfer_ns=transfer_ns)
 
 
-def with_prediction(steps: MeasuredSteps, computing_ns: int) -> MeasuredSteps:
-    """Add the predicted time of a round without its transfers."""
-    computing_ns = min(max(computing_ns, 1), TIME_NS_MAX)
-    return replace(
-        steps, best_computing_ns=min(steps.best_computing_ns or TIME_NS_MAX, computing_ns)
-    )
-
-
 def with_only(steps: MeasuredSteps, round_ns: int, transfer_ns: int) -> MeasuredSteps:
-    """Replace the window by one round, because the links of the earlier ones were faster."""
+    """Replace the window by one round, because the earlier ones had faster links or members."""
     return replace(steps, rounds_ns=(round_ns,) * ROUNDS_MIN, transfer_ns=transfer_ns)
 
 

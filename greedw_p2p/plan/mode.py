@@ -50,7 +50,6 @@ from greedw_p2p.plan.measured_steps import (
     measured_round_ns,
     reported_round_ns,
     with_only,
-    with_prediction,
     with_round,
     with_segment,
 )
@@ -200,7 +199,7 @@ class _Comparison:
         costs: the same with the state transfers of a switch.
         best: the cheapest mode if it beats the current one by the margin, else the current one.
         measured: the modes whose time was measured.
-        hoped_ns: the predicted time of a data-parallel round at the members' best speeds.
+        planned_ns: the predicted time of a data-parallel round.
         transfer_ns: each solo trainer's time to replicate a state.
         rounds: the remaining rounds; 0 if they are unknown.
         script_ns: the solo time of a script's machine if the job follows its own steps, else 0.
@@ -211,7 +210,7 @@ class _Comparison:
     costs: dict[Mode, int]
     best: Mode
     measured: frozenset[Mode]
-    hoped_ns: int
+    planned_ns: int
     transfer_ns: Mapping[NodeId, int]
     rounds: int
     script_ns: int
@@ -266,10 +265,8 @@ def next_mode(
     active = current_active_set(view, all_members, config, links, workload)
     steps, is_new = _next_steps(view, active, speeds, reports, workload)
     measured_ns, error_ns = measured_round_ns(steps), None
-    if solo is None and speeds:
-        planned_ns = active.planned_ns(speeds, workload)
-        error_ns = measured_ns - planned_ns if measured_ns else None
-        steps = with_prediction(steps, planned_ns - active.transfer_ns)
+    if solo is None and speeds and measured_ns:
+        error_ns = measured_ns - active.planned_ns(speeds, workload)
     if workload.standby_units:
         has_rounds = view is not None and solo is None
         active = next_active_set(
@@ -285,7 +282,7 @@ def next_mode(
     active_set = None if active is all_members else ActiveMembers(active.nodes, active.stripes)
     has_one_share = _has_one_share(active, share_speeds, workload)
     has_other_members = (active_set and active_set.nodes) != (recorded and recorded.nodes)
-    if has_other_members if solo is None else has_one_share:
+    if has_other_members and solo is None:
         steps, error_ns = replace(steps, rounds_ns=()), None  # the rounds had other shares
     if len(included := included_nodes(all_members, workload)) == 1:
         only = included[0] if workload.solo_units else None
@@ -315,8 +312,9 @@ def next_mode(
         return dataclasses.replace(state, lost_ns=lost_ns)
     steps = replace(steps, entries=0)
     if chosen.solo is None:
-        retries = steps.retries + bool(steps.rounds_ns)
-        steps = MeasuredSteps(retries=retries, best_computing_ns=steps.best_computing_ns)
+        steps = MeasuredSteps(retries=steps.retries + bool(steps.rounds_ns))
+    elif has_one_share and solo is None and (last_ns := reported_round_ns(reports)):
+        steps = with_only(steps, last_ns, active.transfer_ns)
     return ModeState(chosen.solo, None, active_set, percent, 0, steps)
 
 
@@ -413,16 +411,13 @@ def _compare(
     script_ns = sum(round_ns.get(Mode(node), 0) for node in origins if work.follows_own_steps)
     if measured_ns:
         measured.add(Mode())
-    hoped_ns = (
-        steps.best_computing_ns + active.transfer_ns if steps.best_computing_ns else planned_ns
-    )
     return _Comparison(
         current,
         round_ns,
         costs,
         best,
         frozenset(measured),
-        hoped_ns,
+        planned_ns,
         transfer_ns,
         work.rounds,
         script_ns,
@@ -491,8 +486,8 @@ def _should_try_rounds(modes: _Comparison, steps: MeasuredSteps) -> bool:
     if Mode() not in modes.measured:
         is_hopeless = is_faster(solo_ns, round_ns, HOPELESS_PERCENT)
         return steps.entries == 1 and not is_hopeless and cost_ns <= modes.affordable_ns
-    gain_ns = modes.rounds * (solo_ns - modes.hoped_ns)
-    if not is_faster(modes.hoped_ns, solo_ns) or gain_ns < RETRY_FACTOR * cost_ns:
+    gain_ns = modes.rounds * (solo_ns - modes.planned_ns)
+    if not is_faster(modes.planned_ns, solo_ns) or gain_ns < RETRY_FACTOR * cost_ns:
         return False
     # The first retry is early, because a job's first rounds may have met a passing load.
     return steps.solo_ns >= cost_ns << (4 * min(steps.retries, 8))

@@ -36,4 +36,5 @@ def worth_excluding(view: View, config: Config) -> tuple[NodeId, ...]:
             return ()
         return tuple(node for node in nodes if node not in best.nodes)
 
-    return links.cached("worth excluding", (speeds, workload, config, view.active_set), derive)
+    inputs = speeds, workload, config, view.active_set, view.stripes
+    return links.cached("worth excluding", inputs, derive)

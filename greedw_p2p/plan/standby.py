@@ -74,7 +74,7 @@ def next_active_set(
     if not speeds or len(nodes) <= 2:
         return active
     search = SetSearch(all_members, links, speeds, workload, partial(is_quorum, config))
-    inputs = speeds, workload, config, active.nodes, active.stripes
+    inputs = speeds, workload, config, active.nodes, active.stripes, all_members.stripes
     current, trimmed, others = links.cached("search", inputs, partial(search.run, nodes, active))
     link_costs = dict(zip(all_members.nodes, all_members.network.cost, strict=True))
 

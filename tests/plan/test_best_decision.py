@@ -58,6 +58,13 @@ class Job:
             if self.view.solo_trainer is None:
                 self.commit(ViewDelta(reports=tuple(reports)))
 
+    def run_segments(self, count, rounds=10):
+        for _ in range(count):
+            if (node := self.view.solo_trainer) is not None:
+                us = round(1e6 * self.machines[NODES.index(node)].busy_s(self.batch))
+                report = RoundReport(node, self.batch, us, 0, 0, 0, 0, solo_rounds=rounds)
+                self.commit(ViewDelta(reports=(report,)))
+
     def commit(self, delta):
         remaining = RemainingWork(100_000, self.workload.nbytes)
         self.view = next_view(self.view, self.config, delta, self.workload, remaining)
@@ -144,10 +151,34 @@ def test_recovered_member_on_a_slow_link_trains_alone_at_once_if_that_beats_the_
     assert job.view.solo_trainer == NODES[2]
 
 
-def test_optimistic_timings_cause_only_one_retry_of_slow_rounds():
+def test_member_that_recovers_gradually_returns():
+    job = Job([FAST, FAST], [1_000] * 2)
+    job.machines[1] = FAST._replace(sample_s=0.24)
+    job.run_rounds(30, 2.0)
+    assert job.view.solo_trainer == NODES[0]
+    for sample_s in (0.18, 0.13, 0.1, 0.08, 0.06):
+        job.time_again(1, FAST._replace(sample_s=sample_s))
+    job.run_segments(3)
+    assert job.view.solo_trainer is None
+
+
+def test_failed_retry_does_not_hide_the_recovery_of_another_member():
+    job = Job([FAST, FAST, SLOW], [1_000] * 3)
+    for _ in range(2):
+        job.time_again(1, FAST)
+        job.machines[1] = SLOW
+        job.run_rounds(30, 2.0)
+        assert job.view.solo_trainer == NODES[0]
+    job.time_again(2, FAST)
+    job.run_segments(30)
+    assert job.shares == {0: 8, 2: 8}
+
+
+@pytest.mark.parametrize("sample_s", [0.12, SLOW.sample_s])
+def test_optimistic_timings_cause_only_one_retry_of_slow_rounds(sample_s):
     job, retries = Job([FAST, FAST], [1_000] * 2), 0
     for _ in range(4):
-        job.machines[1] = FAST._replace(sample_s=0.12)
+        job.machines[1] = FAST._replace(sample_s=sample_s)
         job.run_rounds(30, 2.0)
         assert job.view.solo_trainer == NODES[0]
         job.time_again(1, FAST)

@@ -48,17 +48,20 @@ def train(
         for n in NODES[:3]
         for us in [timed_us * factors[n]]
     ]
+    timings = ()
     view = next_view(view_of(mbit), CONFIG, ViewDelta(), Workload())
     while (step := len(done.is_solo)) < steps:
         remaining = RemainingWork(steps - step, state_bytes, 0, follows_own_steps)
         links = ()
         if later_mbit and step > 50:
             links = tuple(replace(cell, version=2) for cell in view_of(later_mbit).links)
-        view = next_view(view, CONFIG, ViewDelta(links, tuple(reports)), WORKLOAD, remaining)
-        rounds, us = 1, 1_000 * round_ms(step)
+        delta = ViewDelta(links, tuple(reports), timings=timings)
+        view = next_view(view, CONFIG, delta, WORKLOAD, remaining)
+        rounds, us, timings = 1, 1_000 * round_ms(step), ()
         share_us = us - 20_000 if is_loaded else timed_us // 3
         reports = [RoundReport(n, 10, share_us * factors[n], 0, 0, 0, 0, us) for n in NODES[:3]]
         if (trainer := view.solo_trainer) is not None:
+            timings = tuple(replace(one, round_us=0) for one in reports if one.node != trainer)
             us = 1_000 * solo_ms
             rounds = min(-(-segment_us(view, CONFIG, trainer, state_bytes) // us), steps - step)
             reports = [RoundReport(trainer, 30, us, 0, 0, 0, 0, solo_rounds=rounds)]

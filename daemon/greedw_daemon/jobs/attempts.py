@@ -76,7 +76,9 @@ def build_round_report(
 
 
 def timing_report(node: NodeId, timed: ShareTimed, cost: FixedCost) -> RoundReport:
-    """Return the report of a timing outside the rounds."""
+    """Return the report of a timing outside the rounds. A failed timing has no samples."""
+    if not timed.units:
+        return RoundReport(node, 0, 0, 0, 0, 0, 0)
     run_queue_us = min(timed.run_queue_us, timed.compute_us - 1)
     cpu_time_us = timed.compute_us - run_queue_us
     fixed_us = cost.fixed_us_of(cpu_time_us, timed.units)

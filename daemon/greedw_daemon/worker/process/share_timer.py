@@ -4,6 +4,7 @@ The passes are those of an abandoned attempt at the round after the replica's st
 nothing to the shared memory, from which the daemon may be sending.
 """
 
+import random
 import time
 
 from greedw_daemon.worker.messages import ShareTimed
@@ -39,6 +40,9 @@ def _time_units(opened: OpenedJob, round_number: int, units: int) -> ShareTimed:
     start, stop = opened.spec.batch_range(round_number)
     if start + 2 * size <= stop:
         start += size  # the share with a script's first sample may also check the outcome
+    # A standby member times the same batch repeatedly, and one long sample must not decide.
+    spare_units = max((stop - start) // size - units, 0)
+    start += size * random.SystemRandom().randint(0, spare_units)
     samples = UnitRun(start, min(units * size, stop - start))
     scratch = None if replica.accumulates else aligned_floats(replica.layout.gradient.elements)
     replica.begin_share(samples.units, lambda: None, extends=False)
@@ -48,6 +52,6 @@ def _time_units(opened: OpenedJob, round_number: int, units: int) -> ShareTimed:
     compute_us = max((time.perf_counter_ns() - started_ns) // 1_000, 1)
     if opened.guard.loss is None:
         replica.begin_share(0, lambda: None, extends=False)
-    return (
-        ShareTimed(samples.units, compute_us, run_queue_us) if metrics.is_usable else ShareTimed()
-    )
+    if metrics.skipped or not metrics.is_usable:
+        return ShareTimed()
+    return ShareTimed(samples.units, compute_us, run_queue_us)
