@@ -46,7 +46,7 @@ def equalize_similar(speeds: Sequence[Speed], units: int) -> tuple[Speed, ...]:
 
     Args:
         speeds: the known speeds of the members, in any order; the result has the same order.
-        units: the size of a round. Two nodes are compared by their times for their mean share.
+        units: the size of a round. Two nodes are compared by their times for the larger share.
     """
     waits = [speed.run_queue_us_per_s for speed in speeds]
     median_wait = (median_low(waits) + median_high(waits)) // 2
@@ -54,19 +54,23 @@ def equalize_similar(speeds: Sequence[Speed], units: int) -> tuple[Speed, ...]:
     shares = split(timings, units, min_share=0)
 
     def time_ns(at: int, share: int) -> int:
-        return timings[at][0] + max(share, 1) * timings[at][1]
+        return timings[at][0] + share * timings[at][1]
+
+    def are_within(one: int, other: int, share: int, per_mille: int) -> bool:
+        faster_ns, slower_ns = sorted((time_ns(one, share), time_ns(other, share)))
+        return slower_ns * 1000 <= faster_ns * (1000 + per_mille)
 
     def are_similar(one: int, other: int) -> bool:
-        share = (shares[one] + shares[other]) // 2
-        faster_ns, slower_ns = sorted((time_ns(one, share), time_ns(other, share)))
+        share = max(shares[one], shares[other], 1)
         tolerance = max(_tolerance_per_mille(speeds[one]), _tolerance_per_mille(speeds[other]))
-        return slower_ns * 1000 <= faster_ns * (1000 + tolerance)
+        # Unlike machines may tie at one share, which grows if others go on standby.
+        return all(are_within(one, other, share * n, tolerance * n) for n in (1, 2))
 
-    equal_share = units // len(speeds)
+    equal_share = max(units // len(speeds), 1)
     order = sorted((time_ns(at, equal_share), speed.node, at) for at, speed in enumerate(speeds))
     groups: list[list[int]] = []
     for _, _, at in order:
-        if not groups or not are_similar(groups[-1][0], at):
+        if not groups or not all(are_similar(groups[-1][end], at) for end in (0, -1)):
             groups.append([])
         groups[-1].append(at)
     equalized = list(speeds)
