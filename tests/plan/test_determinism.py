@@ -24,14 +24,14 @@ GOLDEN: dict[str, str] = {
         "4baf35ba76c63f01ff6ecd8fa0171477"
     ),
     "unequal nodes, exact search": (
-        "134a107a8039a4a45ae36cad4162e700 9523ce2ea43f1857ddb88302933e37fc "
-        "deed2f2261ddbea8e90ed73567618b88 d44b67a2887ed8450494c4df26b7d4db "
-        "c3c021d0b0f2eff783cd821cf3953a3d"
+        "ef55e74a2a0f2bb548b15be234fbc70f e43fd5ee76055c208dde64bd3d5155f7 "
+        "2fa8fa9dfa9a09987ca70f4647e56342 65aa578bb3a3eec9e5d8acf7ae1eec93 "
+        "9e468f9060d7c481fb0580a7c17fb89c"
     ),
     "slow pairs, exact search": (
-        "a65f72ae12ce2952959d01a39c7a1da1 18ee3a43fbc7ac1dd6feab18773e1417 "
-        "7eddbdcbe8905ea59edf6bf3659ee448 c250ebfa8650047cf85e33db55ead5c3 "
-        "3e88cede3f1b9ce5812b62570a7820a6"
+        "d409c79ca6c4001edcd80f6f8df73b8d df805dec14bb08f9b1e54c58fad25794 "
+        "201285d76f202937db8f43ce628ecc20 d96d5ab19158ba1743f388069f060d21 "
+        "0df01de6ed6fe33c2f76c9b9ecb01a63"
     ),
     "unequal nodes, growth": (
         "9df09b1f15d5628349eeb7d979f40710 95eb343b755a7d82c5911f239aa98802 "

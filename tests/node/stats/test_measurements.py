@@ -61,9 +61,12 @@ def test_links_of_departed_node_are_dropped_from_gossip() -> None:
     cluster.run_for(30 * SECOND_US)
     cluster.gossiped_nodes.clear()
     cluster.run_for(30 * SECOND_US)
-    assert cluster.gossiped_nodes == {
-        host.node_id for n, host in enumerate(cluster.hosts) if n != 2
-    }
+    assert leaver not in cluster.gossiped_nodes
+    others = [cluster.hosts[number] for number in (0, 1, 3)]
+    for host in others:
+        cells = host.node._context.links.cells()
+        named = {node for cell in cells for node in (cell.writer, cell.peer)}
+        assert named == {other.node_id for other in others}
 
 
 @pytest.mark.slow
