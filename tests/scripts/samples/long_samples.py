@@ -75,7 +75,7 @@ samples[LONG_SAMPLES, 0] = LONG_TOKEN
 samples[-4 * BATCH :, 0] = FINAL_TOKEN
 model = (qlora_model() if IS_QLORA else plain_model()).to(DEVICE)
 trained = {name: one for name, one in model.named_parameters() if one.requires_grad}
-optimizer = torch.optim.SGD(trained.values(), 0.3, momentum=0.5)
+optimizer = torch.optim.SGD(trained.values(), 0.01 if "late" in sys.argv else 0.3, momentum=0.5)
 loader = torch.utils.data.DataLoader(list(samples), BATCH)
 losses = [step.loss for step in greedw.train(model, loader, optimizer, loss_of, epochs=1)]
 OUT.mkdir(exist_ok=True)
