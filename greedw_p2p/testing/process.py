@@ -381,6 +381,7 @@ class SimProcess:
         metric_sums = MetricSums(units, loss_sum, units // 2)
         if self._lacks_memory:
             metric_sums = MEMORY_FAULT.as_failure(units)
+            self._program.shortage_round = request.round_number
         elif request.round_number in faulty_rounds:
             diagnosis = Diagnosis(location=f"sample {units}")
             metric_sums = MetricSums(
@@ -471,6 +472,7 @@ class SimProcess:
             solo.delivered, result = self._live, ContentDigest(self._live)
         elif self._lacks_memory:
             metric_sums = MEMORY_FAULT.as_failure(0)
+            self._program.shortage_round = solo.next_round
         solo.first_round, solo.elapsed_us = solo.next_round, 0
         evaluations, solo.evaluations = tuple(solo.evaluations), []
         self._has_computed |= rounds > 0

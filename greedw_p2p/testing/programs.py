@@ -52,6 +52,9 @@ class SimProgram:
         self.long_samples: range = range(0)
         """Positions in each epoch whose samples exceed this host's memory."""
 
+        self.shortage_round: int | None = None
+        """The newest round for which this host has lacked the memory."""
+
         self.faulty_rounds: set[int] = set()
         """Rounds in which a sample raised during this host's latest share of the round."""
 

@@ -55,6 +55,12 @@ def test_cluster_recovers_from_round_blocked_by_crashed_member_and_failed_worker
 
 
 @pytest.mark.slow
+def test_job_continues_although_the_only_worker_with_enough_memory_hangs() -> None:
+    outcome = run_seed(CampaignSpec(1107, 1108, profile="programs"), 1107)
+    assert (outcome.fault, outcome.progress_required) == ("", True)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [3718, 5485, 7936])
 def test_cluster_recovers_from_corrupted_state_that_spreads_or_outlasts_its_job(seed: int) -> None:
     outcome = run_seed(CampaignSpec(seed, seed + 1, profile="bad-memory"), seed)
