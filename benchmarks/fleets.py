@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from contest.commands import Commands
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.testing.fleet.best_step import Machine, Subset, best_step
+from greedw_p2p.testing.fleet.best_step import MachineTimes, Subset, best_step
 from network.bed import Bed, prepare_process
 from network.cluster import BedCluster, CommandError
 from network.peers import torchrun_commands
@@ -59,7 +59,7 @@ class Fleet(NamedTuple):
         def exchange_s(subset: Subset) -> float:
             return gradient_mbit / (TCP_PER_WIRE * min(self.mbit[number] for number in subset))
 
-        machines = [Machine(self.sample_s / speed, 0, 0) for speed in self.speeds]
+        machines = [MachineTimes(self.sample_s / speed, 0, 0) for speed in self.speeds]
         return best_step(machines, self.batch, exchange_s)[0]
 
 

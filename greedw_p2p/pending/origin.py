@@ -208,7 +208,7 @@ class OriginJob:
             facts.config, self.without, answers.refusers, answers.unsuitable
         )
         loading = (member.node for member in answers.loading)
-        dispensable = set(self.plan.chosen.dispensable) - {facts.me.node}
+        dispensable = (node for node in self.plan.chosen.dispensable if node != facts.me.node)
         late_nodes = tuple(sorted({*late_refusers, *loading, *dispensable}))
         script_time = self.plan.own_time if step_us else None
         return [fx.StartJob(self.run, self.plan.final, state, left_out, late_nodes, script_time)]

@@ -15,11 +15,11 @@ from greedw_p2p.plan.mode_choice import first_reports
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.quorum_cost import worth_excluding
-from greedw_p2p.testing.fleet.best_step import Machine, best_step, computing_s
+from greedw_p2p.testing.fleet.best_step import MachineTimes, best_step, computing_s
 from greedw_p2p.view import RoundReport, ViewDelta, Workload
 from tests.support.plan.mode_views import NODES, cells, config_of
 
-FAST, SLOW = Machine(0.06, 0, 0.001), Machine(1.5, 0, 0.025)
+FAST, SLOW = MachineTimes(0.06, 0, 0.001), MachineTimes(1.5, 0, 0.025)
 
 
 class Job:
@@ -101,7 +101,7 @@ def random_job(seed):
     for _ in range(count):
         own_s = step_s * 100 ** (rng.random() ** skew)
         pass_s, apply_s = own_s * rng.uniform(0, 0.05), own_s * 0.001 * 100 ** rng.random()
-        machines.append(Machine(own_s / batch, pass_s, apply_s))
+        machines.append(MachineTimes(own_s / batch, pass_s, apply_s))
     kinds = [10 * 1_000 ** rng.random() for _ in range(rng.choice((1, 2, 3, 50, 50)))]
     return Job(machines, rng.choices(kinds, k=count), batch, round(1e5 * 1_000 ** rng.random()))
 

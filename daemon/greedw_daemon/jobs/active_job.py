@@ -22,14 +22,13 @@ from greedw_daemon.jobs.attempts import (
     build_round_report,
     contributions_of,
     segment_finished_event,
-    timing_report,
 )
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.jobs.job_environment import JobEnvironment
 from greedw_daemon.jobs.job_snapshots import JobSnapshots
 from greedw_daemon.jobs.job_tracer import JobTracer
 from greedw_daemon.jobs.loading_reporter import LoadingReporter
-from greedw_daemon.jobs.recovered_speed import recovered_time
+from greedw_daemon.jobs.share_timings import recovered_time, timing_report
 from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, fetch_snapshot, obtain_state
 from greedw_daemon.jobs.stealing_driver import StealingDriver
 from greedw_daemon.network.content import Content

@@ -10,7 +10,6 @@ from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.worker.calibration import FixedCost
 from greedw_p2p.description.round_traffic import untouched_bytes
 from greedw_p2p.executor.events import AddOwnMetrics, SegmentEnded
-from greedw_p2p.executor.reports import ShareTimed
 from greedw_p2p.executor.shares import ShareMetrics
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.log.entry import EntryKind
@@ -72,26 +71,6 @@ def build_round_report(
         allowed_percent=context.throttle.percent,
         fault=metrics.fault,
         diagnosis=metrics.diagnosis,
-    )
-
-
-def timing_report(node: NodeId, timed: ShareTimed, cost: FixedCost) -> RoundReport:
-    """Return the report of a timing outside the rounds. A failed timing has no samples."""
-    if not timed.units:
-        return RoundReport(node, 0, 0, 0, 0, 0, 0)
-    run_queue_us = min(timed.run_queue_us, timed.compute_us - 1)
-    cpu_time_us = timed.compute_us - run_queue_us
-    fixed_us = cost.fixed_us_of(cpu_time_us, timed.units)
-    return RoundReport(
-        node=node,
-        units=timed.units,
-        compute_us=timed.compute_us,
-        fixed_us=fixed_us,
-        wait_us=0,
-        transfer_us=0,
-        sent_bytes=0,
-        apply_us=cost.estimate_apply_us((cpu_time_us - fixed_us) / timed.units),
-        run_queue_us=run_queue_us,
     )
 
 

@@ -21,7 +21,7 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell
 from greedw_p2p.links.scale import code_of_cost, code_of_latency
 from greedw_p2p.plan.active_set import ActiveSet, Links
-from greedw_p2p.testing.fleet.best_step import Machine, Subset, best_step
+from greedw_p2p.testing.fleet.best_step import MachineTimes, Subset, best_step
 from greedw_p2p.testing.fleet.conditions import PROFILE, Fleet, draw_fleet
 from greedw_p2p.testing.memoization import memoized_plans
 from greedw_p2p.testing.profiles import SECOND
@@ -161,10 +161,10 @@ class FleetRun:
                 f"the newcomer's first share takes {seconds:.2f} s, but a step took {step_s:.2f} s"
             )
 
-    def _machine(self, number: int) -> Machine:
+    def _machine(self, number: int) -> MachineTimes:
         device = self._hosts[number].device
         sample_s = device.unit_us / SECOND
-        return Machine(sample_s, device.fixed_units * sample_s, device.apply_us / SECOND)
+        return MachineTimes(sample_s, device.fixed_units * sample_s, device.apply_us / SECOND)
 
     def _exchange_s(self, subset: Subset) -> float:
         """Return the time of an all-reduce that overlaps with nothing.
