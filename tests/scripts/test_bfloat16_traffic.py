@@ -114,8 +114,11 @@ def test_result_is_kept_when_one_machine_dies_and_one_needs_repairs(
     assert newest_job(a)["compression"] > 1.8
     cluster.wait_for(lambda: newest_job(b)["state"] == "finished", WAIT_S, "the commit")
     cluster.wait_for(are_identical, WAIT_S, "identical final states")
-    for event in ("replica diverged", "parameters not fetched"):
-        assert event not in cluster.log_tails(10_000)
+    logs = cluster.log_tails(10_000)
+    assert "replica diverged" not in logs
+    # The killed machine may have been serving a repair.
+    failed_fetches = [line for line in logs.splitlines() if "parameters not fetched" in line]
+    assert all('reason="from c: ' in line for line in failed_fetches), failed_fetches
 
 
 def test_job_that_takes_over_without_options_sends_bfloat16(cluster, reference, start_greedw):
