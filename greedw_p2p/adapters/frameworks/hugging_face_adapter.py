@@ -1,20 +1,21 @@
 """The adapter for ``transformers.Trainer`` and its subclasses, such as those of TRL.
 
-It wraps ``train``, adds a callback, and replaces ``training_step``. The recipe's loss is the value
-that the trainer's own ``training_step`` passes to ``accelerator.backward``.
+It wraps ``train``, adds a callback, and replaces ``training_step``. ``trainer_loss.py`` has the
+recipe's loss.
 """
 
 import math
 import os
-from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial, wraps
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.debugging import without_breakpoints
-from greedw_p2p.adapters.context.side_effects import assigned, preserved, seeded
+from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrainer, TrainerRestarts
 from greedw_p2p.adapters.frameworks.order_start import observe_loader, resume_loader
+from greedw_p2p.adapters.frameworks.trainer_loss import TrainerLoss
 from greedw_p2p.adapters.frameworks.trainer_scaler import StoredScaler
 from greedw_p2p.adapters.frameworks.trainer_values import TrainerValues
 from greedw_p2p.adapters.guards.gradient_access import skipping_absent
@@ -24,8 +25,6 @@ from greedw_p2p.adapters.loaders.reading import Loader, check_loader
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.recipes.loss_scale import LossScale
 from greedw_p2p.adapters.recipes.recipe import (
-    BatchPosition,
-    Loss,
     PeriodicScheduler,
     Recipe,
     class_names,
@@ -36,9 +35,7 @@ from greedw_p2p.adapters.user_process.model_traversals import OperationCounter, 
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError, TrainerSettingError
-from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch
-from greedw_p2p.programs.type_guards import is_mapping
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 
 Package = Any
@@ -59,8 +56,6 @@ _UNSUPPORTED_ARGUMENTS: Final = {
     "deepspeed": TrainerSettingError,
     "ignore_data_skip": ProgramError,
 }
-_STEP_ATTRIBUTES: Final = frozenset({"global_step", "epoch", "__dict__", "__reduce_ex__"})
-"""The attributes of a trainer's state through which a loss can read or copy its step."""
 
 
 def install(session: ScriptSession, module: Package) -> None:
@@ -125,6 +120,7 @@ class _TrainerAdapter:
     def __init__(self, session: ScriptSession, trainer: HuggingFaceTrainer, base: type) -> None:
         self._session, self._trainer = session, trainer
         self._own_step, self._values = trainer.training_step, TrainerValues(trainer)
+        self._loss: Final = TrainerLoss(trainer, self._values)
         hooks = {
             "on_train_begin": self._on_train_begin,
             "on_epoch_begin": self._on_epoch_begin,
@@ -136,7 +132,7 @@ class _TrainerAdapter:
         self._recipe: Recipe | None = None
         self.replacements: Final = ExitStack()
         self._restarts: Final = TrainerRestarts(trainer, session.restart_checkpoint)
-        self._has_begun = self._has_read_step = False
+        self._has_begun = False
         self._stored_scaler: Final = StoredScaler(trainer)
         self._scalers: list[tuple[Any, object]] = []
         self._batches_done = 0
@@ -146,7 +142,6 @@ class _TrainerAdapter:
         """The true losses of the step's recomputed batches, minus their parts of the job's loss."""
 
         self._loader_hooks: Final = LoaderHooks(lambda: self._recipe and self._recipe.loader)
-        self._divides_by_items = self._divides_by_batches = False
 
     def replace_methods(self) -> None:
         """Replace the trainer's methods until ``replacements`` is closed."""
@@ -188,6 +183,13 @@ class _TrainerAdapter:
         self.remote_training = self._session.follow(recipe)
         if self.remote_training is not None:
             self._restarts.follow(recipe, self.remote_training, self.replacements)
+
+    def _discover(self) -> None:
+        if self._recipe is None or not self._has_begun:  # a restart begins before its first batch
+            return
+        self._loss.discover(self._recipe)
+        if not self._session.is_member:
+            self._values.discover(self._recipe)
 
     # -- hooks ------------------------------------------------------------------------------------
 
@@ -254,15 +256,15 @@ class _TrainerAdapter:
         self.use_own_scalers(are_used=False)
         optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         settings = self._settings(len(train_dataloader))
-        self._recipe = Recipe(
+        recipe = Recipe(
             trainer.model,
             train_dataloader,
             SamplerOrders(train_dataloader, settings.batches_read),
             optimizer,
             repeatable_schedulers([PeriodicScheduler(trainer.lr_scheduler)]),
             settings,
-            self._loss,
-            self._batch_factor,
+            self._loss.compute,
+            self._loss.batch_factor,
             {"the trainer": trainer},
             is_ending=lambda: trainer.control.should_training_stop,
             controls={"the trainer's control": trainer.control},
@@ -272,13 +274,8 @@ class _TrainerAdapter:
             loss_scale=LossScale(self._stored_scaler.scale),
             clips_model_only=True,
             discover=self._discover,
-            has_read_step=lambda: self._has_read_step,
-            find_obstacle=lambda: (
-                "each data set has its own loss"
-                if is_mapping(getattr(trainer, "loss", None))
-                else ""
-            ),
         )
+        self._recipe = self._loss.bind(recipe)
         self._session.watch_optimizer(optimizer)
         self._restarts.start(self._recipe)
         if not self._session.is_member:
@@ -336,114 +333,3 @@ class _TrainerAdapter:
             clip_norm=float(max(arguments.max_grad_norm or 0, 0)),
             precision=Precision.FLOAT16 if has_scaler else Precision.FLOAT32,
         )
-
-    # -- the loss ---------------------------------------------------------------------------------
-
-    def _loss(self, batch: Batch, position: BatchPosition) -> Loss:
-        assert self._recipe is not None
-        epoch = position.step / self._recipe.settings.steps_per_epoch
-        with (
-            assigned(self._trainer.state, global_step=position.step, epoch=epoch),
-            self._watching_step(),
-        ):
-            items = self._count_items(batch)
-            if items is None or not self._divides_by_items:
-                return self._captured_loss(batch, items, 1)
-            divisor = items.clamp(min=1)
-            return self._captured_loss(batch, divisor, 1) * divisor, float(items)
-
-    @contextmanager
-    def _watching_step(self) -> Generator[None]:
-        """Record whether the trainer's step or epoch is read."""
-        state = self._trainer.state
-        own_class = state.__class__
-
-        def read(_: object, name: str) -> object:
-            if name in _STEP_ATTRIBUTES:
-                self._has_read_step, state.__class__ = True, own_class
-            return own_class.__getattribute__(state, name)
-
-        state.__class__ = type(own_class.__name__, (own_class,), {"__getattribute__": read})
-        try:
-            yield
-        finally:
-            state.__class__ = own_class
-
-    def _batch_factor(self, batches: int) -> float:
-        return 1 / batches if self._divides_by_batches else 1.0
-
-    def _discover(self) -> None:
-        if self._recipe is None or not self._has_begun:  # a restart begins before its first batch
-            return
-        self._measure_scaling(self._recipe)
-        if not self._session.is_member:
-            self._values.discover(self._recipe)
-
-    def _measure_scaling(self, recipe: Recipe) -> None:
-        """Find out whether the loss is divided by a step's tokens or by its number of batches.
-
-        Both depend on the model, on the subclass and on the release. Two samples usually show them,
-        at a fraction of a batch's cost.
-        """
-        if recipe.orders.batch_size > 2:
-            with recipe.dry_run(), suppress(Exception):  # the loss may need more samples
-                batch, _ = next(recipe.dry_run_batches(size=2))
-                if self._measure_on(batch, recipe.writes.loss):
-                    return
-        with recipe.dry_run():
-            recipe.seed(0)
-            numbers = recipe.orders.at(0, range(recipe.orders.batch_size))
-            self._measure_on(recipe.collate([recipe.dataset[number] for number in numbers]))
-
-    def _measure_on(self, batch: Batch, observed: float = math.nan) -> bool:
-        """Set the scaling from one batch, and return whether the result is unambiguous.
-
-        ``observed`` is an earlier loss of that batch, which may save a pass.
-        """
-        items = self._count_items(batch)
-
-        def loss(item_factor: int, batches: int) -> float:
-            scaled = None if items is None else items.clamp(min=1) * item_factor
-            with seeded(0), preserved(self._trainer.model, [self._trainer]), torch.no_grad():
-                return float(self._captured_loss(batch, scaled, batches))
-
-        accumulate = self._trainer.args.gradient_accumulation_steps
-        self._divides_by_items = self._divides_by_batches = False
-        if items is None and accumulate == 1:
-            return True
-        by_items = plain = loss(2, 1)
-        if items is not None:
-            plain = observed if observed in {by_items, 2 * by_items} else loss(1, 1)
-            self._divides_by_items = not math.isclose(by_items, plain, rel_tol=0.05)
-        by_batches = plain
-        if not self._divides_by_items and accumulate > 1:
-            by_batches = loss(1, 2)
-            self._divides_by_batches = not math.isclose(by_batches, plain, rel_tol=0.05)
-        has_loss = 0 < abs(plain) < math.inf and (items is None or bool(items > 0))
-        return has_loss and {by_items, by_batches} <= {plain, plain / 2}
-
-    def _count_items(self, batch: Batch) -> Tensor | None:
-        """Return the number of tokens by which the trainer would normalize a batch, if any."""
-        items = self._trainer.get_batch_samples(iter([batch]), 1, self._trainer.args.device)[1]
-        return None if items is None else torch.as_tensor(items)
-
-    def _captured_loss(self, batch: Batch, items: Tensor | None, batches: int) -> Tensor:
-        """Return the loss that ``training_step`` would backpropagate in a step of ``batches``."""
-        trainer, losses = self._trainer, list[Tensor]()
-
-        def capture(loss: Tensor, **_: object) -> None:
-            losses.append(loss)
-
-        with (
-            self._values.recording(),
-            assigned(trainer.accelerator, backward=capture),
-            assigned(trainer, current_gradient_accumulation_steps=batches),
-        ):
-            self._own_step(trainer.model_wrapped, copy_batch(batch), items)
-        if len(losses) != 1:
-            raise ProgramError(
-                f"{type(trainer).__name__}.training_step calls accelerator.backward {len(losses)} "
-                "times, which is not supported",
-                hint="return one loss from compute_loss instead",
-            )
-        return losses[0]
