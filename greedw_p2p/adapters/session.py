@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+from greedw_p2p.adapters.user_process.script_errors import belongs_to_script
+from greedw_p2p.errors import GreedwError
+from greedw_p2p.program_errors import ProgramError
 
 if TYPE_CHECKING:  # a launcher needs none of these, and most import PyTorch
     from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
@@ -60,6 +64,9 @@ class ScriptSession:
     refuse the call with a ProgramError."""
 
     on_release: Callable[[], None] = lambda: None
+    on_obstacle: Callable[[Exception], bool] = lambda _: False
+    """Is called if greedw cannot distribute a training, and returns whether that may continue."""
+
     earlier_trainings: list[bytes] = field(default_factory=list[bytes])
     """The states of the global generators after each earlier training call. A member skips these
     calls."""
@@ -71,6 +78,8 @@ class ScriptSession:
     """The packed ``RecipeSummary`` of the training that this process continues, if any."""
 
     is_training: bool = False
+    """Whether a training call has the role ``JOB``. An obstacle ends that role."""
+
     _libraries: LibraryCheck | None = None
 
     @property
@@ -94,8 +103,26 @@ class ScriptSession:
         with without_breakpoints():
             return self.begin(recipe)
 
-    def claim(self, call: str, kind: RunKind) -> TrainingRole:
-        """Begin a training call of the script; raises ProgramError."""
+    @contextmanager
+    def preparing(self, remove_hooks: Callable[[], None] = lambda: None) -> Generator[None]:
+        """Return a context for greedw's work before the first step.
+
+        After an obstacle, the call continues as under ``python``, if the run allows that.
+        """
+        try:
+            yield
+        except Exception as error:
+            # Other errors of greedw concern the user's options, or a restart's files.
+            is_obstacle = isinstance(error, ProgramError) or not isinstance(error, GreedwError)
+            if belongs_to_script(error) or not (is_obstacle and self.on_obstacle(error)):
+                raise
+            self.is_training = False
+            remove_hooks()
+
+    def claim(
+        self, call: str, kind: RunKind, check: Callable[[], None] = lambda: None
+    ) -> TrainingRole:
+        """Begin a training call of the script. ``check`` raises ProgramError for an obstacle."""
         from greedw_p2p.adapters.context import side_effects  # noqa: PLC0415
         from greedw_p2p.adapters.libraries.library_checks import LibraryCheck  # noqa: PLC0415
         from greedw_p2p.adapters.refusals.rank_advice import FRAMEWORKS, RANK_ADVICE  # noqa: PLC0415
@@ -105,18 +132,21 @@ class ScriptSession:
         if self.is_member and self.earlier_trainings:
             side_effects.set_generator_states(self.earlier_trainings.pop(0))
             return TrainingRole.SKIPPED
-        self.is_training = self.on_claim(call)
-        if not self.is_training:
-            return TrainingRole.OWN
-        self._libraries = LibraryCheck(kind)
-        self._libraries.check_imported()
-        RANK_ADVICE.framework = FRAMEWORKS.get(kind, "")
-        return TrainingRole.JOB
+        with self.preparing():
+            self.is_training = self.on_claim(call)
+            if self.is_training:
+                self._libraries = LibraryCheck(kind)
+                self._libraries.check_imported()
+                RANK_ADVICE.framework = FRAMEWORKS.get(kind, "")
+                check()
+        return TrainingRole.JOB if self.is_training else TrainingRole.OWN
 
     def release(self) -> None:
         """End a training call that had the role ``JOB``."""
         from greedw_p2p.adapters.context import side_effects  # noqa: PLC0415
 
+        if not self.is_training:
+            return
         self.is_training = False
         self.resume_point = None
         self.earlier_summary = b""

@@ -173,6 +173,10 @@ class OwnSteps(Record, frozen=True):
     total: Counter
 
 
+UNCOUNTED_STEPS: Final = OwnSteps(0, 0)
+"""The progress of a script that greedw cannot distribute, and therefore does not observe."""
+
+
 class RunSummary(Record, frozen=True):
     """A script's side of its run. Only ``origin`` changes it, and raises ``version`` each time.
 

@@ -20,6 +20,7 @@ class _SeedState:
 
     seed: int = 0
     unseeded_generators: int = 0
+    has_real_entropy: bool = False
     device_module: Any = None
     device_process: int = 0
     """The id of the process that uses the device. Forked loader processes cannot use it."""
@@ -43,8 +44,14 @@ def seed_global_generators(seed: int) -> None:
 def seed_libraries(seed: int) -> None:
     """Seed the global generators of numpy and PyTorch."""
     _SEED_STATE.seed, _SEED_STATE.unseeded_generators = seed, 0
+    _SEED_STATE.has_real_entropy = False
     after_import("numpy.random", _seed_numpy)
     _seed_torch()
+
+
+def use_real_entropy() -> None:
+    """Make numpy's generators without a seed random, as under python, until the next seed."""
+    _SEED_STATE.has_real_entropy = True
 
 
 def entropy_state() -> tuple[int, int]:
@@ -94,7 +101,9 @@ def _replace_entropy(module: ModuleType) -> None:
     module.bit_generator.randbits = _entropy  # the source of SeedSequence(None) and default_rng()
 
 
-def _entropy(_bits: int) -> int:
+def _entropy(bits: int) -> int:
+    if _SEED_STATE.has_real_entropy:
+        return random.SystemRandom().getrandbits(bits)
     _SEED_STATE.unseeded_generators += 1
     return seed_of(_SEED_STATE.seed, _SEED_STATE.unseeded_generators)
 

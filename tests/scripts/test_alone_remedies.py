@@ -4,7 +4,7 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.user_process.alone_reasons import AloneReasons
+from greedw_p2p.adapters.user_process.alone_reasons import SET_RATE, AloneReasons
 from greedw_p2p.adapters.user_process.divergence import Divergence
 
 
@@ -13,6 +13,7 @@ from greedw_p2p.adapters.user_process.divergence import Divergence
     [
         (Divergence("used the weights", needs_weights=True), "--keep-every"),
         (Divergence("it reads x", is_unverified=True, read_names=("x",)), "A longer training"),
+        (Divergence(SET_RATE), "ReduceLROnPlateau, a longer training returns"),
         (Divergence("changed x"), "make such changes rarely"),
         (
             Divergence("used the gradients", is_lasting=True, needs_weights=True),

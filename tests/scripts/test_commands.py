@@ -98,11 +98,13 @@ def test_launcher_passes_on_neither_credentials_nor_its_machines_settings():
     assert portable_variables(sent | kept) == sent
 
 
-def start(*words):
+def start(*words, together=False):
     arguments = tuple(map(os.fsencode, UserCommand.resolve(words, sys.executable).python_arguments))
     command = tuple(map(os.fsencode, words))
     Path("state").mkdir(exist_ok=True)
-    record = RunRecord(os.getcwdb(), command, 1, name="run-1", python_arguments=arguments)
+    record = RunRecord(
+        os.getcwdb(), command, 1, name="run-1", python_arguments=arguments, together=together
+    )
     directory = RunDirectory.create(Path("state").absolute(), record)
     return directory, start_script(directory)
 
@@ -111,8 +113,8 @@ def output_of(directory):
     return "".join(without_marks(path.read_bytes()).decode() for path in directory.outputs)
 
 
-def run(*words):
-    directory, process = start(*words)
+def run(*words, **options):
+    directory, process = start(*words, **options)
     try:
         process.wait(WAIT_S)
     finally:
@@ -183,8 +185,8 @@ def test_python_of_a_shell_script_follows_an_environment_that_it_activates():
         "export WORLD_SIZE=2; python train.py 2>&1 | true; python train.py; true",
     ],
 )
-def test_launcher_of_several_ranks_is_refused_once(command):
-    code, output = run("sh", "-c", command)
+def test_launcher_of_several_ranks_is_refused_once_with_together(command):
+    code, output = run("sh", "-c", command, together=True)
     assert (code, output.count("starts a process for each device")) == (1, 1), output
     assert "Traceback" not in output
 
@@ -272,4 +274,29 @@ def test_script_that_fails_without_torchrun_gets_the_command_for_ranks(source):
 @pytest.mark.slow
 def test_command_for_ranks_has_the_launchers_number_of_processes():
     write("train.sh", "python -m torch.distributed.run --nproc-per-node 3 train.py")
-    assert "greedw run --ranks 3 sh train.sh" in run("sh", "train.sh")[1]
+    assert "greedw run --ranks 3 sh train.sh" in run("sh", "train.sh", together=True)[1]
+
+
+@pytest.mark.slow
+def test_launcher_of_several_ranks_runs_them_here_with_one_warning():
+    write("train.py", "import os; print('rank', os.environ['RANK'])")
+    code, output = run("sh", "-c", "for n in 0 1; do RANK=$n WORLD_SIZE=2 python train.py; done")
+    assert (code, output.count("warning: "), "rank 0\nrank 1\n" in output) == (0, 1, True), output
+    assert output.count("Run: greedw run --ranks 2 sh -c") == 2
+
+
+FORKS = """
+import os, numpy.random
+for _ in range(2):
+    if not os.fork():
+        print(numpy.random.default_rng().random(), flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
+
+@pytest.mark.slow
+def test_forks_create_different_generators_as_under_python():
+    write("train.py", FORKS)
+    first, second = map(float, run("train.py")[1].split()[:2])
+    assert first != second

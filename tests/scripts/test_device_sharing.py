@@ -109,3 +109,24 @@ def test_waiting_run_and_further_job_need_little_more_memory_than_python(
     assert "The job continues the training" in errors, errors
     assert_same_log("out", "alone", 1e-3)
     machines.assert_memory_like_python("gpu", alone_bytes)
+
+
+@pytest.mark.usefixtures("fork_scripts", "gpu_turns")
+def test_plain_loop_leaves_the_device_to_a_running_job_and_then_finishes(
+    machines, script, greedw, start_greedw
+):
+    daemon = machines.cluster.first
+    with machines.shell_of("gpu") as command:
+        words = *command, with_device("unsupported.py"), "loop", "gpu"
+        undisturbed = greedw(*words, limit_s=WAIT_S)
+        start_greedw(*command, *waiting_options(4), script, "first", "endless")
+        machines.cluster.wait_for(Path("first/has-evaluated").exists, WAIT_S, "an evaluation")
+        running = newest_job(daemon)["id"]
+        second = start_greedw(*words)
+    assert any(f"The script waits for {running}" in line for line in second.stderr)
+    later = newest_job(daemon)["steps_done"] + 5
+    machines.cluster.wait_for(lambda: newest_job(daemon)["steps_done"] > later, WAIT_S, "steps")
+    assert greedw("stop", running, "--state-dir", daemon.state_dir, limit_s=WAIT_S).code == 0
+
+    assert second.communicate(timeout=WAIT_S)[0] == undisturbed.out
+    assert second.returncode == undisturbed.code == 0

@@ -249,10 +249,10 @@ def test_script_gets_one_note_on_a_newer_release_and_an_error_for_a_missing_name
     removal = "del torch.nn.modules.batchnorm._NormBase"
     error = f"on {platform.node()} lacks torch.nn.modules.batchnorm._NormBase, which greedw needs"
     on_members = f"if 'GREEDW_MEMBER' in os.environ: {removal}"
-    for change, options in (removal, []), (on_members, ["--together"]):
+    for change, options in (removal, []), (removal, ["--together"]), (on_members, ["--together"]):
         Path("train.py").write_text(TWO_TRAININGS.format(change=change))
         done = run(*options, "train.py")
-        assert (done.code, "Traceback" in done.err) == (1, False), done
+        assert (done.code, "Traceback" in done.err) == (1 if options else 0, False), done
         assert error in words_of(done)
         assert f"torch=={TESTED_RELEASES['torch']}" in done.err
 

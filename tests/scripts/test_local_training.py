@@ -55,20 +55,20 @@ def test_backward_pass_is_not_inspected_during_the_capture_of_a_cuda_graph(repor
 
 
 CALL = "ProgramError: *greedw.train(model, batches, sgd, loss_fn, epochs=epochs"
-RANKS = "NeedsRanksError: * only\nIt uses {}, so it can train as ranks."
+RANKS = "NeedsRanksError: * loop\nIt uses {}, so it can train as ranks."
 REMEDIES = {
-    "plain": CALL + "):*as before",
-    "logs_rank": CALL + "):*as before",
-    "per_step": CALL + ", scheduler=decay):*",
-    "per_epoch": CALL + ', scheduler=decay, scheduler_interval="epoch"):*',
-    "per_epoch short": CALL + ', scheduler=decay, scheduler_interval="epoch"):*',
-    "plateau": CALL + "):*Keep the step of ReduceLROnPlateau*",
-    "own_rate": CALL + ", scheduler=scheduler):*LambdaLR.",
-    "accumulate clip compiled": CALL + ", accumulate=3, clip_norm=0.5):*",
-    "clip_value": CALL + "):*only by the 2-norm*",
-    "amp": '*with torch.autocast("cpu", torch.bfloat16):*epochs):*Remove the GradScaler*',
-    "stream": CALL + "):*use a map-style data set*",
-    "framework": "ProgramError: a.py trains with skorch, which greedw cannot *, without greedw.",
+    "plain": CALL + ")`, * returns the loss.",
+    "logs_rank": CALL + ")`, * returns the loss.",
+    "per_step": CALL + ", scheduler=decay)`*",
+    "per_epoch": CALL + ', scheduler=decay, scheduler_interval="epoch")`*',
+    "per_epoch short": CALL + ', scheduler=decay, scheduler_interval="epoch")`*',
+    "plateau": CALL + ")`*Keep the step of ReduceLROnPlateau*",
+    "own_rate": CALL + ", scheduler=scheduler)`*LambdaLR.",
+    "accumulate clip compiled": CALL + ", accumulate=3, clip_norm=0.5)`*",
+    "clip_value": CALL + ")`*only by the 2-norm*",
+    "amp": CALL + ')`*Remove the GradScaler*torch.autocast("cpu", torch.bfloat16)*',
+    "stream": CALL + ")`*use a map-style data set*",
+    "framework": "ProgramError: a.py trains with skorch, which greedw cannot *--ranks all.",
     "tests_rank": "NeedsRanksError: *greedw.train(*Only if it calls init_process_group*",
     "tests_rank imports_ddp": RANKS.format("torch.distributed"),
     "framework installed_ddp": RANKS.format("torch.distributed"),

@@ -131,8 +131,7 @@ list(greedw.train(model, loader, optimizer, lambda m, b: m(b).square().mean(), e
 def test_script_that_cannot_run_says_why(run, source, message):
     Path("gymnasium.py").touch()
     Path("script.py").write_text(source)
-    options = ["--together"] if source == BATCHED_READING else []  # that check needs passes
-    done = run(*options, "script.py")
+    done = run("--together", "script.py")
     assert (done.code, message in done.err, "runpy" in done.err) == (1, True, False), done
 
 

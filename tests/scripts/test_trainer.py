@@ -90,7 +90,9 @@ def test_unsupported_trainer_is_refused_with_one_remedy(greedw, pair, change, re
         "trainer = Trainer(torch.nn.Linear(1, 1), TrainingArguments('out'), train_dataset=[{}])\n"
         f"{change}\ntrainer.train()"
     )
-    done = greedw("run", "--state-dir", pair.first.state_dir, "train.py", limit_s=WAIT_S)
+    done = greedw(
+        "run", "--state-dir", pair.first.state_dir, "--together", "train.py", limit_s=WAIT_S
+    )
 
     assert done.code == 1, done
     assert reason in done.err

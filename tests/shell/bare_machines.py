@@ -28,7 +28,7 @@ from greedw_p2p.errors import Exit
 from tests.support.ssh_hosts import ROOT, Machine, documented_commands, ssh_machines
 
 NAMES: Final = ("attic", "desk")
-REFUSED: Final = "greedw run plain_loop.py"
+PLAIN_LOOP: Final = "greedw run plain_loop.py"
 EXAMPLE: Final = "greedw run examples/lora_trainer.py"
 EXAMPLE_MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 INTERRUPTED_AT: Final = {
@@ -88,8 +88,7 @@ def type_line(machine: Machine, line: str) -> str:
     script = f'. ~/.shell; cd "$PWD"; {typed} && export -p > ~/.shell'
     code, shown = machine.type(script, answers, timeout_s=STEP_S)
     sys.stdout.write(f"$ {line}\n{shown}[{time.monotonic() - started_s:.0f} s]\n")
-    expected = Exit.FAILED if line == REFUSED else Exit.DONE
-    assert code == (Exit.INTERRUPTED if is_interrupted else expected)
+    assert code == (Exit.INTERRUPTED if is_interrupted else Exit.DONE)
     return shown
 
 
@@ -168,7 +167,7 @@ def test_tutorial_trains_on_both(machines: list[Machine], groups: dict[str, CpuG
     (accuracy,) = re.findall(r"(?m)^accuracy: (\S+)", shown["greedw run --together train.py"])
     assert float(accuracy) > 0.5
     assert (attic.files / "nouns" / "model" / "model.safetensors").exists()
-    assert "greedw.train(model, loader, optimizer" in shown[REFUSED]
+    assert "greedw.train(model, loader, optimizer" in shown[PLAIN_LOOP]
     assert "Machines: attic and desk" in shown["greedw run --together loop.py"]
     assert "1 of 2 members" in shown["greedw status"]
     assert machines_with_samples(shown["greedw jobs audit"]) == set(NAMES)

@@ -71,7 +71,7 @@ def _row(job: JobDetails) -> tuple[str, ...]:
     return (
         job.id,
         job.state,
-        f"{job.newest_round:,}/{job.rounds:,}",
+        f"{job.newest_round:,}/{job.rounds:,}" if job.rounds else "-",
         short_loss(job) if terms_of(job.kind) is TRAINING else "",
         formatting.loss(job.loss) if terms_of(job.kind) is RANKING else "",
         short_score(job) if job.held_out else "",

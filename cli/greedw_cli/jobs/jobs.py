@@ -203,11 +203,11 @@ def _report_run_end(job: JobDetails, run: RunStatus, *, as_json: bool) -> None:
     if as_json:
         print_json({"schema": SCHEMA, "job": msgspec.to_builtins(job)})
     if job.state is not JobStage.FINISHED:
-        raise DaemonError(
-            f"the run {run.id} is {run.state} after step {job.round:,}", hint=run_note(run)
-        )
+        step = "" if run.is_undistributed else f" after step {job.round:,}"
+        raise DaemonError(f"the run {run.id} is {run.state}{step}", hint=run_note(run))
     if not as_json:
-        print_line(f"Trained: {formatting.plural(job.round, 'step')}. {run_note(run)}".rstrip())
+        steps = "" if run.is_undistributed else f": {formatting.plural(job.round, 'step')}"
+        print_line(f"Trained{steps}. {run_note(run)}".rstrip())
 
 
 def reattach(client: ControlClient, job: JobDetails, *, as_json: bool) -> None:

@@ -7,7 +7,6 @@ from typing import Any, Final
 from greedw_daemon.jobs.replies import StepLimit
 from greedw_daemon.runs.directory import RunRecord
 from greedw_p2p.adapters.refusals.rank_advice import LARGER_BATCH, OWN_OPTION, RANK_ADVICE
-from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import NeedsRanksError
 
 WHOLE_BATCH_EFFECT: Final = "batch statistics and in-batch negatives stay within each batch"
@@ -37,7 +36,7 @@ def command_with(record: RunRecord, *options: str) -> str:
     return f"{shlex.join(words)} {record.command_line}"
 
 
-def refusal_hint(error: GreedwError, record: RunRecord) -> str:
+def refusal_hint(error: Exception, record: RunRecord) -> str:
     """Return an error's hint, with the command for a script that can train as ranks."""
     hint: str = getattr(error, "hint", "")
     if not isinstance(error, NeedsRanksError):

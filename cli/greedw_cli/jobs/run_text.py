@@ -58,6 +58,7 @@ def queue_note(node: NodeDetails, job: str) -> str:
         f"{run.id} ({run.command}) on {run.machine}"
         for run in node.runs
         if run is not own and run.state is RunState.RUNNING and (run.own_steps or run.ranks)
+        if not run.is_undistributed
     ]
     return f"It waits for {formatting.listing(names)}." if names else ""
 
@@ -70,10 +71,12 @@ def run_lines(run: RunStatus) -> list[str]:
     return [line.replace("\n", "\\n") for line in lines if line]
 
 
-def run_note(run: RunStatus) -> str:
+def run_note(run: RunStatus) -> str:  # noqa: PLR0911
     """Return what a run waits for, how to continue it, or its time; may be empty."""
     if run.waits_for:
         return f"waits for {run.waits_for}"
+    if run.is_undistributed:
+        return f"greedw cannot distribute its script; the reason is in its output on {run.machine}"
     if run.state is RunState.RUNNING and (own := run.own_steps) is not None:
         return f"its script computes the steps itself: {own.done:,} of {own.total:,} are done"
     if run.state is RunState.FINISHING:

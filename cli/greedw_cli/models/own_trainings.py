@@ -11,7 +11,7 @@ from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_daemon.cluster.state_dir import read_history
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
-from greedw_p2p.log.history import OwnSteps, RunState
+from greedw_p2p.log.history import UNCOUNTED_STEPS, OwnSteps, RunState
 from greedw_p2p.snapshot import Snapshot
 
 
@@ -26,12 +26,15 @@ class OwnTraining:
     machine: str = "this machine"
     pending_job: str | None = None
     weights: OwnWeights | None = None
+    is_undistributed: bool = False
 
     @property
     def absence(self) -> str:
         """Why this machine lacks the weights; empty if it has them."""
         if self.weights is not None:
             return self.weights.error and f"they could not be stored: {self.weights.error}"
+        if self.is_undistributed:
+            return "greedw stores none for a script that it cannot distribute"
         if self.state is RunState.RUNNING:
             return f"its script stores them on {self.machine} at the end of its training"
         if self.state is RunState.INTERRUPTED:
@@ -46,7 +49,13 @@ def own_trainings(state_dir: Path) -> dict[str, OwnTraining]:
         history = read_history(state_dir)
         for run in () if history is None else history.runs:
             if (step := _step_of(run.own_steps, run.state)) is not None:
-                details = run.state, run.machine, run.own_job
+                details = (
+                    run.state,
+                    run.machine,
+                    run.own_job,
+                    None,
+                    run.own_steps == UNCOUNTED_STEPS,
+                )
                 found[run.id] = OwnTraining(run.id, step, run.version / 1e3, *details)
     for directory, record in RunDirectory.all(state_dir):
         with suppress(OSError):  # it is being deleted
@@ -55,7 +64,12 @@ def own_trainings(state_dir: Path) -> dict[str, OwnTraining]:
             found.pop(record.id, None)
             if (step := _step_of(record.own_steps, state)) is not None:
                 found[record.id] = OwnTraining(
-                    record.id, step, time_s, state, pending_job=record.own_job
+                    record.id,
+                    step,
+                    time_s,
+                    state,
+                    pending_job=record.own_job,
+                    is_undistributed=record.own_steps == UNCOUNTED_STEPS,
                 )
     for name, weights in list_own_weights(state_dir).items():
         known = found.get(name, OwnTraining(name, 0, 0))

@@ -216,7 +216,7 @@ def status_lines(
         if job.state is JobStage.RUNNING:
             if job.mode is not None:
                 lines.append(("work", work_text(job.mode, node.members)))
-            lines += _no_share_lines(node.members, job)
+            lines += _no_share_lines(node, job)
             if job.mode is None or not job.mode.solo_trainer:
                 lines += _balance_lines(node, job)
                 if not unavailable_members(
@@ -484,14 +484,16 @@ def _job_text(job: JobDetails) -> str:
     return f"{text}\n{job.reason}" if job.reason and job.state is not JobStage.WAITING else text
 
 
-def _no_share_lines(members: Sequence[MemberStatus], job: JobDetails) -> list[Line]:
+def _no_share_lines(node: NodeDetails, job: JobDetails) -> list[Line]:
     """Say why members compute nothing, and how to avoid the cost of the quorum."""
-    idle = [m for m in members if m.no_share and m.state in PARTICIPATING_STATES]
+    idle = [m for m in node.members if m.no_share and m.state in PARTICIPATING_STATES]
     reasons = [f"{member.name}: {member.no_share}" for member in idle[:NAMED_MAX]]
     if len(idle) > NAMED_MAX:
         reasons.append(f"and {len(idle) - NAMED_MAX} more")
     text, _, command = quorum_advice(job).partition(": ")
     lines = [("no share", "\n".join(reasons))] if reasons else []
+    if command and (run := node.run_named(job.id)) and not run.is_local:
+        command = f"greedw status on {run.machine} gives the command"
     if command:
         lines.append(("quorum", "\n".join([*_wrapped(f"{text}:"), command])))
     return lines

@@ -40,8 +40,9 @@ def _run_advice(run: RunStatus) -> str:
     if run.has_ended:
         return "greedw run SCRIPT starts a new run"
     action = "restarts the script" if run.state is RunState.INTERRUPTED else "shows the output"
-    where = "" if run.is_local else f" on {run.machine}"
-    return f"greedw run --attach {run.id}{where} {action}, greedw stop {run.id} ends the run"
+    if not run.is_local:  # it may be another person's
+        return f"greedw run --attach {run.id} on {run.machine} {action}"
+    return f"greedw run --attach {run.id} {action}, greedw stop {run.id} ends the run"
 
 
 def _job_advice(node: NodeDetails) -> str:

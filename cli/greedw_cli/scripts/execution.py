@@ -22,7 +22,15 @@ _PREFIX: Final = "execution-"
 _FIELD_BYTES: Final = 8
 
 ExecutionEvent = Literal[
-    "claimed", "device", "warned", "unhooked", "failed", "terminated", "restart-requested", "forced"
+    "claimed",
+    "device",
+    "warned",
+    "unhooked",
+    "failed",
+    "terminated",
+    "restart-requested",
+    "forced",
+    "undistributed",
 ]
 
 
@@ -44,6 +52,9 @@ class ExecutionSettings(NamedTuple):
 
     submitted: list[str]
     """The files that have changed since the submission. Their old contents are stored by index."""
+
+    needs_job: bool = True
+    """Whether the run's options make it an error if greedw cannot distribute the script."""
 
     def is_inherited(self, name: str) -> bool:
         """Return whether a variable of this process has the value that the command started with."""
@@ -117,7 +128,7 @@ class CommandExecution:
         return os.access(self.path / f"is-{event}", os.F_OK)
 
     def is_claimed(self) -> bool:
-        """Return whether a process has made a training call."""
+        """Return whether a process has made a training call, or trains without greedw."""
         return self.is_marked("claimed")
 
     def claim(self) -> bool:
@@ -141,8 +152,9 @@ class CommandExecution:
 
     def outcome(self) -> TrainingOutcome | None:
         """Return the outcome of the ended training process; None if there was none."""
-        recorded = int.from_bytes(self._training_path.read_bytes()[_FIELD_BYTES:])
-        return TrainingOutcome(recorded) if self.is_claimed() else None
+        content = self._training_path.read_bytes()
+        was_locked = any(content[:_FIELD_BYTES])
+        return TrainingOutcome(int.from_bytes(content[_FIELD_BYTES:])) if was_locked else None
 
     def record_imports(self, modules: tuple[str, ...]) -> None:
         """Record the newest of a process's library imports."""

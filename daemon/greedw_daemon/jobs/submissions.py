@@ -50,7 +50,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import Cause, CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import ContentDigest, JobId, NodeId, StateDigest
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
-from greedw_p2p.log.history import RunState
+from greedw_p2p.log.history import UNCOUNTED_STEPS, RunState
 from greedw_p2p.log.job_mode import with_mode
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
@@ -123,7 +123,7 @@ class JobSubmitter:
         def is_alive() -> bool:
             if (summary := self._history.runs.get(run)) is None:  # runs are read periodically
                 return monotonic_us() < unlisted_until_us
-            return summary.state is RunState.RUNNING
+            return summary.state is RunState.RUNNING and summary.own_steps != UNCOUNTED_STEPS
 
         # The submission reports a wrong name, and has no limits for the variables.
         with contextlib.suppress(DaemonError, msgspec.ValidationError):
@@ -461,9 +461,11 @@ def _is_busy(job: JobStatus) -> bool:
 def _require_ended(job: JobStatus) -> None:
     """Raise DaemonError (exit 5) if a job is queued, starting or running."""
     if _is_busy(job):
+        # A run may belong to the user of another machine.
+        remedy = ": greedw jobs" if job.run else ", or end it: greedw stop"
         raise DaemonError(
             f"job {job.id} is {job.state} already; one job runs at a time",
-            hint=f"wait for it, or end it: greedw stop {job.id}",
+            hint=f"wait for it{remedy} {job.id}",
             exit_code=Exit.REFUSED,
         )
 

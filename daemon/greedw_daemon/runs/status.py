@@ -7,7 +7,7 @@ import msgspec
 
 from greedw_p2p.errors import NO_ROOM_HINT
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.history import DeviceLoad, RankStatus, RunState, RunSummary
+from greedw_p2p.log.history import UNCOUNTED_STEPS, DeviceLoad, RankStatus, RunState, RunSummary
 from greedw_p2p.node.status import Activity, JobStage, JobStatus, TimeComparison
 
 
@@ -103,6 +103,11 @@ class RunStatus(msgspec.Struct, frozen=True):
     """None unless the script has computed its newest steps itself."""
 
     @property
+    def is_undistributed(self) -> bool:
+        """Whether the script trains as under python, without a job or a saved state."""
+        return self.own_steps is not None and self.own_steps.total == UNCOUNTED_STEPS.total
+
+    @property
     def has_ended(self) -> bool:
         """Whether the run is finished, stopped or failed."""
         return self.state in {RunState.FINISHED, RunState.STOPPED, RunState.FAILED}
@@ -176,7 +181,8 @@ def _is_active(job: JobStatus) -> bool:
 
 def _running_state_of(run: RunSummary, job: JobStatus | None) -> RunState:
     if (own := run.own_steps) is not None:
-        return RunState.RUNNING if own.done < own.total else RunState.FINISHING
+        is_training = own == UNCOUNTED_STEPS or own.done < own.total
+        return RunState.RUNNING if is_training else RunState.FINISHING
     if job is None or job.state is JobStage.PREPARING:
         return RunState.STARTING
     if job.state is JobStage.QUEUED:

@@ -114,7 +114,7 @@ class ClusterUpgrade:
         if run := next((spec.id for spec in specs if spec.kind == RESERVATION), None):
             raise DaemonError(
                 f"a restart of the daemons would end the ranks of {run}",
-                hint=f"wait for that run, or end it: greedw stop {run}",
+                hint=f"wait for that run; greedw jobs {run} shows its state",
                 exit_code=Exit.REFUSED,
             )
         if not leave_out:

@@ -69,12 +69,11 @@ def install(session: ScriptSession, module: Package) -> None:
         *args: object,
         **kwargs: object,
     ) -> object:
-        role = session.claim("Trainer.train()", RunKind.TRAINER)
+        role = session.claim("Trainer.train()", RunKind.TRAINER, partial(_check_supported, trainer))
         if role is TrainingRole.OWN:
             return train(trainer, resume_from_checkpoint, *args, **kwargs)
         if role is TrainingRole.SKIPPED:
             return module.TrainOutput(0, 0.0, {})
-        _check_supported(trainer)
         if session.is_member:  # it gets the checkpoint's state with the job
             resume_from_checkpoint = None
         elif session.resume_point is not None:
@@ -87,7 +86,7 @@ def install(session: ScriptSession, module: Package) -> None:
                 adapter.replace_methods()
                 return train(trainer, resume_from_checkpoint, *args, **kwargs)
         finally:
-            trainer.remove_callback(adapter.callback)
+            adapter.remove_callback()
             if adapter.remote_training is not None:
                 adapter.remote_training.finish()
             adapter.use_own_scalers(are_used=True)
@@ -159,6 +158,16 @@ class _TrainerAdapter:
         self.replacements.enter_context(self._stored_scaler.installed())
         self._restarts.prepare(self.replacements)
 
+    def remove_callback(self) -> None:
+        """Remove greedw's callback, also while the trainer iterates over its callbacks."""
+        handler = self._trainer.callback_handler
+        handler.callbacks = [one for one in handler.callbacks if one is not self.callback]
+
+    def _remove_hooks(self) -> None:
+        self.remove_callback()
+        self.replacements.close()
+        self.use_own_scalers(are_used=True)
+
     def _is_outdated(self) -> bool:
         return self.remote_training is not None and self.remote_training.is_outdated
 
@@ -205,7 +214,8 @@ class _TrainerAdapter:
             self._has_begun = True
             model.train()
             if self.remote_training is None:
-                self._follow(self._recipe)
+                with self._session.preparing(self._remove_hooks):
+                    self._follow(self._recipe)
             else:
                 with self._session.checking(), without_breakpoints():
                     self._discover()
@@ -248,6 +258,10 @@ class _TrainerAdapter:
             self._loss_error += error
 
     def _on_train_begin(self, *_: object, train_dataloader: Loader, **__: object) -> None:
+        with self._session.preparing(self._remove_hooks):
+            self._create_recipe(train_dataloader)
+
+    def _create_recipe(self, train_dataloader: Loader) -> None:
         trainer = self._trainer
         self._session.libraries.check_objects(trainer)  # train() has now set its counters
         check_loader(train_dataloader)

@@ -61,15 +61,19 @@ def install(session: ScriptSession, package: Package) -> None:
 
     @wraps(fit)
     def fit_as_job(*args: object, **kwargs: object) -> None:
-        if (role := session.claim("Trainer.fit()", run_kind_of(package))) is not TrainingRole.JOB:
-            if role is TrainingRole.OWN:
-                fit(*args, **kwargs)
-            return
         call = inspect.signature(fit).bind(*args, **kwargs)
         trainer, model = call.arguments["self"], call.arguments["model"]
-        session.libraries.check_objects(trainer, model, *trainer.loggers)
         module = getattr(model, "_orig_mod", model)  # the argument of torch.compile
-        _check_supported(trainer, module)
+
+        def check() -> None:
+            session.libraries.check_objects(trainer, model, *trainer.loggers)
+            _check_supported(trainer, module)
+
+        role = session.claim("Trainer.fit()", run_kind_of(package), check)
+        if role is TrainingRole.OWN:
+            fit(*args, **kwargs)
+        if role is not TrainingRole.JOB:
+            return
         if session.is_member:  # it gets the checkpoint's state with the job
             call.arguments["ckpt_path"] = None
             silence_lightning(trainer, package)
@@ -85,7 +89,7 @@ def install(session: ScriptSession, package: Package) -> None:
                     adapter.replacements.enter_context(adapter.loader_hooks.installed())
                 fit(*call.args, **call.kwargs)
         finally:
-            trainer.callbacks = [one for one in trainer.callbacks if one is not adapter.callback]
+            adapter.remove_hooks()
             if adapter.remote_training is not None:
                 adapter.remote_training.finish()
             session.release()
@@ -161,16 +165,23 @@ class _FitAdapter:
         self._sigterm_handler: Final = signal.getsignal(signal.SIGTERM)
         self._exception: BaseException | None = None
 
+    def remove_hooks(self) -> None:
+        """Return the trainer and the module to the script."""
+        trainer = self._trainer
+        trainer.callbacks = [one for one in trainer.callbacks if one is not self.callback]
+        self.replacements.close()
+
     # -- hooks ------------------------------------------------------------------------------------
 
     def _on_train_start(self, *_: object) -> None:
+        with self._session.preparing(self.remove_hooks):
+            self._create_recipe()
+
+    def _create_recipe(self) -> None:
         trainer = self._trainer
         _check_supported(trainer, self._module)  # the module may have added callbacks
         self._session.libraries.check_objects(*trainer.callbacks)
         trainer.callbacks = _Callbacks(trainer.callbacks)
-        # Lightning turns SIGTERM into exit code 0, so a reboot would stop the job as if complete.
-        if signal.getsignal(signal.SIGTERM) is not self._sigterm_handler:
-            signal.signal(signal.SIGTERM, self._sigterm_handler or signal.SIG_DFL)
         loader, (optimizer,) = trainer.train_dataloader, trainer.optimizers
         check_loader(loader)
         settings = self._settings()
@@ -212,6 +223,9 @@ class _FitAdapter:
             find_obstacle=self._find_obstacle,
             has_read_step=lambda: self._has_read_step,
         )
+        # Lightning turns SIGTERM into exit code 0, so a reboot would stop the job as if complete.
+        if signal.getsignal(signal.SIGTERM) is not self._sigterm_handler:
+            signal.signal(signal.SIGTERM, self._sigterm_handler or signal.SIG_DFL)
         self._session.watch_optimizer(optimizer)
         methods = {"training_step": self._training_step, "__getstate__": self._state_of_module}
         self.replacements.enter_context(assigned(self._module, **methods))
@@ -233,10 +247,11 @@ class _FitAdapter:
         }
 
     def _after_train_start(self, recipe: Recipe) -> None:
-        # Before the trainer's set-up, asking for a writer would create its directory.
-        self._session.libraries.check_objects(*self.restarts.csv_writers())
-        self._observe_loader(recipe)  # a restart skips batches after the hook that this adds
-        self.restarts.start(recipe, self.replacements)
+        with self._session.preparing(self.remove_hooks):
+            # Before the trainer's set-up, asking for a writer would create its directory.
+            self._session.libraries.check_objects(*self.restarts.csv_writers())
+            self._observe_loader(recipe)  # a restart skips batches after the hook that this adds
+            self.restarts.start(recipe, self.replacements)
         if self.restarts.step:  # the next hooks need the weights, and no step may be left
             self._follow(recipe)
 
@@ -329,23 +344,28 @@ class _FitAdapter:
         assert self._recipe is not None, "on_train_start precedes the first step"
         if not self._has_begun:
             self._has_begun = True
-            if _stamp_of(batch) != self._batch_stamp:
-                raise ProgramError(
-                    "on_train_batch_start changes the batch, which the other machines do not "
-                    "repeat",
-                    hint="move that code to on_after_batch_transfer or training_step",
-                )
             if self.remote_training is None:
-                self._follow(self._recipe)
+                with self._session.preparing(self.remove_hooks):
+                    self._check_first_batch(batch)
+                    self._follow(self._recipe)
             else:
                 with self._session.checking():
                     self._discover()
                 self.remote_training.accept_set_up()
+        if not self._session.is_training:
+            return self._call_own_step(batch, batch_idx)
         if self.remote_training is None:
             self._session.record_batch(batch)
             output = self._call_own_step(batch, batch_idx)
             return self._scaled(self._recipe.substitute_loss() if output is None else output)
         return self._followed_step(self._recipe, self.remote_training, batch, batch_idx)
+
+    def _check_first_batch(self, batch: Batch) -> None:
+        if _stamp_of(batch) != self._batch_stamp:
+            raise ProgramError(
+                "on_train_batch_start changes the batch, which the other machines do not repeat",
+                hint="move that code to on_after_batch_transfer or training_step",
+            )
 
     def _followed_step(
         self, recipe: Recipe, remote_training: RemoteTraining, batch: Batch, index: int

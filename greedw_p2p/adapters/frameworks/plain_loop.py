@@ -130,7 +130,11 @@ def step_losses(
     if not session.is_member:
         _observe_sampler(recipe, restart)
     session.watch_optimizer(optimizer)
-    remote_training = session.follow(recipe)
+    remote_training = None
+    with session.preparing():
+        remote_training = session.follow(recipe)
+    if not session.is_training:
+        return _steps(recipe)
     if remote_training is None:  # the member suspends this step, so no more of the script runs
         batches = StepBatches(recipe, recipe.orders.batches).of(0)
         compute_gradient(recipe, 0, batches, observe=session.record_batch)

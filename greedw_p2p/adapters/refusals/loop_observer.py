@@ -1,4 +1,4 @@
-"""Records the calls of a training loop during the last steps before its refusal.
+"""Records the calls of a training loop during a few steps, which show its remedy.
 
 A profile function sees them however the script has imported its functions, and replaces nothing.
 """
@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.profiling import paused_collection
+from greedw_p2p.adapters.user_process.script_errors import suppressing_failures
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
@@ -100,7 +101,8 @@ class LoopObserver:
         if self._events == _PAUSED_EVENTS_MAX:
             self._pause.close()
         if event == "call" and frame.f_code.co_name in _CALLS:
-            self._record(module_name(frame), frame.f_code.co_name, frame)
+            with suppressing_failures():  # they would reach the script, and only affect the remedy
+                self._record(module_name(frame), frame.f_code.co_name, frame)
 
     def _record(self, module: str, function: str, frame: FrameType) -> None:
         torch, arguments = sys.modules["torch"], frame.f_locals

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.loaders.loader_layers import layers_of
 from greedw_p2p.adapters.loaders.reading import check_loader
 from greedw_p2p.adapters.recipes.recipe import is_plateau_scheduler
 from greedw_p2p.adapters.refusals.loop_observer import (
@@ -26,20 +27,10 @@ _ENVIRONMENT_PACKAGES: Final = ("gym", "gymnasium", "torchrl", "stable_baselines
 """Packages of reinforcement learning."""
 
 _LAMBDA: Final = "torch.optim.lr_scheduler.LambdaLR"
-_CONVERSION: Final = """\
-Replace the loops over epochs and batches{place}, with their backward() and step(), by these lines:
-
-    import greedw
-
-    def loss_fn(model, batch):  # the loop's forward pass
-        inputs, targets = batch
-        {autocast}return criterion(model(inputs), targets)
-
-    for step in greedw.train({arguments}):
-        if step.ends_epoch:
-            ...  # evaluate and save as before
-
-"""
+_CONVERSION: Final = (
+    "To use the other machines, replace its loops over epochs and batches{place} with "
+    "`for step in greedw.train({arguments})`, where loss_fn(model, batch) returns the loss."
+)
 
 
 def loop_obstacle(loop: LoopObserver) -> str:
@@ -103,11 +94,10 @@ class _Conversion:
         else:
             self._add_schedulers()
         self._add_gradient_options()
-        device = self._loop.autocast_device
-        autocast = f'with torch.autocast("{device}", torch.bfloat16):\n{12 * " "}' if device else ""
-        arguments = ", ".join(self._arguments)
-        code = _CONVERSION.format(place=self._place(), autocast=autocast, arguments=arguments)
-        return (code + "\n".join(self._changes)).rstrip()
+        if device := self._loop.autocast_device:
+            self._changes.append(f'Use torch.autocast("{device}", torch.bfloat16) inside loss_fn.')
+        call = _CONVERSION.format(place=self._place(), arguments=", ".join(self._arguments))
+        return "\n".join([call, *self._changes])
 
     def _place(self) -> str:
         if not self._loop.frames:
@@ -139,7 +129,8 @@ class _Conversion:
         elif used:
             self._arguments[1] = self._name(used[0], "loader")
             try:
-                check_loader(used[0])
+                if not layers_of(used[0]):  # their check would run the script's code
+                    check_loader(used[0])
             except ProgramError as error:
                 self._changes.append(f"Change the loader, since {error}: {error.hint}.")
 

@@ -25,15 +25,20 @@ UNSENT: Final = (
 EDITED: Final = "its files have changed since its start. A new greedw run sends the current files"
 
 _CHANGE_REMEDY: Final = (
-    "To use them, make such changes rarely, set the optimizer's values with a scheduler, and keep "
-    "other changing values in buffers of the model"
+    "To use them, make such changes rarely, and keep changing values in buffers of the model"
 )
-_WEIGHTS_REMEDY: Final = (
-    "To use them, save and evaluate at fixed intervals of steps, and pass --keep-every STEPS"
+_SETTING_REMEDY: Final = (
+    "They repeat only a scheduler that depends on the step alone. After another change, such as "
+    "that of ReduceLROnPlateau, a longer training returns to them by itself"
+)
+WEIGHTS_REMEDY: Final = (
+    "To stay on the cluster, save, evaluate and generate at fixed intervals of steps, and pass "
+    "--keep-every STEPS"
 )
 _READ_REMEDY: Final = "A longer training returns to the other machines by itself"
 _LASTING_REMEDY: Final = "To use the other machines, remove that cause"
 
+SET_RATE: Final = "set the learning rate or another optimizer setting"
 _RECURRING_CHANGES: Final = 3
 """This many changes without a job between them get a warning. A single one only delays the job."""
 
@@ -86,7 +91,9 @@ def _remedy_of(change: Divergence) -> str:
     if change.is_lasting:
         return RANK_ADVICE.added_to(_LASTING_REMEDY)
     if change.needs_weights:
-        return _WEIGHTS_REMEDY
+        return WEIGHTS_REMEDY
+    if change.text == SET_RATE:
+        return _SETTING_REMEDY
     return _READ_REMEDY if change.read_names else _CHANGE_REMEDY
 
 

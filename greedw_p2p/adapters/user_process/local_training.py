@@ -1,7 +1,7 @@
 """Detects a training that would run on the user's machine only.
 
 Backward passes alone may be a check or an initialization, so many cause a warning. A step of a
-PyTorch optimizer is refused, as is a parameter that keeps changing between backward passes. The
+PyTorch optimizer is reported, as is a parameter that keeps changing between backward passes. The
 loop first takes ``OBSERVED_STEPS`` further steps, which show the remedy.
 """
 
@@ -18,6 +18,7 @@ from greedw_p2p.adapters.refusals.backward_passes import (
 )
 from greedw_p2p.adapters.refusals.loop_observer import OBSERVED_STEPS, LoopObserver, package_name
 from greedw_p2p.adapters.refusals.rank_support import RankSupport, RankVariableWatch
+from greedw_p2p.adapters.user_process.script_errors import suppressing_failures
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.program_errors import TRAINING_CALLS_HINT, NeedsRanksError, ProgramError
 
@@ -26,8 +27,10 @@ _OWN_RANKS_HINT: Final = (
     "RANK and WORLD_SIZE."
 )
 
+_DDP_HINT: Final = "To use the other machines, adapt it to torchrun, and run it with --ranks all."
+
 _SILENT_PASSES: Final = 128
-"""The passes that a loop may accumulate before its first step, whose refusal needs no warning."""
+"""The passes that a loop may accumulate before its first step, whose report needs no warning."""
 
 
 class LocalTrainingDetector:
@@ -38,11 +41,11 @@ class LocalTrainingDetector:
         name: str,
         is_allowed: Callable[[], bool],
         warn: Callable[[str], None],
-        refuse: Callable[[ProgramError], None],
+        report: Callable[[ProgramError], None],
     ) -> None:
         """Start watching. ``name`` is the script's; nothing is reported while ``is_allowed()``."""
-        self._name, self._is_allowed, self._warn, self._refuse = name, is_allowed, warn, refuse
-        self._has_warned = self._has_stepped = False
+        self._name, self._is_allowed, self._warn, self._report = name, is_allowed, warn, report
+        self._has_warned = self._has_stepped = self._is_in_step = False
         self._passes = 0
         self._updates = UpdateCounter()
         self._loop: LoopObserver | None = None
@@ -51,14 +54,22 @@ class LocalTrainingDetector:
         self._hooks.callback(self._variables.stop)
         after_import("torch", self._install)
 
-    def refuse_earlier_steps(self) -> None:
-        """Refuse a loop that has ended during its observation, if there is one."""
+    def check_earlier_steps(self, call: str) -> None:
+        """Raise ProgramError if an optimizer has taken a step before a training call."""
         if self._has_stepped:
-            self._refuse_loop()
+            self.stop()
+            raise ProgramError(
+                f"{self._name} has its own training loop before {call}",
+                hint="move those optimizer steps to another script, and load their result",
+            )
 
     def stop(self) -> None:
         """Remove the hooks."""
-        self._hooks.close()
+        self._is_allowed = lambda: True
+        self._end_observation()
+        # PyTorch is iterating over the hooks of a step, so the next backward pass removes them.
+        if not self._is_in_step:
+            self._hooks.close()
 
     def _install(self, torch: Any) -> None:  # noqa: ANN401
         if self._is_allowed():
@@ -70,13 +81,15 @@ class LocalTrainingDetector:
 
         self._hooks.enter_context(optimizers.register_optimizer_step_pre_hook(before_step))
         self._hooks.callback(watch_backward(self._before_backward))
-        self._hooks.callback(atexit.unregister, self._refuse_at_exit)
 
     def _before_backward(self, parameters: list[Any]) -> None:
-        if self._is_allowed() or self._has_stepped:
+        if self._is_allowed():
+            self.stop()
+            return
+        if self._has_stepped:
             return
         self._passes += 1
-        # An update of other tensors than parameters is never refused without an optimizer.
+        # An update of other tensors than parameters is never reported without an optimizer.
         silent_passes = _SILENT_PASSES if parameters else 1
         if self._passes > silent_passes and not self._has_warned:
             self._has_warned = True
@@ -86,23 +99,25 @@ class LocalTrainingDetector:
         if updates > INITIAL_UPDATES_MAX - OBSERVED_STEPS:
             self._observe(None)
         if updates > INITIAL_UPDATES_MAX:
-            self._refuse_loop()
+            self._report_loop()
 
     def _before_step(self, optimizer: object) -> None:
         if self._is_allowed():
+            self._end_observation()
             return
         if not self._has_stepped:
             self._has_stepped = True
             self._end_observation()
-            atexit.register(self._refuse_at_exit)
+            atexit.register(self._report_at_exit)
         loop = self._observe(optimizer)
         if loop.rank_library or len(loop.steps) >= OBSERVED_STEPS:
-            self._refuse_loop()
+            self._is_in_step = True
+            self._report_loop()
+            self._is_in_step = False
 
     def _observe(self, optimizer: object) -> LoopObserver:
         if self._loop is None:
             self._loop = LoopObserver(optimizer)
-            self._hooks.callback(self._end_observation)
         else:
             self._loop.end_step()
         return self._loop
@@ -112,20 +127,24 @@ class LocalTrainingDetector:
             self._loop.stop()
         self._loop = None
 
-    def _refuse_at_exit(self) -> None:
-        with suppress(SystemExit):
-            self._refuse_loop()
+    def _report_at_exit(self) -> None:
+        if not self._is_allowed():
+            with suppress(SystemExit):
+                self._report_loop()
 
-    def _refuse_loop(self) -> None:
+    def _report_loop(self) -> None:
         assert self._loop is not None, "an update has been observed"
-        atexit.unregister(self._refuse_at_exit)
+        atexit.unregister(self._report_at_exit)
         self._loop.stop()
-        self._refuse(self._error(self._loop))
+        text = f"{self._name} has its own training loop"
+        error = ProgramError(text, hint=TRAINING_CALLS_HINT)
+        with suppressing_failures():  # the search for a better remedy reads the script's objects
+            error = self._error(text, self._loop)
+        self._report(error)
 
-    def _error(self, loop: LoopObserver) -> ProgramError:
+    def _error(self, text: str, loop: LoopObserver) -> ProgramError:
         from greedw_p2p.adapters.refusals import remedies  # noqa: PLC0415 - imports PyTorch
 
-        text = f"{self._name} has its own training loop, which would run on this machine only"
         support = self._variables.support(set(map(package_name, loop.frames)))
         has_ranks = loop.rank_library or support in {RankSupport.EVIDENT, RankSupport.OWN_RANKS}
         if has_ranks and loop.is_spawned_by_torch:
@@ -142,8 +161,7 @@ class LocalTrainingDetector:
             conversion = "" if obstacle else f"{remedies.conversion_hint(loop)}\n"
             return NeedsRanksError(text, hint=conversion + hint)
         if obstacle:
-            hint = "Run it on one machine, without greedw."
-            return ProgramError(f"{self._name} {obstacle}", hint=hint)
+            return ProgramError(f"{self._name} {obstacle}", hint=_DDP_HINT)
         return ProgramError(text, hint=remedies.conversion_hint(loop))
 
 

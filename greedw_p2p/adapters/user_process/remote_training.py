@@ -25,6 +25,7 @@ from typing import Final, TypeVar
 from greedw_p2p.adapters.inputs.input_records import undone
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.weight_averages import INTERCEPTORS, AverageRule, averages_of
+from greedw_p2p.adapters.refusals.loop_observer import package_name
 from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
 from greedw_p2p.adapters.restart.own_states import SavingTime, unused_parts
 from greedw_p2p.adapters.restart.worker_copies import is_in_shared_memory
@@ -38,8 +39,10 @@ from greedw_p2p.adapters.user_process.script_errors import JobLeftError, belongs
 from greedw_p2p.adapters.user_process.script_job import ScriptJob, ScriptRun
 from greedw_p2p.description.program_settings import ZERO_LOSS
 from greedw_p2p.errors import CheckpointError, GreedwError, cause_and_subject
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_note, print_warning
+from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 _ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20
 """Upper bound on the sum of ``ZERO_LOSS`` over the samples of a step."""
@@ -421,13 +424,14 @@ class RemoteTraining:
                 self._pending = []
                 self._own.note_failure(self.step, error)
 
-    def _catch_up(self, follower: JobFollower, announce: Callable[[], None]) -> None:
+    def _catch_up(self, follower: JobFollower, announce: Callable[[], None] | None) -> None:
+        """``announce`` is None after the end of the training."""
         self._left = follower
         try:
-            follower.catch_up(self._pending, announce)
+            follower.catch_up(self._pending, announce or (lambda: None))
         except Exception as error:
             if self._run.survives_failures and not belongs_to_script(error):
-                self._force_restart(error)
+                self._force_restart(error if announce else _late_failure(error))
             raise
 
     def _announce_failure(self, follower: JobFollower, error: Exception) -> None:
@@ -462,7 +466,7 @@ class RemoteTraining:
             try:
                 if is_ending:
                     self._prefer_later_state(follower)
-                    self._catch_up(follower, lambda: None)
+                    self._catch_up(follower, None)
                 else:
                     self._catch_up(follower, partial(self._announce, follower, divergence))
             finally:
@@ -482,7 +486,10 @@ class RemoteTraining:
         text = why.describe(self.step)
         if self._run.allows_jobs and not why.is_lasting:
             text += ", and returns to the cluster if enough steps remain"
-        print_warning(text + _recomputed_steps(follower))
+        text += _recomputed_steps(follower)
+        if why.needs_weights and not why.is_lasting:
+            text += f". {alone_reasons.WEIGHTS_REMEDY}"
+        print_warning(text)
 
     def _prefer_later_state(self, follower: JobFollower) -> None:
         is_far = time.monotonic() - follower.weights.loaded_s > _RECOMPUTED_S_MAX
@@ -520,6 +527,17 @@ def _recomputed_steps(follower: JobFollower) -> str:
         return ""
     return (
         f". The steps after {follower.weights.loaded_step:,} are computed again for their weights"
+    )
+
+
+def _late_failure(error: Exception) -> Exception:
+    """Explain a failure of the script's code in steps that are computed after its training."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    if package_name(frame) in GREEDW_MODULES:
+        return error
+    return ProgramError(
+        f"its last steps must be computed again, and now fail with {error!r}",
+        hint="to avoid a restart, keep the training's data open until the weights are saved",
     )
 
 

@@ -203,7 +203,7 @@ def _require_idle_cluster(state_dir: Path) -> None:
     if busy:
         raise DaemonError(
             f"the test needs an idle cluster, but {busy[0]} has not ended",
-            hint=f"wait for it, or end it: greedw stop {busy[0]}",
+            hint=f"wait for it: greedw jobs {busy[0]}",
         )
 
 

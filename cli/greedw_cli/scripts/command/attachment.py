@@ -19,6 +19,7 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.log.history import UNCOUNTED_STEPS
 
 _EARLIER_BYTES: Final = 4096
 """Size of the earlier output that ``--attach`` shows."""
@@ -134,7 +135,7 @@ class Attachment:
     def _may_continue(self) -> bool:
         """Return whether the script outlives this command after a single Ctrl-C."""
         record = self._directory.read()
-        return bool(record.job or record.rank_status) or self._process is None
+        return bool(record.job or record.rank_status or record.own_steps) or self._process is None
 
     def _exit_code(self) -> int:
         record = self._directory.read()
@@ -163,9 +164,11 @@ class Attachment:
         """Leave the script running if it has a job, and otherwise end it."""
         record = self._directory.read()
         if self._may_continue():
+            has_job = record.own_steps != UNCOUNTED_STEPS
+            state, subject = ("and its job continue", "both") if has_job else ("continues", "it")
             print_stderr(
-                "The script and its job continue. To see its output: greedw run --attach "
-                f"{record.id}. To end both: greedw stop {record.id}"
+                f"The script {state}. To see its output: greedw run --attach {record.id}. To end "
+                f"{subject}: greedw stop {record.id}"
             )
         else:
             self._directory.stop()

@@ -140,12 +140,8 @@ def resume(
     client = connect(context, state_dir, PREPARE_TIMEOUT_S)
     known = current_runs(client)
     run = known.run_named(job) if job else _newest_run(known, chosen_state_dir(context, state_dir))
-    if run is not None and run.ranks is not None:
-        raise DaemonError(
-            f"greedw has no checkpoint of {run.id}, because its ranks run the script's own loop",
-            hint="start it again with greedw run --ranks, and the script's own option to resume",
-            exit_code=Exit.WRONG_USAGE,
-        )
+    if run is not None and (job or checkpoint is None):
+        _require_checkpoints(run)
     if run is None or run.is_closed or any((checkpoint, epochs, steps, lr, local_steps)):
         if run is not None and not run.is_closed:
             print_stderr("note: the script does not follow this job; greedw export has its weights")
@@ -177,6 +173,21 @@ def resume(
     raise typer.Exit(code)
 
 
+def _require_checkpoints(run: RunStatus) -> None:
+    """Raise DaemonError for a run whose state only its script can have saved."""
+    if run.ranks is not None:
+        reason, command = "its ranks run the script's own loop", "greedw run --ranks"
+    elif run.is_undistributed:
+        reason, command = "it cannot distribute that script", "greedw run"
+    else:
+        return
+    raise DaemonError(
+        f"greedw has no checkpoint of {run.id}, because {reason}",
+        hint=f"start it again with {command}, and the script's own option to resume",
+        exit_code=Exit.WRONG_USAGE,
+    )
+
+
 def _prepare_restart(client: ControlClient, directory: RunDirectory) -> None:
     """Check the credentials, and give the workers the environment that the script will have."""
     record = directory.read()
@@ -187,7 +198,8 @@ def _prepare_restart(client: ControlClient, directory: RunDirectory) -> None:
 
 def _newest_run(known: NodeDetails, state_dir: Path) -> RunStatus | None:
     """Return the newest run if it has trained last by itself, and otherwise the newest job's."""
-    if known.runs and (run := known.runs[-1]).own_steps is not None and not run.is_closed:
+    run = known.runs[-1] if known.runs else None
+    if run is not None and run.own_steps and (run.is_undistributed or not run.is_closed):
         checkpoints = CheckpointStore(state_dir).list_checkpoints(on_damaged=lambda _, __: None)
         if all(one.manifest.written_s < run.started for one in checkpoints):
             return run

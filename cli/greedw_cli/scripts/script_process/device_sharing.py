@@ -31,6 +31,7 @@ class DeviceSharing:
         Only one process of a command does, because it may wait for the others.
         """
         if self._is_training:
+            self._wait_if_undistributed()
             return True
         if self._execution.is_claimed() or not self._execution.mark("device"):
             return False
@@ -46,6 +47,24 @@ class DeviceSharing:
         if self._is_training:
             atexit.register(_explain_lack_of_memory)
         return self._is_training
+
+    def claim_undistributed(self) -> bool:
+        """Do the same for a training without greedw, which records no outcome."""
+        self._is_training = True
+        self._is_training = self._execution.mark("claimed")
+        self._open() if self._is_training else DEVICE_TURN.close()
+        return self._is_training
+
+    def keep_device(self) -> None:
+        """Take the GPU for the rest of an undistributed training, if the model is already there."""
+        if DEVICE_TURN.is_claimed:
+            self._wait_if_undistributed()
+
+    def _wait_if_undistributed(self) -> None:
+        if self._execution.is_marked("undistributed"):
+            from greedw_cli.scripts.script_process import undistributed  # noqa: PLC0415
+
+            undistributed.wait_for_jobs(self._execution)
 
     def _open(self) -> None:
         # A process without a model imports only the standard library.

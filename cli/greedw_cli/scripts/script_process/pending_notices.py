@@ -21,7 +21,7 @@ _NO_QUORUM: Final = (
     "the cluster has no quorum without {names}. Start or reconnect the other machines, which then "
     "join; greedw status has the details"
 )
-_BEHIND: Final = "{run} is ahead of it in the queue. To free the other machines: greedw stop {run}"
+_BEHIND: Final = "{run} is ahead of it in the queue. The other machines join when that has ended"
 _NO_PEERS: Final = "no other machine is connected. Start one, or add one: greedw up HOST"
 _SLOW_LINKS: Final = (
     "the cluster would not be clearly faster. Methods for slow links would gain time, but may "

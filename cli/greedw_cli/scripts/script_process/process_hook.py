@@ -2,11 +2,13 @@
 
 Any process may turn out to be the one that trains. Each therefore records its invocation and the
 files that it uses, and has a known seed. Until its training call, it imports only the standard
-library.
+library. If greedw cannot distribute the training, the process stops all of this, and the command
+continues as it would without greedw.
 """
 
 import contextlib
 import os
+import random
 import sys
 import time
 import warnings
@@ -36,6 +38,7 @@ from greedw_p2p.adapters.user_process.local_training import LocalTrainingDetecto
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.import_hooks import after_import, before_import
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError
+from greedw_p2p.programs.seeding import use_real_entropy
 from greedw_p2p.shipping.file_access import FileRecorder, start_recording
 
 if TYPE_CHECKING:
@@ -70,7 +73,7 @@ def install() -> None:
                 invocation = _invocation(execution, _START_EVENTS[event], *arguments)
             except OSError:  # the run or the working directory has been deleted
                 return
-            if invocation.name not in _OWN_COMMANDS:
+            if invocation.name not in _OWN_COMMANDS and not execution.is_marked("undistributed"):
                 _CommandProcess(execution, invocation).start()
 
     sys.addaudithook(on_event)
@@ -111,7 +114,11 @@ class _CommandProcess:
         self._seed = settings.seed if self._is_expected else int.from_bytes(os.urandom(4)) >> 1
         self._is_spawned = invocation.target.startswith("from multiprocessing.")
         self._session = ScriptSession(
-            False, self._begin, on_claim=self._claim, on_release=self._release
+            False,
+            self._begin,
+            on_claim=self._claim,
+            on_release=self._release,
+            on_obstacle=self._continue_alone,
         )
         self._start_cpu_s = time.thread_time()
         """Mostly the import of this module, as the interpreter itself starts within 20 ms."""
@@ -122,7 +129,9 @@ class _CommandProcess:
         self._device = DeviceSharing(execution)
         self._imports = ImportWatcher(execution.record_imports)
         name = "a process of multiprocessing" if self._is_spawned else invocation.name
-        self._detector = LocalTrainingDetector(name, execution.is_claimed, self._warn, self._refuse)
+        self._detector = LocalTrainingDetector(
+            name, execution.is_claimed, self._warn, self._decline
+        )
 
     def start(self) -> None:
         """Install all hooks."""
@@ -138,11 +147,12 @@ class _CommandProcess:
         if settings.resume_step:
             _submitted_files().keep_earlier_files(self._execution.path)
         source = self._use_submitted_files() if settings.submitted else None
-        if not self._is_spawned and not self._execution.is_claimed():
-            self._check_single_process()
+        if self._may_become_job() and (obstacle := self._launcher_obstacle()):
+            self._decline(obstacle)
+        if self._may_become_job():
             session.resume_point = point if any(point) else None
-            if not self._is_first:
-                after_import("numpy.random", _keep_forks_random)
+            # All forks, such as a loader's workers, would otherwise create the same generators.
+            os.register_at_fork(after_in_child=use_real_entropy)
             before_import("torch", partial(self._note_pytorch_variables, os.environ.copy()))
             claim_before_first_model(self._device.begin_set_up)
             running.seed_script(self._seed)
@@ -152,6 +162,9 @@ class _CommandProcess:
         if source is not None:  # the interpreter would read the edited file
             sys.call_tracing(running.run_source, (source, invocation.target))
             raise SystemExit
+
+    def _may_become_job(self) -> bool:
+        return not (self._is_spawned or self._execution.is_claimed())
 
     def _note_pytorch_variables(self, at_start: dict[str, str]) -> None:
         variables = {**self._invocation.variables, **assigned_pytorch_variables(at_start)}
@@ -173,19 +186,23 @@ class _CommandProcess:
             submitted.end_setup()
         return source
 
-    def _check_single_process(self) -> None:
+    def _launcher_obstacle(self) -> ProgramError | None:
         name, variables = self._invocation.name, self._invocation.variables
         text = f"{name} starts a process for each device, which needs --ranks"
         if name in _RANK_LAUNCHERS:
-            self._refuse(_launcher_error(text))
+            return _launcher_error(text)
         if any(variables.get(size, "1") != "1" for size in _MPI_SIZE_VARIABLES):
             hint = "replace the MPI launcher with: greedw run --ranks all"
-            self._refuse(ProgramError(f"the launcher of {text}", hint=hint))
+            return ProgramError(f"the launcher of {text}", hint=hint)
         if (ranks := variables.get("WORLD_SIZE", "1")) != "1":
-            self._refuse(NeedsRanksError(f"the launcher of {text}", ranks=ranks))
+            return NeedsRanksError(f"the launcher of {text}", ranks=ranks)
+        return None
 
     def _claim(self, call: str) -> bool:
         """Become the training process, unless another one has; raises ProgramError."""
+        if self._execution.is_marked("undistributed"):
+            self._remove_hooks()
+            return False
         claimed_cpu_s = time.thread_time()
         from greedw_cli.scripts.script_process.training_process import TrainingProcess  # noqa: PLC0415
 
@@ -211,7 +228,7 @@ class _CommandProcess:
                 f"the command has ended before {self._invocation.name} called {call}",
                 hint="let it wait for the training. greedw run continues in the background anyway",
             )
-        self._detector.refuse_earlier_steps()
+        self._detector.check_earlier_steps(call)
         if self._recorder is None or not self._device.claim_training():
             self._warn_of_second_process(call)
             return False
@@ -247,6 +264,36 @@ class _CommandProcess:
         if self._submitted is not None:
             self._submitted.end_setup()
         return remote_training
+
+    def _decline(self, obstacle: Exception) -> None:
+        if not self._continue_alone(obstacle):
+            self._refuse(obstacle)
+
+    def _continue_alone(self, obstacle: Exception) -> bool:
+        """Leave the training to the script, and return whether the run allows that."""
+        settings = self._settings
+        # A restarted script would train from its beginning, and overwrite its results.
+        is_restarting = (settings.is_restart or settings.resume_step) and not self._has_begun()
+        if settings.needs_job or is_restarting:
+            return False
+        self._remove_hooks()
+        if self._training is not None or self._device.claim_undistributed():
+            self._execution.mark("undistributed")
+            generator_state = random.getstate()  # the import of rich draws a number
+            from greedw_cli.scripts.script_process.undistributed import report_undistributed  # noqa: PLC0415
+
+            random.setstate(generator_state)
+            with self._run_stderr():
+                report_undistributed(self._execution, obstacle)
+                self._device.keep_device()
+        return True
+
+    def _remove_hooks(self) -> None:
+        self._detector.stop()
+        self._imports.stop()
+        if self._recorder is not None:
+            self._recorder.stop()
+        use_real_entropy()
 
     def _report_errors(self) -> None:
         """Show greedw's errors with their hints and without tracebacks, also under a framework."""
@@ -310,19 +357,19 @@ class _CommandProcess:
             return NeedsRanksError(f"{name} needs the variables of torchrun, such as RANK")
         return error if isinstance(error, GreedwError) else None
 
-    def _refuse(self, error: GreedwError) -> NoReturn:
+    def _refuse(self, error: Exception) -> NoReturn:
         """End the process in a way that ``except Exception`` does not catch."""
         self._report(error)
         raise SystemExit(1) from None
 
-    def _report(self, error: GreedwError) -> None:
+    def _report(self, error: Exception) -> None:
         from greedw_cli.console import report_error  # noqa: PLC0415
 
         if self._execution.mark("failed") or self._training is not None:  # once for all ranks
             with self._run_stderr():
                 report_error(str(error), self._hint_for(error))
 
-    def _hint_for(self, error: GreedwError) -> str:
+    def _hint_for(self, error: Exception) -> str:
         """Return an error's hint, with the command for a script that needs ranks."""
         from greedw_cli.jobs.run_advice import refusal_hint  # noqa: PLC0415
         from greedw_daemon.runs.directory import RunDirectory  # noqa: PLC0415
@@ -364,9 +411,3 @@ def _launcher_error(text: str) -> ProgramError:
 def _submitted_files() -> ModuleType:
     """Import a module that only restarts need."""
     return import_module("greedw_cli.scripts.submitted_files")
-
-
-def _keep_forks_random(module: Any) -> None:  # noqa: ANN401
-    """Give forked processes numpy's own entropy, or all would create the same generators."""
-    source = module.bit_generator
-    os.register_at_fork(after_in_child=partial(setattr, source, "randbits", source.randbits))

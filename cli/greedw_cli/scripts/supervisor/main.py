@@ -77,6 +77,7 @@ class _Supervisor:
             stderr=str(directory.outputs[0 if os.path.sameopenfile(1, 2) else 1]),
             variables={name: checksum_of(value) for name, value in os.environ.items()},
             submitted=list(changed),
+            needs_job=not (record.survives_failures and record.prefers_own_steps),
         )
         self._execution = CommandExecution.create(directory.path, settings, list(changed.values()))
         if is_forced:
@@ -103,6 +104,8 @@ class _Supervisor:
             code = int(Exit.FAILED)
         outcome = self._execution.outcome()
         is_killed = outcome == 0 or (status < 0 and outcome is None) or status == -signal.SIGKILL
+        if self._is_undistributed():  # no restart could continue it
+            is_killed = False
         if self._child.is_interrupted and (code <= Exit.INTERRUPTED):
             is_killed = False  # the signal or the script's handler has ended it
         if not (is_killed or self._child.is_terminated or self._directory.is_stopped):
@@ -115,6 +118,9 @@ class _Supervisor:
         child = self._child
         is_ended = child.is_interrupted or child.is_terminated or self._directory.is_stopped
         return self._execution.is_marked("restart-requested") and not is_ended
+
+    def _is_undistributed(self) -> bool:
+        return self._execution.is_marked("undistributed") and not self._directory.read().job
 
     def _end_run(self, code: int, outcome: TrainingOutcome) -> None:
         """Record the run's end, unless the run and its job are to stay as they are."""
@@ -133,7 +139,7 @@ class _Supervisor:
                 return
             if not is_trained:
                 self._stop_job()
-        elif code == 0 and not has_job and not self._record.resume_step:
+        elif code == 0 and not (has_job or self._record.resume_step or self._is_undistributed()):
             print_stderr(f"warning: {self._command.name} has ended without starting a job")
         self._directory.update_when_possible(exit_code=code, has_failed=has_failed)
         if not has_failed:
