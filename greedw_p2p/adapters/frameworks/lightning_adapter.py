@@ -41,7 +41,7 @@ from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.adapters.values.none_returns import may_return_none
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
-from greedw_p2p.program_errors import NeedsRanksError, ProgramError
+from greedw_p2p.program_errors import NeedsRanksError, ProgramError, TrainerSettingError
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, torch
@@ -113,6 +113,11 @@ def _check_supported(trainer: LightningTrainer, module: Module) -> None:
         raise ProgramError(
             "the trainer would use several devices, but a daemon uses one",
             hint="give it devices=1: greedw uses each GPU by itself",
+        )
+    if any(isinstance(one, torch.optim.LBFGS) for one in trainer.optimizers):
+        raise TrainerSettingError(
+            "LBFGS is not supported: it evaluates the loss several times in a step",
+            hint="use another optimizer",
         )
     if "dataloader_iter" in inspect.signature(module.training_step).parameters:
         raise ProgramError("training_step(dataloader_iter) is not supported", hint="take a batch")

@@ -339,6 +339,8 @@ class RemotePendingJob:
                 while not self._ended.wait(_INTERVAL_S):
                     self._tend_unless_down(draft, packed)
         except Exception as error:  # noqa: BLE001 - the script's loop reports it, and continues
+            if draft.has_start_file and self._ended.is_set():  # ``close`` has removed that file
+                return
             # The user can repair files while the script trains.
             self.failure = ScriptFailure(describe(error), FailureKind.TEMPORARY, time.thread_time())
 

@@ -117,6 +117,7 @@ class JobDraft(NamedTuple):
     """Returns a context in which the files that a thread reads are not taken for the script's."""
 
     remove_start_file: Callable[[], None]
+    has_start_file: bool = False
 
     def close(self) -> None:
         """Remove the start file."""
@@ -215,7 +216,8 @@ class ScriptSubmission:
                 recipe_summary, order, frozenset(sys.modules), self._use(start), start
             )
             pack_job = partial(self._pack_job, snapshot, fields)
-            return JobDraft(pack_job, self._recorder.ignoring_thread, files.pop_all().close)
+            unrecorded = self._recorder.ignoring_thread
+            return JobDraft(pack_job, unrecorded, files.pop_all().close, start is not None)
 
     def record_files(self) -> None:
         """Record the files that the script's first step uses."""

@@ -304,7 +304,8 @@ class TrainingProcess:
                 job.close()
         if job is not None and job.has_failed:
             return outcome | TrainingOutcome.JOB_FAILED
-        if is_trained_alone is not None or self._run.alone_reason:
+        is_alone = is_trained_alone is not None or self._run.alone_reason
+        if is_alone and not self._execution.is_marked("undistributed"):  # that has its own reason
             write_alone_reason(self._execution.path, self._run.alone_reason or self._default_reason)
         with warning_on_failure("the closing line is incomplete"), contextlib.suppress(DaemonError):
             self._write_times_and_shares()
