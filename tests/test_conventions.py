@@ -310,6 +310,23 @@ def imports_a_test_file(tree: ast.Module) -> Iterator[Finding]:
                 yield node.lineno, f"{statement}; move the shared code to tests/support"
 
 
+def discards_exceptions(tree: ast.Module) -> Iterator[Finding]:
+    """Find code that catches every exception, and neither names nor raises it."""
+    broad = re.compile(r"\b(Base)?Exception\b")
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func=ast.Name(id="suppress") | ast.Attribute(attr="suppress")):
+                caught = ast.unparse(node)
+            case ast.ExceptHandler(type=kind, name=None) if not isinstance(
+                node.body[-1], ast.Raise
+            ):
+                caught = "BaseException" if kind is None else ast.unparse(kind)
+            case _:
+                continue
+        if broad.search(caught):
+            yield node.lineno, "discards any exception; call attempt(), and handle Unknown"
+
+
 def long_functions(tree: ast.Module) -> Iterator[Finding]:
     """Find functions longer than ``FUNCTION_LINES_MAX`` lines, excluding the docstring."""
     for node in ast.walk(tree):
@@ -486,6 +503,12 @@ def test_only_the_system_package_makes_linux_only_calls() -> None:
 
 @pytest.mark.boundary
 @pytest.mark.slow
+def test_adapters_discard_no_unknown_exception() -> None:
+    assert check(python_files("greedw_p2p/adapters"), discards_exceptions) == []
+
+
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_core_uses_only_seeded_random_generators() -> None:
     assert check(core_files(), unseeded_randomness) == []
 
@@ -560,6 +583,9 @@ def test_short_file_with_one_user_is_a_fragment() -> None:
     ("rule", "source"),
     [
         (executes_data, "import pickle"),
+        (discards_exceptions, "with dry_run(), suppress(Exception): check()"),
+        (discards_exceptions, "with contextlib.suppress(OSError, BaseException): check()"),
+        (discards_exceptions, "try: check()\nexcept Exception: pass"),
         (long_functions, "def long():\n" + "    step()\n" * (FUNCTION_LINES_MAX + 1)),
         (several_subjects, _call_chain("a") + _call_chain("b")),
         (executes_data, "from yaml import load"),
@@ -614,6 +640,8 @@ def test_rule_violation_is_found(
         (unseeded_randomness, "def node(rng: random.Random): return rng.random()"),
         (unseeded_randomness, "rng = random.Random(seed)"),
         (depends_on_the_process, "entry.id()"),
+        (discards_exceptions, "with suppress(OSError): remove()"),
+        (discards_exceptions, "try: write()\nexcept BaseException: undo(); raise"),
         (floats, "share: float = units // 2"),
         (iterates_a_set, "for node in sorted(set(nodes)): use(node)"),
         (iterates_a_set, "least = min((cost[n], n) for n in {1, 2})"),

@@ -3,12 +3,12 @@
 import itertools
 import random
 import sys
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -22,6 +22,10 @@ to hold samples."""
 _OBJECTS_MAX: Final = 20_000
 """Maximum objects that one search visits, which takes about 20 ms."""
 
+_ITEM_OBJECTS_MAX: Final = 128
+"""The same limit for each further item of a long container."""
+
+_LISTS_AND_DICTS: Final[Any] = frozenset({list, tuple, dict, OrderedDict, defaultdict})
 _TABLES: Final[Any] = frozenset({dict, OrderedDict, set})
 
 
@@ -35,15 +39,37 @@ class ProgramGenerators:
 
     def __init__(self) -> None:
         self._generators: list[Any] = []
+        self._unseeded: Final = deque[object]()  # a search does not enter a deque
 
     def __len__(self) -> int:
         return len(self._generators)
 
     def search(self, roots: Iterable[object], excluded: "ProgramGenerators | None" = None) -> None:
         """Add the generators that can be reached from these objects, in a reproducible order."""
+        long: list[Any] = []
         for value in _reachable(roots, excluded._generators if excluded else ()):  # noqa: SLF001
             if _is_generator(value) and not any(value is known for known in self._generators):
                 self._generators.append(value)
+            elif type(value) in _LISTS_AND_DICTS and len(cast("Any", value)) > _ITEMS_MAX:
+                long.append(value)
+        known = set(map(id, (*self._generators, *self._unseeded)))
+        for container in long:
+            self._unseeded.extend(_remaining_generators(container, known))
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether ``seed`` covers all generators that the searches have found."""
+        return all(one in self._generators for one in self._unseeded)
+
+    def with_unseeded(self) -> "ProgramGenerators":
+        """Return these generators and those after the first items of long containers.
+
+        Seeding the latter for each micro-batch would be slow, and would change the draws of stored
+        jobs. A script's checks only restore them, and keep the script on its machine.
+        """
+        both = ProgramGenerators()
+        both._generators = [*self._generators, *self._unseeded]
+        return both
 
     def seed(self, seed: int) -> None:
         """Reseed each generator with its own seed, derived from ``seed``."""
@@ -99,6 +125,20 @@ def discarding_new_generators(roots: Iterable[object]) -> Generator[None]:
             if any(map(_is_generator, new)):
                 table.clear()
                 table.update(before)
+
+
+def _remaining_generators(container: Any, known: set[int]) -> Iterator[object]:  # noqa: ANN401
+    """Yield a long container's new generators, unless its last item shows that it holds data."""
+
+    def new_in(item: object) -> list[object]:
+        parts = itertools.islice(_reachable([item]), _ITEM_OBJECTS_MAX)
+        return [one for one in parts if _is_generator(one) and id(one) not in known]
+
+    items = container.values() if hasattr(container, "values") else container
+    if new_in(next(reversed(items), None)):
+        for generator in itertools.chain.from_iterable(map(new_in, list(items))):
+            known.add(id(generator))
+            yield generator
 
 
 def _reachable(roots: Iterable[object], excluded: Iterable[object] = ()) -> Iterator[object]:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any
 
+from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.import_hooks import after_import
 
 
@@ -32,8 +33,8 @@ class _FirstUse:
         def claim_and_apply(module: object, fn: Any, *args: object, **kwargs: object) -> object:  # noqa: ANN401
             # Other callers than to() and cuda() may pass a function with side effects.
             if self._is_pending and getattr(fn, "__module__", "") == apply.__module__:
-                with suppress(Exception):  # the conversion itself reports it
-                    self._note(fn(torch.empty(0, device="cpu")).device)
+                # The conversion itself reports an error.
+                attempt(lambda: self._note(fn(torch.empty(0, device="cpu")).device))
             return apply(module, fn, *args, **kwargs)
 
         def on_parameter(_module: object, _name: str, parameter: Any) -> None:  # noqa: ANN401

@@ -10,7 +10,7 @@ import copy
 import secrets
 from collections import OrderedDict, defaultdict
 from collections.abc import Generator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import reduce
 from operator import attrgetter, getitem, is_, methodcaller
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from greedw_p2p.adapters.context.contents import memory_of
+from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.adapters.context.nested_items import NestedItems
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
@@ -198,6 +199,4 @@ def _starts_with(history: list[Any], entries: list[Any]) -> bool:
 
 
 def _are_equal(one: list[Any], other: list[Any]) -> bool:
-    with suppress(Exception):  # a replaced entry may be an array
-        return one == other
-    return False
+    return attempt(lambda: one == other) is True  # a replaced entry may be an array

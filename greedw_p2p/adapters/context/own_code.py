@@ -2,6 +2,7 @@
 
 import dis
 import os
+import re
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -23,6 +24,7 @@ _SITES: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.se
 ADDITIONS: Final = ("append", "extend")
 _ATTRIBUTE_READS: Final = frozenset({"LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM"})
 _LOOPS: Final = ("items", "values")
+_CONSUMER: Final = re.compile("POP_TOP|STORE|JUMP|RETURN|YIELD|ITER|UNPACK|COMPARE")
 _COMPILED_CALL: Final = "_TorchDynamoContext.__call__."
 
 OnIteration = Callable[[dict[Any, Any], FrameType], None]
@@ -106,7 +108,7 @@ class ReadNames:
         if code in self.functions:
             return
         self.functions.add(code)
-        instructions = list(dis.get_instructions(code))
+        instructions = _instructions_of(code)
         self._add_computed_reads(code, instructions)
         for instruction, following in pairwise(instructions):
             if instruction.opname == "LOAD_METHOD" or "NULL|self" in instruction.argrepr:
@@ -172,6 +174,33 @@ class ReadNames:
             self.is_compiled |= code.co_qualname.startswith(_COMPILED_CALL)
             if is_own_module(module) and code.co_name not in {"<module>", "__init__"}:
                 self.add(code, module)
+
+
+def _instructions_of(code: CodeType) -> list[dis.Instruction]:
+    """Return the instructions, with two for each pair such as ``LOAD_FAST_LOAD_FAST`` of 3.13."""
+    steps: list[dis.Instruction] = []
+    for one in dis.get_instructions(code):
+        if len(names := re.findall("(?:LOAD|STORE)_FAST", one.opname)) == 2:
+            pairs = zip(names, one.argval, strict=True)
+            steps += (one._replace(opname=name, argval=variable) for name, variable in pairs)
+        else:
+            steps.append(one)
+    return steps
+
+
+@cache
+def is_only_reported(code: CodeType, offset: int) -> bool:
+    """Return whether an instruction's value reaches only calls without a result, as in logging."""
+    steps = _instructions_of(code)
+    starts = [max(index for index, one in enumerate(steps) if one.offset <= offset)]
+    for start in starts:
+        end = next((one for one in steps[start:] if _CONSUMER.search(one.opname)), steps[-1])
+        if end.opname == "STORE_FAST":
+            loads = (n for n, one in enumerate(steps) if one.opname.startswith("LOAD_FAST"))
+            starts += [n for n in loads if steps[n].argval == end.argval and n not in starts]
+        elif end.opname != "POP_TOP":
+            return False
+    return True
 
 
 def _has_constant_name(steps: Sequence[dis.Instruction]) -> bool:

@@ -25,7 +25,7 @@ _DEPTH_MAX: Final = 3
 """Depth to which the lists and dicts in an object's attributes are restored."""
 
 _ITEMS_MAX: Final = 10_000
-"""A longer list or dict is assumed to hold samples, and is not restored."""
+"""A longer list or dict is assumed to hold samples, and only the additions to a list are undone."""
 
 _SEARCHED_ITEMS_MAX: Final = 64
 """The contents of a longer list's items are not restored, because they may be a whole data set."""
@@ -145,6 +145,8 @@ def _undo_actions(value: Any, depth: int, empty: list[Any]) -> Iterator[Callable
         is_plain = type(value) is torch.Tensor and not value.requires_grad
         if is_plain and not value.is_inference() and value.numel() <= _TENSOR_ELEMENTS_MAX:
             yield partial(_restore_tensor, value, value.clone())
+    elif is_a(value, list) and len(value) > _ITEMS_MAX:
+        yield partial(value.__delitem__, slice(len(value), None))
     elif is_a(value, dict | list) and depth <= _DEPTH_MAX and len(value) <= _ITEMS_MAX:
         content = value.copy()
         yield partial(_restore_container, value, content)

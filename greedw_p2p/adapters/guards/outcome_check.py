@@ -12,6 +12,7 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
+from greedw_p2p.adapters.context.failed_checks import Unknown
 from greedw_p2p.adapters.context.noise import NOISE_FACTOR
 from greedw_p2p.adapters.recipes.checked_outcome import NORM_FACTOR, CheckedOutcome, compute_outcome
 from greedw_p2p.adapters.recipes.recipe import Recipe
@@ -61,12 +62,14 @@ class OutcomeCheck:
         """Return whether ``difference`` must be called."""
         return step in self._own
 
-    def difference(self, step: int, values: Mapping[str, float]) -> str:
+    def difference(self, step: int, values: Mapping[str, float]) -> str | Unknown:
         """Compare with the values of the next step, and describe a difference; else return ""."""
         own, first = self._own.pop(step), self._first
         if OUTCOME_FIELDS[0] not in values or first is None:  # as in a job of an earlier release
             return ""
         other = CheckedOutcome(*(values[name] for name in OUTCOME_FIELDS))
+        if not (math.isfinite(own.loss) or math.isfinite(other.loss)):
+            return Unknown("the loss of the compared samples fails or is not finite")
         tolerance, rerounded = max(own.tolerance, other.tolerance), None
         for field, (name, factor) in enumerate((("loss", 1), ("gradient norm", NORM_FACTOR))):
             found, expected = other[field], own[field]
@@ -79,8 +82,9 @@ class OutcomeCheck:
                 if excess <= NOISE_FACTOR * abs(rerounded[field] - expected):
                     continue
             # A backward pass may overflow in float16, or lack memory on one machine.
-            elif field or math.isfinite(found) == math.isfinite(expected):
+            elif field:
                 continue
             return f"the {name} of the same samples is {found:.5g} on them and {expected:.5g} here"
-        self.verified_step = step
+        if math.isfinite(own.norm + other.norm):
+            self.verified_step = step
         return ""

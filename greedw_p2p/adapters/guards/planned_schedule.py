@@ -8,10 +8,10 @@ each step (``used_settings.py``).
 import copy
 import warnings
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.contents import is_a, parts_of
+from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.adapters.inputs.input_records import name_of
 from greedw_p2p.adapters.inputs.input_rules import class_of
 from greedw_p2p.adapters.recipes.recipe import (
@@ -59,8 +59,8 @@ class PlannedSchedule:
         if all(steps_done % period for _, period in self._schedulers):
             return
         # PyTorch warns of the idle optimizer. An error is left to the script's own scheduler.
-        with warnings.catch_warnings(action="ignore"), suppress(Exception):
-            step_schedulers(self._schedulers, steps_done)
+        with warnings.catch_warnings(action="ignore"):
+            attempt(step_schedulers, self._schedulers, steps_done)
         self._settings = numeric_settings(self._groups)
 
     def allows(self, groups: Groups) -> bool:

@@ -3,9 +3,7 @@
 import time
 from typing import Final
 
-from greedw_p2p.adapters.context.contents import ARRAYS, SCALARS, digest_of, is_a
 from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.pytorch.tensors import flatten_arguments
 
 _SAMPLES_MAX: Final = 256
 """A change of 2 % of the samples is then found with a probability of 99 %."""
@@ -31,11 +29,12 @@ class SampleDigests:
             deadline_s = time.monotonic() + _READING_S
             for index in range(min(count, _SAMPLES_MAX)):
                 number = index * _STRIDE % count
-                self._digests[number] = self._read(number)
+                self._digests[number] = recipe.sample_digest(number)
                 if time.monotonic() > deadline_s:
                     break
-            if any(map(self._differs, self._digests)):  # the data set draws without a seed
-                self._digests.clear()
+            self.are_repeatable: Final = not any(map(self._differs, self._digests))
+        if not self.are_repeatable:
+            self._digests.clear()
 
     def have_changed(self) -> bool:
         """Return whether any recorded sample has other values now."""
@@ -43,13 +42,4 @@ class SampleDigests:
             return any(all(map(self._differs, [one] * _CONFIRMATIONS)) for one in self._digests)
 
     def _differs(self, number: int) -> bool:
-        return self._read(number) != self._digests[number]
-
-    def _read(self, number: int) -> int | None:
-        recipe = self._recipe
-        recipe.seed(number)
-        try:
-            leaves = flatten_arguments(recipe.collate([recipe.dataset[number]]))
-        except Exception:  # noqa: BLE001 - a damaged sample fails the step that reaches it
-            return None
-        return digest_of([leaf for leaf in leaves if is_a(leaf, (*ARRAYS, *SCALARS))])
+        return self._recipe.sample_digest(number) != self._digests[number]

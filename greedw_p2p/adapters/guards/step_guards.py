@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager
 from typing import Final
 
 from greedw_p2p.adapters.context.contents import MISSING
+from greedw_p2p.adapters.context.failed_checks import Unknown
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
 from greedw_p2p.adapters.guards.write_checks import carried_variable
 from greedw_p2p.adapters.inputs.data_rotation import DataRotation
@@ -90,7 +91,7 @@ class InputGuard:
         """The ids of the tensors that the script may update and the step does not use."""
 
     @property
-    def obstacle(self) -> str:
+    def obstacle(self) -> str:  # noqa: PLR0911
         """Why the members' steps cannot be verified; empty if they can."""
         if not self.inputs.is_complete:
             return f"a step can reach more than {OBJECTS_MAX:,} objects"
@@ -100,8 +101,19 @@ class InputGuard:
                 f"a step reads {deep[0]} without naming it, and its earlier changes are unknown. "
                 "To train on the cluster, name that variable in the step's code"
             )
+        if not self._recipe.generators.is_complete:
+            return (
+                "it has too many random number generators for a job to seed. To train on the "
+                "cluster, let the samples share one generator"
+            )
+        if uses := self._recipe.metric_uses:
+            return uses[0].describe()
         if error := self._probe.recorded.error:
             return f"a step on the first samples fails with {error}"
+        if isinstance(self._carried, Unknown):
+            return (
+                f"the check of the variables that a step writes fails with {self._carried.reason}"
+            )
         return self._carried and (
             f"each step changes and uses the variable {self._carried}. To train on the cluster, "
             "keep that state in a buffer of the model: register_buffer()"

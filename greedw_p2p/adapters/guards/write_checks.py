@@ -1,7 +1,6 @@
 """Refuses a script whose step writes something that the job cannot reproduce."""
 
 import dis
-from contextlib import suppress
 from types import CellType, FunctionType, ModuleType
 from typing import Final
 
@@ -13,6 +12,7 @@ from greedw_p2p.adapters.context.contents import (
     digest_of,
     is_a,
 )
+from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.context.noise import is_repeated
 from greedw_p2p.adapters.context.own_code import own_code
 from greedw_p2p.adapters.inputs.input_records import (
@@ -84,7 +84,7 @@ def _has_generator(change: InputChange) -> bool:
     return any(map(is_generator, flatten_arguments(change.value())))
 
 
-def carried_variable(recipe: Recipe) -> str:
+def carried_variable(recipe: Recipe) -> str | Unknown:
     """Return the name of a variable that each step changes and uses, or else "".
 
     Its effect may begin late, as that of a memory bank which must fill up first.
@@ -99,29 +99,34 @@ def carried_variable(recipe: Recipe) -> str:
             (digest_of(values), [getattr(one, "shape", one) for one in values]) for values in leaves
         ]
 
-    used: list[Place] = []
-    places: dict[object, tuple[Place, str]] = {}
-    with recipe.dry_run(), suppress(Exception):
+    def changing() -> list[InputChange]:
         states = zip(own, after_step(0), after_step(0), after_step(1), strict=True)
         # A cache changes only with the shapes of a batch.
-        own = [
+        return [
             change
             for change, first, again, other in states
             if first[0] != again[0] or (again[0] != other[0] and again[1] == other[1])
         ]
-        places = {place.identity: (place, one.name) for one in own for place in one.places()}
-        with hidden([place for place, _ in places.values()], used):
-            recipe.small_loss(0)
-    return places[used[0].identity][1] if used else ""
+
+    used: list[Place] = []
+    with recipe.dry_run():
+        if isinstance(changes := attempt(changing), Unknown):
+            return changes
+        places = {place.identity: (place, one.name) for one in changes for place in one.places()}
+        loss = attempt(hidden([place for place, _ in places.values()], used)(recipe.small_loss), 0)
+    if used:
+        return places[used[0].identity][1]
+    return loss if isinstance(loss, Unknown) else ""
 
 
 def step_dependent(recipe: Recipe) -> list[InputChange]:
-    """Return the numbers and arrays that a step sets, and that depend on its position."""
+    """Return the numbers and arrays that a step sets, and that may depend on its position."""
     written = [one for one in recipe.writes.unreplicated if one.key is not MISSING]
     values, plain = list[list[int]](), set[object]()
     for step in (0, recipe.settings.steps - 1) if written and recipe.has_read_step() else ():
-        with recipe.dry_run(), suppress(Exception):
-            recipe.small_loss(step)
+        with recipe.dry_run():
+            if isinstance(attempt(recipe.small_loss, step), Unknown):
+                return written
             values.append([digest_of([one.value()]) for one in written])
             plain |= {one.path for one in written if is_a(one.value(), (*SCALARS, *ARRAYS))}
     changes = zip(written, *values, strict=True) if len(values) == 2 else ()
@@ -137,11 +142,15 @@ def is_temporary(recipe: Recipe, change: InputChange, step: int) -> bool:
     if any(name.rpartition(".")[2] not in STEP_METHODS for _, name in readers):
         return False
     used: list[Place] = []
-    with recipe.dry_run(), suppress(Exception), hidden(change.places(), used):
-        placeholder = change.value()
-        recipe.small_loss(step)
-        return not used and change.value() is not placeholder
-    return False
+
+    def is_overwritten() -> bool:
+        with hidden(change.places(), used):
+            placeholder = change.value()
+            recipe.small_loss(step)
+            return not used and change.value() is not placeholder
+
+    with recipe.dry_run():
+        return attempt(is_overwritten) is True
 
 
 def _check_accumulated_tensors(recipe: Recipe) -> None:

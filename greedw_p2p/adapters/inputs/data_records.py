@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
-from operator import is_
+from operator import eq, is_
 from typing import Any, Final, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
@@ -26,6 +26,7 @@ from greedw_p2p.adapters.context.contents import (
     is_a,
     version_of,
 )
+from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.adapters.context.forked_results import ForkedResults
 from greedw_p2p.adapters.inputs.data_parts import (
     bytes_of,
@@ -141,11 +142,9 @@ class DataRecord:
         """Return whether an item of a copied container has been replaced."""
         if self.copy is None or not self._is_container:
             return False
-        if self._is_plain_list:
-            # This compares pointers without reading the items, and is many times faster.
-            with suppress(Exception):  # a replaced item may hold arrays
-                if self.value == self.copy:
-                    return False
+        # This compares pointers, and is many times faster. It fails if a new item holds arrays.
+        if self._is_plain_list and attempt(eq, self.value, self.copy) is True:
+            return False
         now, before = (one.values() if is_a(one, dict) else one for one in (self.value, self.copy))
         if len(now) != len(before):
             return True

@@ -8,10 +8,11 @@ script that begins with its own steps, the first call is the real one (``first_s
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
+from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.adapters.context.noise import is_repeated
 from greedw_p2p.adapters.inputs.input_records import InputChange, assign
 from greedw_p2p.adapters.inputs.input_search import InputSearch
@@ -96,8 +97,8 @@ class _Initialization:
         repeated: set[Any] = set()
         if first.variables or first.tensors:
             second = ObservedCall(setting.search, setting.optimized)
-            with second.observing(), suppress(Exception):  # later checks report the error
-                setting.other_samples()
+            with second.observing():
+                attempt(setting.other_samples)  # ``StepWrites`` repeats it, and raises its error
             second.undo()
             first.undo()
             repeated |= {one.identity for one in second.variables}

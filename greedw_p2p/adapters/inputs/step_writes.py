@@ -2,6 +2,7 @@
 
 import math
 import warnings
+from collections import deque
 from collections.abc import (
     Callable,
     Container,
@@ -15,6 +16,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.contents import (
+    ARRAYS,
     CONTAINERS,
     MISSING,
     digest_of,
@@ -27,6 +29,7 @@ from greedw_p2p.adapters.context.contents import (
 )
 from greedw_p2p.adapters.context.own_code import OnIteration
 from greedw_p2p.adapters.inputs.input_records import (
+    DATA_ROOT,
     MODEL_ROOT,
     Input,
     InputChange,
@@ -41,6 +44,7 @@ from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, torch
 
 NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
 _TENSOR_TABLES: Final = ("_buffers", "_parameters")
+_BANK_ITEMS_MAX: Final = 2**16
 _BACKUP_ELEMENTS_MIN: Final = 2**24
 """The smallest tensors are backed up, up to this total or twice the trained parameters."""
 
@@ -54,6 +58,8 @@ class ObservedCall:
         self._names: Final = search.names
         self._inputs: Final = StepInputs(search, with_data=False, with_samples=False)
         self._inputs.omit(trained)
+        for one in filter(_may_be_memory_bank, self._inputs.data()):
+            one.parts = parts_of(one.value)
         found = [one for one in self._inputs.inputs if is_dense(one.value)]
         owned = {memory_of(one.value) for one in found if _is_registered(one)}
         # A view of a module's tensor, as in a state_dict, changes with that tensor.
@@ -246,6 +252,14 @@ def current_of(found: Input) -> Any:  # noqa: ANN401
     """Return the value that is now in the place where an input was found."""
     holder, key = found.holder, found.path[-1]
     return (holder if type(holder) is dict else parts_of(holder)).get(key, MISSING)  # pyright: ignore
+
+
+def _may_be_memory_bank(found: Input) -> bool:
+    """Return whether a list or a deque is compared by its items, although it counts as data."""
+    if not (found.is_direct and is_a(found.value, (list, deque))) or found.path[0] == DATA_ROOT:
+        return False
+    kinds: Any = {int, float, *ARRAYS}
+    return len(found.value) <= _BANK_ITEMS_MAX and kinds.issuperset(map(type, found.value))
 
 
 def _is_replaced(found: Input) -> bool:

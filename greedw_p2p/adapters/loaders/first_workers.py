@@ -7,6 +7,7 @@ greedw's record of the inputs is made after those hooks, and cannot show that.
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.contents import is_a
@@ -14,9 +15,9 @@ from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.programs.type_guards import attributes_of
 
 _PLAIN: Final[Any] = (int, float, str)
-_OBJECTS_MAX: Final = 1024
-_ITEMS_MAX: Final = 64
-"""A longer list is assumed to hold samples."""
+_OBJECTS_MAX: Final = 20_000
+_ITEMS_MAX: Final = 256
+"""The search of the inputs treats a longer container as data too."""
 
 _Table = tuple[object, dict[str, object]]
 
@@ -34,12 +35,11 @@ class FirstWorkerValues:
         for name in filter(is_own_module, list(sys.modules)):
             self._add(sys.modules[name])
         owners: list[Any] = [dataset, collate]
-        for owner in owners:
-            if id(owner) in self._tables or is_a(owner, _PLAIN) or len(owners) > _OBJECTS_MAX:
-                continue
+        for owner in islice(owners, _OBJECTS_MAX):
             if is_a(owner, (list, tuple)):
-                owners += owner if len(owner) <= _ITEMS_MAX else ()
-            elif not is_a(owner, dict):
+                is_searched = 0 < len(owner) <= _ITEMS_MAX and not is_a(owner[-1], _PLAIN)
+                owners += owner if is_searched else ()
+            elif not (is_a(owner, (dict, *_PLAIN)) or id(owner) in self._tables):
                 self._add(owner)
                 owners += attributes_of(owner).values()
 

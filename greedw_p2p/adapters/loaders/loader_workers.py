@@ -1,16 +1,18 @@
 """Reads a loader's samples in this process as one of the loader's worker processes would."""
 
 import copy
+import operator
 import os
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
-from itertools import count
+from itertools import count, starmap
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from greedw_p2p.adapters.context.contents import is_a
+from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.adapters.context.side_effects import assigned, seeded
 from greedw_p2p.adapters.loaders.recorded_rows import RecordingDataset
 from greedw_p2p.programs.generators import ProgramGenerators
@@ -26,6 +28,10 @@ _ITEMS_MAX: Final = 64
 _COPIES_MAX: Final = 128
 """Containers and objects of which a worker has its own copy. Each read checks them for changes."""
 
+_HANDLES_MAX: Final = 4096
+_PART_COPIES: Final = 8
+"""The further copies for each part of a data set that a worker writes to."""
+
 
 class _PrivateAttributes:
     """A copy of the attributes of a data set and of its parts.
@@ -34,7 +40,10 @@ class _PrivateAttributes:
     or reach them through a variable.
     """
 
-    def __init__(self, dataset: object) -> None:
+    def __init__(self, dataset: object, *, is_thorough: bool) -> None:
+        """``is_thorough`` includes long lists of data sets, and of places for open files."""
+        self._is_thorough: Final = is_thorough
+        self._copies_max = _COPIES_MAX
         self._objects: list[tuple[object, dict[str, Any]]] = []
         self._originals: list[tuple[Any, list[object]]] = []
         self._copies: dict[int, Any] = {}
@@ -45,13 +54,16 @@ class _PrivateAttributes:
             keys: Any = list(container) if hasattr(container, "keys") else range(len(container))
             for key in keys:
                 container[key] = self._copy(container[key], package)
+        copies = (self._copies[id(container)] for container, _ in self._originals)
+        self._initial: Final = [(own, _items(own)) for own in copies]
+
+    def is_written(self) -> bool:
+        """Return whether the worker has changed its copy."""
+        return not all(starmap(_has_items, self._initial))
 
     def is_current(self) -> bool:
         """Return whether the script has left the attributes unchanged since they were copied."""
-        return all(
-            list(map(id, _items(container))) == list(map(id, items))
-            for container, items in self._originals
-        )
+        return all(starmap(_has_items, self._originals))
 
     @contextmanager
     def installed(self) -> Generator[None]:
@@ -66,11 +78,14 @@ class _PrivateAttributes:
                 object.__setattr__(owner, "__dict__", attributes)
 
     def _copy(self, value: object, package: str) -> object:
-        if id(value) in self._copies or len(self._copies) >= _COPIES_MAX:
+        if id(value) in self._copies or len(self._copies) >= self._copies_max:
             return self._copies.get(id(value), value)
         container: Any = value
         if type(value) in _CONTAINERS:
-            return self._add_container(value, package) if len(container) <= _ITEMS_MAX else value
+            is_copied = len(container) <= _ITEMS_MAX or (self._is_thorough and _has_parts(value))
+            return self._add_container(value, package) if is_copied else value
+        if self._is_thorough and is_a(value, torch.utils.data.Dataset):
+            self._copies_max += _PART_COPIES
         # Another library's object, such as an open archive, may have state outside its attributes.
         if is_a(value, torch.utils.data.Dataset) or _package_of(value) == package:
             self._add_object(value)
@@ -95,6 +110,16 @@ class _PrivateAttributes:
 
 def _items(container: Any) -> list[object]:  # noqa: ANN401
     return [*container, *container.values()] if hasattr(container, "keys") else list(container)
+
+
+def _has_items(container: object, items: list[object]) -> bool:
+    now = _items(container)
+    return len(now) == len(items) and all(map(operator.is_, now, items))
+
+
+def _has_parts(container: Any) -> bool:  # noqa: ANN401
+    kinds = type(None), torch.utils.data.Dataset
+    return len(container) <= _HANDLES_MAX and is_a(_items(container)[-1], kinds)
 
 
 def _package_of(value: object) -> str:
@@ -127,21 +152,23 @@ class _Worker:
             return function(argument)
 
     def _start(self) -> _PrivateAttributes:
-        attributes, threads = _PrivateAttributes(self._dataset), torch.get_num_threads()
+        attributes = _PrivateAttributes(self._dataset, is_thorough=True)
+        threads = torch.get_num_threads()
         variables: dict[str, object] = getattr(self._initialize, "__globals__", {})
         inherited, self._generators = ProgramGenerators(), ProgramGenerators()
         inherited.search([self._dataset, *variables.values()])
-        with seeded(0), inherited.restoring(), self._running(attributes):
+        with seeded(0), inherited.with_unseeded().restoring(), self._running(attributes):
             if self._initialize is not None:
                 self._initialize(0)
             recording = RecordingDataset(self._dataset, self._dataset, inherited)
-            with suppress(Exception):  # the first read may create a generator
-                recording[0]
+            attempt(recording.__getitem__, 0)  # the first read may create a generator
             recording.restore()
             self._generators.search([self._dataset, *variables.values()], excluded=inherited)
         if torch.get_num_threads() != threads:
             torch.set_num_threads(threads)
-        return attributes
+        if attributes.is_written():  # the script's real workers must not inherit open files
+            return attributes
+        return _PrivateAttributes(self._dataset, is_thorough=False)  # this makes reads faster
 
     @contextmanager
     def _running(self, attributes: _PrivateAttributes) -> Generator[None]:

@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 
 from greedw_p2p.adapters.context.contents import is_a
+from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.pytorch.tensors import torch
 
 _SCALARS: Final[frozenset[Any]] = frozenset({type(None), bool, int, float, str, bytes})
@@ -32,10 +33,8 @@ def is_generator(value: object) -> bool:
 
 def encode(value: object) -> bytes:
     """Return the bytes of plain data or of a generator; empty for any other value."""
-    try:
-        return msgspec.msgpack.encode(_tree_of(value))
-    except Exception:  # noqa: BLE001 - the value's own class decides what is raised
-        return b""
+    encoded = attempt(lambda: msgspec.msgpack.encode(_tree_of(value)))
+    return b"" if isinstance(encoded, Unknown) else encoded
 
 
 def decode(encoded: bytes, current: Any = None) -> Any:  # noqa: ANN401

@@ -59,7 +59,10 @@ def check_loader(loader: Loader) -> None:
         generators = ProgramGenerators()
         generators.search([loader, *global_generators()])
         read = partial(_first_batches, base, layer, layers[:number], generators)
-        with discarding_new_generators([base.dataset, base.collate_fn]):
+        with (
+            discarding_new_generators([base.dataset, base.collate_fn]),
+            generators.with_unseeded().restoring(),
+        ):
             layer.verify(read, generators)
 
 

@@ -9,6 +9,7 @@ unless ``reading_state.py`` restores those too.
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import Any, Final
 
 import numpy as np
@@ -22,6 +23,7 @@ from greedw_p2p.adapters.context.contents import (
     parts_of,
     set_content,
 )
+from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.context.side_effects import generator_states, seeded
 from greedw_p2p.adapters.loaders.reading_state import (
     DatasetAttributes,
@@ -36,6 +38,8 @@ from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import flatten_arguments, torch
 
 _COPIED_BYTES_MAX: Final = 2**25
+"""No further rows are copied if the reads have left this many bytes unchanged."""
+
 _DEPTH_MAX: Final = 4
 _COLUMNS_MAX: Final = 16
 """A container with at most this many items may hold columns, or the fields of one sample."""
@@ -106,10 +110,9 @@ class RecordingDataset:
     def _seeded_read(self, index: int) -> SeededRead:
         self._record(index)
         with seeded(index), self._generators.restoring():
-            try:
-                leaves = flatten_arguments(self._reader[index])
-            except Exception:  # noqa: BLE001 - a damaged sample fails the step that reaches it
+            if isinstance(read := attempt(lambda: self._reader[index]), Unknown):
                 return SeededRead(None, None)
+            leaves = flatten_arguments(read)
             sample = digest_of([leaf for leaf in leaves if is_a(leaf, (*ARRAYS, *SCALARS))])
             return SeededRead(sample, (generator_states(), digest_of(self._generators.states())))
 
@@ -124,9 +127,17 @@ class RecordingDataset:
         for column, row in _rows_of(self._dataset, index, _DEPTH_MAX):
             for value in _mutable_parts(row, _DEPTH_MAX):
                 nbytes = value.nbytes if is_a(value, ARRAYS) else _POINTER_BYTES * len(value)
-                if nbytes <= self._free_bytes:
+                if nbytes <= self._free_bytes or self._modifies_rows:
                     self._free_bytes -= nbytes
                     self._parts[index].append((column, _Part(value)))
+
+    @cached_property
+    def _modifies_rows(self) -> bool:
+        """Whether a row has changed by the time that the copies reach their limit."""
+        parts = [part for some in self._parts.values() for _, part in some]
+        for part in parts:
+            part.compare()
+        return any(part.changes for part in parts)
 
     def restore(self) -> None:
         """Undo the changes to each column in which a read has damaged a row."""
@@ -144,10 +155,9 @@ class RecordingDataset:
 
     def _repeat(self, index: int) -> None:
         """Read a changed sample again, which distinguishes a cache from damage."""
-        try:
-            with seeded(index), self._generators.restoring():
-                self._reader[index]
-        except Exception:  # noqa: BLE001 - a converted field cannot be converted again
+        with seeded(index), self._generators.restoring():
+            read = attempt(lambda: self._reader[index])
+        if isinstance(read, Unknown):  # a converted field cannot be converted again
             for _, part in self._parts[index]:
                 part.changes *= 2
         self._record(index)

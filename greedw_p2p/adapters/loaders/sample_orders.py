@@ -7,13 +7,13 @@ are seeded for each of them. A job of version 0.5 or earlier has no record, and 
 
 import zlib
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.loaders.order_record import EpochRecord, OrderRecord, Presets, Reading
@@ -65,13 +65,8 @@ class SamplerOrders:
 
         self._own: Final = SamplerState(base.batch_sampler, base.generator, base.dataset)
         self._shared: Final = self._own.generators(SCRIPT)
-        self._initial: SamplerState | str
+        self._initial = attempt(self._own.copy)
         """The copy, or the reason why there is none. The script's own steps do not need it."""
-
-        try:
-            self._initial = self._own.copy()
-        except Exception as error:  # noqa: BLE001 - the sampler's objects decide what is raised
-            self._initial = str(error)
 
     # -- the script's order -----------------------------------------------------------------------
 
@@ -114,10 +109,8 @@ class SamplerOrders:
 
     def presets(self, epoch: int) -> Presets:
         """Return the random values at an epoch's start that the script must take from the job."""
-        try:
-            drawn = self._replay.epoch(epoch, 1)
-        except Exception:  # noqa: BLE001 - the comparison of the first batch reports it
-            return {}
+        if isinstance(drawn := attempt(lambda: self._replay.epoch(epoch, 1)), Unknown):
+            return {}  # the comparison of the first batch reports it
         # PyTorch recommends one generator for all loaders with workers, and a job runs only one.
         is_shared = self._has_workers and self.watch.shares_generator
         # A job of version 0.5 ignores that prefetching advances the sampler's generators too.
@@ -231,10 +224,12 @@ class SamplerOrders:
         sampler = self._own.sampler
         parts = sampler, getattr(sampler, "sampler", None)
         if any(is_own_module(part.__class__.__module__) for part in parts):
-            with suppress(Exception):  # it may need set_epoch first
-                state = self._start().state.copy()
-                with state.leaving_script_unchanged():
-                    next(iter(state.sampler))
+            attempt(self._draw_from_copy)  # it may need set_epoch; each batch is compared anyway
+
+    def _draw_from_copy(self) -> None:
+        state = self._start().state.copy()
+        with state.leaving_script_unchanged():
+            next(iter(state.sampler))
 
     def state(self) -> tuple[int, int, Any, Any]:
         """Return the seed, the first epoch, and the sampler and its generator before it."""
@@ -262,9 +257,9 @@ class SamplerOrders:
         return OrderReplay(self._start(), OrderRecord(self.seed, self._plain_reading))
 
     def _start(self) -> ReplayStart:
-        if isinstance(self._initial, str):
+        if isinstance(self._initial, Unknown):
             hint = "create its iterators and open its files in __iter__"
-            raise self._error(f"it cannot be copied: {self._initial}", hint)
+            raise self._error(f"it cannot be copied: {self._initial.reason}", hint)
         return ReplayStart(
             self._initial,
             self._shared,

@@ -10,6 +10,7 @@ from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.guards.gradient_access import refusing_gradients
 from greedw_p2p.adapters.guards.write_checks import is_temporary, step_dependent
 from greedw_p2p.adapters.inputs.input_records import InputChange
+from greedw_p2p.adapters.inputs.metric_watch import MetricUse, watching_metrics
 from greedw_p2p.adapters.inputs.unread_variables import WatchedVariables, key_of
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.errors import Cause
@@ -47,12 +48,13 @@ class MemberGuard:
                 error that the value has caused.
         """
         labels: set[str] = set()
+        uses: list[MetricUse] = []
         try:
-            with self._unread.watching(labels):
+            with self._unread.watching(labels), watching_metrics(uses, is_dry_run=False):
                 yield
         finally:
-            if labels and not is_timing():  # only a running job reports the names to the script
-                names = ", ".join(sorted(set(map(key_of, labels))))
+            names = ", ".join(sorted({*map(key_of, labels), *(one.subject for one in uses)}))
+            if names and not is_timing():  # only a running job reports the names to the script
                 raise ProgramError(
                     f"the step begins to read {names}", cause=Cause.READ_VARIABLE, subject=names
                 )

@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from greedw_p2p.adapters.context.failed_checks import overridable
+from greedw_p2p.adapters.context.failed_checks import attempt, overridable
 from greedw_p2p.adapters.context.script_device import naming_unsuitable_device
 from greedw_p2p.adapters.guards.first_step import check_first_step
 from greedw_p2p.adapters.guards.outcome_check import is_checked
@@ -294,10 +294,14 @@ class ScriptProgram(AdmittedProgram):
     def verify_partly(self) -> None:
         """Find the ways to split batches from two samples, in place of ``verify``."""
         self.slicings = None, BatchSlicing()
-        with self._recipe.dry_run(), suppress(Exception):  # the loss may need more samples
+
+        def find_labels() -> None:
             batch, position = next(self._recipe.dry_run_batches(size=2))
             if torch.is_tensor(loss := self._recipe.loss(copy_batch(batch), position)):
                 self._find_labels(batch, cast("Tensor", loss))
+
+        with self._recipe.dry_run():
+            attempt(find_labels)  # it only adds a candidate, and the inspection tests each one
 
     def _find_labels(self, batch: Batch, loss: Tensor) -> None:
         """Prefer slices only if labels need them, because each machine then reads whole batches."""

@@ -5,9 +5,9 @@ makes all other draws.
 """
 
 import math
-from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.adapters.context.noise import NOISE_FACTOR
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, host_draws
@@ -33,17 +33,16 @@ def compute_outcome(recipe: Recipe, step: int, *, rerounds: bool = False) -> Che
     """Compute the checked samples without dropout. ``rerounds`` changes their rounding errors."""
     draws = FixedDraws(recipe.module, DrawRecording(), None, rerounds=rerounds)
     loss = norm = math.nan
-    with (
-        recipe.dry_run(),
-        torch.inference_mode(False),  # noqa: FBT003
-        torch.enable_grad(),
-        suppress(Exception),
-        host_draws(),
-        draws.active(),
-    ):
-        value: Any = recipe.small_loss(min(step, recipe.settings.steps - 1), is_mean=True)
-        loss = float(value.detach())
-        norm = recipe.gradient_norm(value)
+
+    def compute() -> None:
+        nonlocal loss, norm
+        with host_draws(), draws.active():
+            value: Any = recipe.small_loss(min(step, recipe.settings.steps - 1), is_mean=True)
+            loss = float(value.detach())
+            norm = recipe.gradient_norm(value)
+
+    with recipe.dry_run(), torch.inference_mode(False), torch.enable_grad():  # noqa: FBT003
+        attempt(compute)  # a step's row can carry an unknown value only as NaN
     tolerance = _CPU_TOLERANCE if recipe.device.type == "cpu" else _GPU_TOLERANCE
     return CheckedOutcome(loss, norm, _HALF_TOLERANCE if draws.has_half_precision else tolerance)
 

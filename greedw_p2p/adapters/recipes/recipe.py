@@ -2,14 +2,22 @@
 
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import starmap
 from typing import Any, Final, NamedTuple, cast
 
-from greedw_p2p.adapters.context.contents import digest_of, is_a, is_dense, version_of
+from greedw_p2p.adapters.context.contents import (
+    ARRAYS,
+    SCALARS,
+    digest_of,
+    is_a,
+    is_dense,
+    version_of,
+)
 from greedw_p2p.adapters.context.debugging import without_breakpoints
+from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.context.own_code import is_own_module, module_of
 from greedw_p2p.adapters.context.side_effects import preserved, saved_generators, seeded
 from greedw_p2p.adapters.inputs.first_call import FirstCall, FirstCallSetting
@@ -21,6 +29,7 @@ from greedw_p2p.adapters.inputs.input_records import (
     InputChange,
 )
 from greedw_p2p.adapters.inputs.input_search import InputSearch
+from greedw_p2p.adapters.inputs.metric_watch import MetricUse, watching_metrics
 from greedw_p2p.adapters.inputs.own_variables import OwnVariables
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.step_writes import (
@@ -144,6 +153,9 @@ class Recipe:
     """Lets the adapter find out how the framework scales the loss, and what a step logs."""
 
     first_call: FirstCall = field(default_factory=FirstCall)
+    metric_uses: list[MetricUse] = field(default_factory=list[MetricUse])
+    """The uses of metrics in greedw's own calls that members could not repeat."""
+
     _searches: list[InputSearch] = field(default_factory=list[InputSearch])
     """The one search, which all copies of a recipe share."""
 
@@ -197,16 +209,21 @@ class Recipe:
 
     def _first_batch_loss(self, restore_generators: Callable[[], None]) -> float:
         """Return the loss of the training's first batch, with the script's own random numbers."""
+
+        def compute() -> float:
+            self.seed(0)
+            numbers = self.orders.at(0, range(self.orders.batch_size))
+            batch = self.collate([self.dataset[number] for number in numbers])
+            batch = self.prepare(batch, position := BatchPosition(0, 0))
+            restore_generators()
+            found: Any = self.loss(batch, position)
+            return float((found[0] if is_pair(found) else found).detach())
+
         for has_graph in (False, True):  # the loss may differentiate the model itself
-            # The batch may be skipped, have a damaged sample, or not fit into memory.
-            with suppress(Exception), torch.set_grad_enabled(has_graph):
-                self.seed(0)
-                numbers = self.orders.at(0, range(self.orders.batch_size))
-                batch = self.collate([self.dataset[number] for number in numbers])
-                batch = self.prepare(batch, position := BatchPosition(0, 0))
-                restore_generators()
-                found: Any = self.loss(batch, position)
-                return float((found[0] if is_pair(found) else found).detach())
+            with torch.set_grad_enabled(has_graph):
+                if not isinstance(loss := attempt(compute), Unknown):
+                    return loss
+        # The batch may be skipped, have a damaged sample, or not fit into memory.
         return float(self.small_loss(0).detach())
 
     @cached_property
@@ -241,8 +258,8 @@ class Recipe:
     def _observed_step(self) -> float:
         self.orders.begin_copy()  # a sampler may read the script's variables too
         loss = self.small_loss(0, is_mean=True)
-        with suppress(Exception):  # hooks may write too; other checks report an error
-            gradient_norm(loss, self.model, self.optimized)
+        # Hooks may write too. ``probe_step`` repeats this pass, and reports its error.
+        attempt(gradient_norm, loss, self.model, self.optimized)
         return float(loss.detach())
 
     def gradient_norm(self, loss: Tensor) -> float:
@@ -341,6 +358,7 @@ class Recipe:
         generators.search([self.model, self.loss, self.dataset, self.collate])
         generators.search(script)
         generators.search(global_generators())
+        generators.search([self.dataset, self.collate])  # a large model exhausts the first search
         vars(self).setdefault("generators", generators)  # a new recipe needs no second search
         return generators
 
@@ -433,7 +451,12 @@ class Recipe:
 
     @contextmanager
     def _seeded(self) -> Generator[None]:
-        with without_breakpoints(), seeded(0), self.generators.restoring():
+        with (
+            without_breakpoints(),
+            seeded(0),
+            self.generators.restoring(),
+            watching_metrics(self.metric_uses, is_dry_run=True),
+        ):
             # An outer autocast context would keep casts without gradients for the next call.
             try:
                 yield
@@ -444,10 +467,9 @@ class Recipe:
         self, step: int, data_seed: int = 0, first: int = 0, *, is_mean: bool = False
     ) -> Tensor:
         """Return the loss of two samples, or of a whole batch if it needs that, in a dry run."""
-        found: Any = None
-        with suppress(Exception):
-            found = self._first_loss(self.dry_run_batches(step, data_seed, size=2, first=first))
-        if found is None or not (found[0] if is_pair(found) else found).isfinite().all():
+        batches = self.dry_run_batches(step, data_seed, size=2, first=first)
+        found: Any = attempt(self._first_loss, batches)
+        if is_a(found, Unknown) or not (found[0] if is_pair(found) else found).isfinite().all():
             found = self._first_loss(self.dry_run_batches(step, data_seed, first=first))
         if not is_pair(found):
             return cast("Tensor", found)
@@ -511,17 +533,33 @@ class Recipe:
 
     def splitting_obstacle(self) -> str:
         """Return why batches must stay whole although the first samples allow parts, or else ""."""
-        data, collate = self.dataset, self.collate
-        # The weight of a part would depend on the samples that the other parts have dropped.
-        with self._seeded(), suppress(Exception):
-            plain, padded = (collate([data[0], *extra]) for extra in ([], [None]))
-            if _count_nones(padded) == _count_nones(plain):
-                return "collate_fn drops samples that are None"
+        with self._seeded():
+            drops = attempt(self._drops_none, 1)
+            if isinstance(drops, Unknown):
+                drops = attempt(self._drops_none, min(self.orders.batch_size, len(self.dataset)))
+        if isinstance(drops, Unknown):
+            return f"collate_fn fails on the first samples with {drops.reason}"
+        if drops:  # the weight of a part would depend on the samples that the others have dropped
+            return "collate_fn drops samples that are None"
         if self.first_call.has_written_statistics:
             return "the model takes statistics from its first batch"
         if self._own_hooks():
             return "a hook of the script gets the gradient of a parameter"
         return self.find_obstacle()
+
+    def _drops_none(self, count: int) -> bool:
+        plain = self.collate([self.dataset[number] for number in range(count)])
+        padded = attempt(self.collate, [*(self.dataset[number] for number in range(count)), None])
+        return not isinstance(padded, Unknown) and _count_nones(padded) == _count_nones(plain)
+
+    def sample_digest(self, number: int) -> int | None:
+        """Return the digest of a seeded sample in a dry run; None if the sample is damaged."""
+        self.seed(number)
+        if isinstance(sample := attempt(lambda: self.dataset[number]), Unknown):
+            return None
+        batch = attempt(self.collate, [sample])  # it may need several samples
+        leaves = flatten_arguments(sample if isinstance(batch, Unknown) else batch)
+        return digest_of([leaf for leaf in leaves if is_a(leaf, (*ARRAYS, *SCALARS))])
 
     def local_sgd_obstacle(self) -> str:
         """Return why the script cannot train with local SGD, or else ""."""

@@ -37,8 +37,8 @@ def restoring_samples(
         generators = recipe.current_generators()
     # The generators are searched without the wrapper, so that they have a worker's order.
     dataset = RecordingDataset(base_of(recipe.loader).dataset, recipe.dataset, recipe.generators)
-    try:
-        with generators.restoring(), assigned(recipe, dataset=dataset):
+    with generators.with_unseeded().restoring(), assigned(recipe, dataset=dataset):
+        try:
             yield
-    finally:
-        dataset.restore()
+        finally:
+            dataset.restore()

@@ -2,10 +2,11 @@
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.adapters.context.contents import ARRAYS, SCALARS, digest_of, is_a
+from greedw_p2p.adapters.context.contents import SCALARS, digest_of, is_a
+from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.adapters.context.noise import (
     NOISE_FACTOR,
     NOISE_SAMPLES,
@@ -19,9 +20,8 @@ from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.description.program_settings import Precision
-from greedw_p2p.program_errors import is_out_of_memory
 from greedw_p2p.pytorch.summaries import projection
-from greedw_p2p.pytorch.tensors import flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import torch
 
 _SAMPLES_READ: Final = 16
 
@@ -55,19 +55,22 @@ def probe_step(
     """Compute a probe after ``step`` steps. ``observe`` is called before its effects are undone."""
     samples = loss = gradient = written = math.nan
     step, error, used = min(step, recipe.settings.steps - 1), "", list[Place]()
+
+    def compute() -> None:
+        nonlocal samples, loss, gradient, written
+        with hidden(hides, used):
+            samples = _samples_digest(recipe)
+            value = recipe.small_loss(step, is_mean=True)
+        loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
+        gradient = recipe.gradient_norm(recipe.scaled(value) if is_scaled else value)
+
     # If the script's next step fails too, it does so after the script has saved this one.
     with recipe.dry_run(), torch.inference_mode(False), torch.enable_grad():  # noqa: FBT003
-        try:
-            with hidden(hides, used):
-                samples = _samples_digest(recipe)
-                value = recipe.small_loss(step, is_mean=True)
-            loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
-            gradient = recipe.gradient_norm(recipe.scaled(value) if is_scaled else value)
-        except Exception as raised:  # noqa: BLE001 - the script's code decides what is raised
-            # A device that lacks the memory for a backward pass may still follow a job.
-            if math.isnan(loss) or not is_out_of_memory(raised):
-                error = f"{type(raised).__name__}: {raised}".partition("\n")[0]
+        unknown = attempt(compute)
         observe()
+    # A device that lacks the memory for a backward pass may still follow a job.
+    if unknown and (math.isnan(loss) or not unknown.lacks_memory):
+        error = unknown.reason
     return StepOutcome(samples, loss, gradient, written, error, used)
 
 
@@ -168,12 +171,7 @@ class StepProbe:
 
 
 def _samples_digest(recipe: Recipe) -> float:
-    data, leaves = recipe.dataset, list[Any]()
+    count = len(recipe.dataset)
     # These differ from the samples that earlier checks may have put into a cache.
-    for number in sorted(
-        {len(data) * n // (2 * _SAMPLES_READ) for n in range(1, 2 * _SAMPLES_READ, 2)}
-    ):
-        recipe.seed(number)
-        with suppress(Exception):  # a damaged sample fails the step that reaches it
-            leaves += flatten_arguments(recipe.collate([data[number]]))
-    return float(digest_of([leaf for leaf in leaves if is_a(leaf, (*ARRAYS, *SCALARS))]) >> 12)
+    numbers = {count * n // (2 * _SAMPLES_READ) for n in range(1, 2 * _SAMPLES_READ, 2)}
+    return float(digest_of(list(map(recipe.sample_digest, sorted(numbers)))) >> 12)

@@ -17,6 +17,7 @@ from typing import Any, Final, Self, TypeAlias
 import numpy as np
 
 from greedw_p2p.adapters.context.contents import is_a, parts_of
+from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.context.histories import (
     HISTORIES,
     HistoryStart,
@@ -236,11 +237,13 @@ class ChangedAttributes:
 
 def try_encode(value: object) -> bytes | None:
     """Return the stored form of a value; None if it has none."""
-    with suppress(Exception):  # the value's own class decides what is raised
+
+    def encode() -> bytes:
         torch.save(condense(value), buffer := io.BytesIO())
         load_plain(io.BytesIO(content := buffer.getvalue()))
         return content
-    return None
+
+    return None if isinstance(encoded := attempt(encode), Unknown) else encoded
 
 
 def _encode_attribute(value: object) -> _Stored:

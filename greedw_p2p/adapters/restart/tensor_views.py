@@ -6,27 +6,32 @@ A loop's batch is often a slice of a data set. Views of one storage still share 
 import copy
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import Any
 
 from greedw_p2p.adapters.context.contents import ARRAYS, is_a, memory_of
+from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 
 def without_unused_storage(value: object, contents: Iterable[Any]) -> object:
     """Return an equal value with smaller storages, given everything that it contains."""
     arrays = {id(one): one for one in contents if is_a(one, ARRAYS)}
+    # A container's class may refuse a copy, or a device lack the memory.
+    smaller = attempt(_with_cut_views, value, arrays)
+    return value if isinstance(smaller, Unknown) else smaller
+
+
+def _with_cut_views(value: object, arrays: dict[int, Any]) -> object:
     by_storage = defaultdict[int, list[Tensor]](list)
-    with suppress(Exception):  # a container's class may refuse a copy, or a device lack the memory
-        for one in arrays.values():
-            if is_a(one, torch.Tensor) and (address := memory_of(one)):
-                by_storage[address if one.numel() else id(one)].append(one)
-        if copies := {n: one for views in by_storage.values() for n, one in _cut(views).items()}:
-            memo = arrays | copies
-            smaller = copy.deepcopy(value, memo)
-            # An array that is missing from the contents would no longer share its memory.
-            if not any(is_a(memo[key], ARRAYS) for key in memo.keys() - arrays.keys()):
-                return smaller
+    for one in arrays.values():
+        if is_a(one, torch.Tensor) and (address := memory_of(one)):
+            by_storage[address if one.numel() else id(one)].append(one)
+    if copies := {n: one for views in by_storage.values() for n, one in _cut(views).items()}:
+        memo = arrays | copies
+        smaller = copy.deepcopy(value, memo)
+        # An array that is missing from the contents would no longer share its memory.
+        if not any(is_a(memo[key], ARRAYS) for key in memo.keys() - arrays.keys()):
+            return smaller
     return value
 
 

@@ -96,7 +96,7 @@ class FirstStep:
         if self._error is not None:
             raise self._error
         with (
-            recipe.current_generators().restoring(),
+            recipe.current_generators().with_unseeded().restoring(),
             record.rewound(),
             restoring_samples(recipe, recipe.generators),  # those of the training call
         ):

@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.contents import digest_of
+from greedw_p2p.adapters.context.failed_checks import Unknown
 from greedw_p2p.adapters.context.own_code import is_own_module, module_of
 from greedw_p2p.adapters.context.side_effects import assigned, seeded
 from greedw_p2p.adapters.guards.outcome_check import CHECK_INTERVAL, OutcomeCheck
@@ -29,6 +30,7 @@ from greedw_p2p.adapters.user_process.divergence import (
     Divergence,
     compare_schedule,
 )
+from greedw_p2p.adapters.user_process.failures import warning_on_failure
 from greedw_p2p.adapters.user_process.kept_states import KeptState
 from greedw_p2p.adapters.user_process.outdated_weights import OutdatedWeights, Rollback
 from greedw_p2p.adapters.user_process.script_errors import suppressing_failures
@@ -165,6 +167,8 @@ class JobFollower:
             return None
         with self._unlocked(), self._outdated.ignoring_gradients():
             text = self._outcomes.difference(self.step, self.job.values_of(self.step + 1))
+        if isinstance(text, Unknown):
+            return Divergence.unverified(text.reason)
         if text and self._outcomes.verified_step < self.step:
             print_warning(
                 f"the cluster has computed another training than the script since a step between "
@@ -406,7 +410,7 @@ class JobFollower:
                 self.weights.roll_back(rollback)
             if not (self.is_outdated or pending):
                 announce()
-                with suppressing_failures():
+                with warning_on_failure("the job may have missed a change of large data"):
                     self._compare_remaining_data()
                 self._calibrate_loss_scale()
                 return

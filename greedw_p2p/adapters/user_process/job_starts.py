@@ -31,7 +31,11 @@ from greedw_p2p.adapters.user_process.failures import (
 )
 from greedw_p2p.adapters.user_process.job_follower import JobFollower
 from greedw_p2p.adapters.user_process.order_guard import OrderGuard
-from greedw_p2p.adapters.user_process.pending_guard import CHANGED_SAMPLES, PendingGuard
+from greedw_p2p.adapters.user_process.pending_guard import (
+    CHANGED_SAMPLES,
+    UNREPEATABLE_SAMPLES,
+    PendingGuard,
+)
 from greedw_p2p.adapters.user_process.script_errors import belongs_to_script, suppressing_failures
 from greedw_p2p.adapters.user_process.script_job import PendingJob, ScriptJob, ScriptRun
 from greedw_p2p.description.program_settings import Precision
@@ -164,11 +168,11 @@ class JobStarts:
         """Make up for the records and the checks that a restart and a further job need."""
         with self._checking():
             self._run.begin_alone(self.recipe, RecipeSummary.unexamined(self.recipe))
-            if self.changes is None:
-                with restoring_samples(self.recipe):
+            with restoring_samples(self.recipe):
+                if self.changes is None:
                     self.changes = record_set_up(self.recipe)
                     check_steps(self.recipe)
-            self._first_samples = SampleDigests(self.recipe)
+                self._first_samples = SampleDigests(self.recipe)
             self.fail(failure)
 
     def _start(self, *, has_trained: bool) -> None:
@@ -229,11 +233,12 @@ class JobStarts:
         self.handle(roles.FirstStepBegan(pending, first))
 
     def _examine_now(self, *, needs_state: bool) -> tuple[RecipeSummary, bytes]:
-        changes = record_set_up(self.recipe)
-        check_steps(self.recipe)
-        self.changes = changes
-        encoded = changes.encode(self.recipe) if needs_state else b""
-        return RecipeSummary.of(self.recipe, ignores_checks=self._run.ignores_checks), encoded
+        with restoring_samples(self.recipe):
+            changes = record_set_up(self.recipe)
+            check_steps(self.recipe)
+            self.changes = changes
+            encoded = changes.encode(self.recipe) if needs_state else b""
+            return RecipeSummary.of(self.recipe, ignores_checks=self._run.ignores_checks), encoded
 
     def _queue(self, summary: RecipeSummary, encoded: bytes, *, waits: bool) -> None:
         job = self._submit(summary, encoded)
@@ -284,8 +289,9 @@ class JobStarts:
                 self.handle(roles.GaveUp())
                 self.reasons.note_change(step, CHANGED_SAMPLES)
                 return
-            encoded = self.changes.encode(self.recipe)
-            summary = RecipeSummary.of(self.recipe, ignores_checks=run.ignores_checks)
+            with restoring_samples(self.recipe):
+                encoded = self.changes.encode(self.recipe)
+                summary = RecipeSummary.of(self.recipe, ignores_checks=run.ignores_checks)
             if run.prefers_own_steps:
                 pending = roles.pending_of(self.role) or run.reserve(self.recipe)
                 self._offer(pending, summary, encoded)
@@ -295,7 +301,8 @@ class JobStarts:
     def _has_hidden_sample_change(self, changes: ScriptChanges) -> bool:
         if (first := self._first_samples) is None:
             return False
-        with self.recipe.current_generators().restoring():  # the first recipe may not know all
+        # The first recipe may not know all generators.
+        with self.recipe.current_generators().with_unseeded().restoring():
             return first.have_changed() and not changes.may_explain(first.have_changed)
 
     def _is_loader_current(self, changes: ScriptChanges, step: int) -> bool:
@@ -377,8 +384,10 @@ class JobStarts:
         with ExitStack() as unless_offered:
             unless_offered.callback(self._withdraw, pending)
             self._run.offer(pending, recipe, summary, encoded, waits=waits)
-            inputs = InputGuard(recipe, step, self.changes.ignored)
-            self._note_offer(pending, PendingGuard(recipe, inputs, ScheduleGuard(recipe)), step)
+            with restoring_samples(recipe, recipe.generators):
+                inputs = InputGuard(recipe, step, self.changes.ignored)
+                guard = PendingGuard(recipe, inputs, ScheduleGuard(recipe))
+            self._note_offer(pending, guard, step)
             unless_offered.pop_all()
         if waits and isinstance(self.role, roles.Offered) and pending.wait_at_start():
             self.handle(roles.JobReady(None))
@@ -387,7 +396,10 @@ class JobStarts:
         if isinstance(self.role, roles.Starting | roles.Queued):
             self._first_samples = guard.samples
         self.handle(roles.JobOffered(pending, guard))
-        if obstacle := guard.obstacle():
+        obstacle = guard.obstacle()
+        if not (obstacle or guard.samples.are_repeatable or self._run.ignores_checks):
+            obstacle = UNREPEATABLE_SAMPLES
+        if obstacle:
             self.handle(roles.GaveUp())
             self.reasons.note_change(step, obstacle)
 

@@ -28,6 +28,12 @@ CHANGED_SAMPLES: Final = Divergence.unverified(
 )
 """A later job would lack the change too, and its admission compares only a few samples."""
 
+UNREPEATABLE_SAMPLES: Final = Divergence.unverified(
+    "its samples differ from one read to the next, with equal seeds. The checks have read some, so "
+    "the result can differ from that of python. To train on the cluster, draw from the global "
+    "generators or from a few of your own, or pass --ignore-checks"
+)
+
 _REPLACED_SCHEDULE: Final = Divergence.unverified(
     f"it has replaced a function of its learning rate schedule. {SCHEDULE_REMEDY}"
 )

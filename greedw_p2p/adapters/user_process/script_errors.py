@@ -1,14 +1,10 @@
 """The exceptions that must reach the script, although they arise inside greedw's code."""
 
-import traceback
 from collections.abc import Generator
 from contextlib import contextmanager
-from itertools import pairwise
-from types import FrameType
-from typing import Any
 
+from greedw_p2p.adapters.context.failed_checks import is_from_signal_handler
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 
 class RunStoppedError(DaemonError):
@@ -21,9 +17,7 @@ class JobLeftError(Exception):
 
 def belongs_to_script(error: BaseException) -> bool:
     """Return whether an exception is a user's stop, or comes from the script's signal handler."""
-    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-    is_from_handler = any(_handles_signal(inner, outer) for outer, inner in pairwise(frames))
-    return is_from_handler or isinstance(error, RunStoppedError)
+    return is_from_signal_handler(error) or isinstance(error, RunStoppedError)
 
 
 @contextmanager
@@ -34,12 +28,3 @@ def suppressing_failures() -> Generator[None]:
     except Exception as error:
         if belongs_to_script(error):
             raise
-
-
-def _handles_signal(frame: FrameType, caller: FrameType) -> bool:
-    """Recognize a handler by its argument, because it may have uninstalled itself."""
-    if str(frame.f_globals.get("__name__")).partition(".")[0] in GREEDW_MODULES:
-        return False
-    values: list[Any] = list(frame.f_locals.values())
-    variadic: list[Any] = [one for one in values if type(one) is tuple]
-    return any(one is caller for some in (values, *variadic) for one in some)

@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any, Final, cast
 
 from greedw_p2p.adapters.context.side_effects import assigned
+from greedw_p2p.adapters.inputs.metric_watch import RETURNS_UPDATES
 from greedw_p2p.adapters.recipes.recipe import class_names
 from greedw_p2p.adapters.recipes.step_values import BatchValues, Combination, ValueColumn, record
 from greedw_p2p.programs.type_guards import attributes_of
@@ -63,6 +64,7 @@ class MetricStates:
         try:
             for name, metric in self.by_name.items():
                 attributes_of(metric).update(_initial_state(metric), **self._methods(name, metric))
+                attributes_of(metric)[RETURNS_UPDATES] = True
             for collection in self._collections:  # a few samples would group unrelated metrics
                 attributes_of(collection).update(
                     _groups={}, _groups_checked=False, _enable_compute_groups=False

@@ -1,12 +1,12 @@
 """Finds out how a step's values combine, by comparing a few samples with their two parts."""
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, cast
 
 import numpy as np
 
+from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Recipe
 from greedw_p2p.adapters.recipes.step_values import (
     Combination,
@@ -72,11 +72,12 @@ def run_trials(recipe: Recipe, loss: LossFunction, *, gets_index: bool = True) -
             index = position.batch if gets_index else 0
             if index in tried and not recipe.has_read_step():
                 continue
-            # The loss may need a whole batch, or a later hook. Other checks report real errors.
-            with recipe.dry_run(), suppress(Exception):
-                for trial in _try(recipe, loss, number, position):
-                    trials.append(trial)
-                    tried.add(index)
+            with recipe.dry_run():
+                trial = attempt(_try, recipe, loss, number, position)
+            # The loss may need a whole batch, or a later hook. A job reports untried values.
+            if isinstance(trial, ValueTrial):
+                trials.append(trial)
+                tried.add(index)
         if not trials:
             with recipe.dry_run():
                 calls = (
@@ -139,7 +140,7 @@ def _positions(recipe: Recipe) -> list[BatchPosition]:
 
 def _try(
     recipe: Recipe, loss: LossFunction, number: int, position: BatchPosition
-) -> Iterator[ValueTrial]:
+) -> ValueTrial | None:
     data, recording = recipe.dataset, DrawRecording()
     count = recording.samples = min(_SAMPLES, recipe.orders.batch_size, len(data))
     recipe.seed(number)
@@ -152,22 +153,28 @@ def _try(
     batch = batch_of(range(count))
     whole, found = _call(recipe, loss, batch, position, count, recording, None)
     if whole is None:
-        return
-    parts: list[_Call] = []
-    with suppress(Exception):
-        if count > 1 and not all(_is_loss(value, whole) for value in whole.values.values()):
-            field = None if is_pair(found) else label_means.find_labels(batch, found)
-            cut = min(2 + number % 2, count - 1)
-            for rows in (range(cut), range(cut, count)):
-                some = batch_of(rows) if field is None else rows_of(batch, count, rows)
-                part, found = _call(recipe, loss, some, position, len(rows), recording, rows)
-                if part is not None and field is not None:
-                    labels = label_means.labels_in(batch, field)
-                    weighted = label_means.weighted_loss(found, labels, field, rows)
-                    tokens = float(label_weight(weighted, found, len(rows)))
-                    part = part._replace(tokens=tokens, is_weighted=True)
-                parts += [part] if part else []
-    yield ValueTrial(whole, parts if len(parts) == 2 and recording.is_usable else ())
+        return None
+    if count == 1 or all(_is_loss(value, whole) for value in whole.values.values()):
+        return ValueTrial(whole, ())
+
+    def call_part(rows: range, field: Any) -> _Call | None:  # noqa: ANN401
+        some = batch_of(rows) if field is None else rows_of(batch, count, rows)
+        part, value = _call(recipe, loss, some, position, len(rows), recording, rows)
+        if part is None or field is None:
+            return part
+        weighted = label_means.weighted_loss(
+            value, label_means.labels_in(batch, field), field, rows
+        )
+        tokens = float(label_weight(weighted, value, len(rows)))
+        return part._replace(tokens=tokens, is_weighted=True)
+
+    field = None if is_pair(found) else attempt(label_means.find_labels, batch, found)
+    if isinstance(field, Unknown):
+        return ValueTrial(whole, ())
+    cut = min(2 + number % 2, count - 1)
+    calls = (attempt(call_part, rows, field) for rows in (range(cut), range(cut, count)))
+    parts = [one for one in calls if isinstance(one, _Call)]
+    return ValueTrial(whole, parts if len(parts) == 2 and recording.is_usable else ())
 
 
 def _call(
