@@ -56,3 +56,13 @@ def test_packing_of_sft_trainer_needs_no_other_command(greedw, pair):
 
     assert "Machines: a and b. Mode: all-reduce" in done.err
     assert "greedw run" not in done.err
+
+
+@pytest.mark.skipif(not find_spec("trl"), reason="pip install trl")
+def test_sft_trainer_uses_the_cluster_if_its_attention_needs_autocast(greedw, pair):
+    words = "--together", "trainer_subclasses.py", "out", "--trl", "--half-attention"
+    done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
+
+    assert_stays_on_cluster(done)
+    assert "stay whole" not in done.err
+    assert all(name in done.out for name in ("entropy", "mean_token_accuracy", "num_tokens"))

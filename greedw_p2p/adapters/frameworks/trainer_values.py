@@ -6,6 +6,7 @@ TRL's trainers append each batch's metrics to lists, which their ``log`` average
 from collections import defaultdict
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.side_effects import assigned
@@ -21,6 +22,7 @@ from greedw_p2p.adapters.recipes.step_values import (
 )
 from greedw_p2p.adapters.values.value_trials import (
     MISSING_CAUSE,
+    ValueTrial,
     columns_of,
     run_trials,
     scalar_or_none,
@@ -91,16 +93,28 @@ class TrainerValues(StepValues):
 
     def discover(self, recipe: Recipe) -> None:
         """Find out what a step records, before the job is submitted."""
-        self.names, model = names_of(()), self._trainer.model
+        self.names = names_of(())
         if self._store_name is None:
             return
-        # The rounding of mixed precision would hide that a value is not a mean.
-        exact = attributes_of(model).get("_original_forward", model.forward)
-        with assigned(model, forward=exact), torch.no_grad():
-            trials = run_trials(recipe, recipe.loss, gets_index=False)
+        with torch.no_grad():
+            trials = self._run_trials(recipe)
         columns = columns_of(trials, lambda _: False)
         self._keys = [column.key for column in columns]
         self.names = names_of(within_limit(columns, recipe.settings.accumulate))
+
+    def _run_trials(self, recipe: Recipe) -> list[ValueTrial]:
+        """Prefer trials without autocast, whose rounding can hide whether a value is a mean."""
+        model = self._trainer.model
+        run = partial(run_trials, recipe, recipe.loss, gets_index=False)
+        exact = attributes_of(model).get("_original_forward")
+        if exact is None:
+            return run()
+        try:
+            with assigned(model, forward=exact):
+                trials = run()
+        except Exception:  # noqa: BLE001 - kernels such as FlashAttention reject float32
+            trials = []
+        return trials or run()
 
     def replay(self, values: Mapping[str, float]) -> None:
         """Record one batch of a step that the job has computed."""

@@ -27,6 +27,14 @@ options = {
     "bf16": False,
 }
 
+
+def half_attention(module, query, *args, **kwargs):
+    """Like FlashAttention, this needs autocast if the weights have float32."""
+    if query.dtype == torch.float32 and not torch.is_autocast_enabled("cpu"):
+        raise RuntimeError("this kernel supports only float16 and bfloat16")
+    return transformers.AttentionInterface()["sdpa"](module, query, *args, **kwargs)
+
+
 if has("--trl"):
     from trl import SFTConfig, SFTTrainer
 
@@ -34,6 +42,10 @@ if has("--trl"):
         options |= {"packing": True, "max_length": 16, "gradient_accumulation_steps": 1}
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
     config = transformers.LlamaConfig(vocab_size=len(words), num_hidden_layers=1, **sizes)
+    if has("--half-attention"):
+        transformers.AttentionInterface.register("half", half_attention)
+        config._attn_implementation = "half"
+        options |= {"bf16": True, "optim": "sgd"}
     trainer = SFTTrainer(
         transformers.LlamaForCausalLM(config),
         SFTConfig(sys.argv[1], **options),
