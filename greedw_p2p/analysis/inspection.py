@@ -262,7 +262,8 @@ def _analyze(
         content = _read_batch(program, backend, seed, group)
         if slicing is not None:
             content = BatchSlice(content, len(group), call.part or range(len(group)), slicing)
-        if program.batch_size and call.part is None:  # a script promises the result of python
+        # A script promises the result of python.
+        if program.batch_size and not program.obstacle and call.part is None and call.term is None:
             structure.samples, content = len(positions), TracedBatch(content, structure)
         return observer(content, len(positions), call)
 
@@ -276,12 +277,16 @@ def _analyze(
         # A loss that knows its step may have a term that starts late.
         program.locate(program.late_step, range(batch), range(batch), LossKind.MEAN)
         try:
-            late = analyze() or analysis
+            late = analyze() or replace(analysis, obstacle="the last step's loss cannot be tested")
         finally:
             program.reset()
         change = "" if late.kind is analysis.kind else "the loss changes its form during training"
         samples_min = max(analysis.samples_min, late.samples_min)
-        analysis = replace(analysis, obstacle=late.obstacle or change, samples_min=samples_min)
+        obstacle = late.obstacle or change
+        uncertainty = analysis.uncertainty or late.uncertainty
+        analysis = replace(
+            analysis, obstacle=obstacle, uncertainty=uncertainty, samples_min=samples_min
+        )
     if structure.depends_on_batch and analysis is not None and not analysis.obstacle:
         obstacle = "the loss depends on a count over the whole batch, as a masked mean does"
         analysis = replace(analysis, obstacle=obstacle)

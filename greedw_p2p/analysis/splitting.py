@@ -13,6 +13,8 @@ compute whole batches, so its second group is one, unless that fails or needs to
 Smaller groups then find the smallest pass, which becomes the unit of the shares. A single sample
 may raise an error or silently give another loss, as with ``squeeze()``. To save those passes, a
 script's first group is split after its first sample, and into halves only if that differs.
+
+If a script's loss is a sum of terms, each term must also pass alone (``loss_terms.py``).
 """
 
 import math
@@ -99,6 +101,7 @@ class _GroupComparison:
     halves_loss: float
     call: LossCall
     smaller_part: int
+    has_gradient: bool
 
     @property
     def is_exact(self) -> bool:
@@ -175,6 +178,7 @@ def analyze_splitting(
     samples_min = min(len(group.positions) for group in groups) // 2
     if kind is not None and not (obstacle or is_noisy):
         samples_min = _smallest_part(observe, groups, kind, samples_min)
+        obstacle = _term_obstacle(observe, groups, kind)
     return SplitAnalysis(
         LossKind.WEIGHTED if is_weighted else kind or LossKind.MEAN,
         obstacle,
@@ -185,6 +189,24 @@ def analyze_splitting(
         slicing,
         samples_min,
     )
+
+
+def _term_obstacle(observe: Observe, groups: Sequence[_GroupComparison], kind: LossKind) -> str:
+    """Repeat some comparisons for each term of a loss; return why one cannot be split, or ""."""
+    sums = [group for group in groups if len(group.whole.terms) > 1]
+    for term in dict.fromkeys(term for group in sums for term in group.whole.terms):
+        has_gradient = False
+        for group in [one for one in sums if term in one.whole.terms][:_GROUPS_MIN]:
+            call = replace(group.call, term=term)
+            found = _compare_group(observe, group.positions, call, group.smaller_part)
+            if found is None:
+                return "a term of the loss cannot be tested alone"
+            if max(found.deviation[kind]) > 1:
+                return "a term of the loss depends on the whole batch"
+            has_gradient |= found.has_gradient
+        if not has_gradient:
+            return "a term of the loss has no gradient on the samples that were tried"
+    return ""
 
 
 def _smallest_part(
@@ -329,7 +351,7 @@ def _compare_group(
         if not whole.is_finite or not (whole.loss or whole.gradient.any()):
             return None
         one = observe(positions[:middle], replace(call, part=range(middle)))
-        if 2 * middle < size and not one.gradient.any():
+        if 2 * middle < size and call.term is None and not one.gradient.any():
             return None
         other = observe(positions[middle:], replace(call, part=range(middle, size)))
         deviation = _deviations(whole, one, other, weights)
@@ -369,6 +391,7 @@ def _compare_group(
         one.loss + other.loss,
         call,
         middle,
+        bool(whole.gradient.any()),
     )
 
 

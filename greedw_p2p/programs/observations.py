@@ -1,7 +1,7 @@
 """The calls with which the analysis observes a program's loss, and their results."""
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -24,7 +24,8 @@ class LossCall:
     recorded draws, and ``part`` is the position of its samples among the recorded ones.
     ``step_offset`` is added to the model's step counters. ``is_negated`` flips the signs of the
     parameters, and ``is_initial`` omits their perturbation. With ``is_forward_only``, the
-    observation needs no gradient. A call that ``rerounds`` has other rounding errors.
+    observation needs no gradient. A call that ``rerounds`` has other rounding errors. With a
+    ``term`` of an earlier observation, the gradient is that of this term alone.
     """
 
     seed: int
@@ -34,6 +35,7 @@ class LossCall:
     is_initial: bool = False
     is_forward_only: bool = False
     rerounds: bool = False
+    term: Hashable | None = None
 
 
 class LossStructure:
@@ -86,6 +88,8 @@ class Observation:
     has_extra_values: bool = False
     second_has_gradient: bool = False
     has_half_precision: bool = False
+    terms: tuple[Hashable, ...] = ()
+    """The additive terms of a script's loss, for a whole group."""
 
     @property
     def is_finite(self) -> bool:

@@ -232,7 +232,19 @@ class Program(ABC):
     def notes(self, inspection: Inspection) -> Iterator[str]:
         """Yield notes on how the job differs from what the program's author may expect."""
 
-    def locate(self, step: int, positions: range, part: range, kind: LossKind) -> None:  # noqa: B027
+    @property
+    def needs_step_items(self) -> bool:
+        """Whether the loss of each batch needs a count over all batches of its step."""
+        return False
+
+    def count_items(self, batches: Sequence[Batch]) -> object:
+        """Return that count; raises ProgramError."""
+        del batches
+        return None
+
+    def locate(  # noqa: B027
+        self, step: int, positions: range, part: range, kind: LossKind, items: object = None
+    ) -> None:
         """Note that the next loss is of the samples in a ``part`` of a step's ``positions``."""
 
     def reset(self) -> None:

@@ -9,7 +9,7 @@ Rules:
 """
 
 import math
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Hashable, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -27,12 +27,19 @@ from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, ArrayLocation, FlatLayo
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.model_backend import BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.programs.observations import LossCall, Observation, observed_stride, subsample
+from greedw_p2p.programs.observations import (
+    LossCall,
+    Observation,
+    TracedBatch,
+    observed_stride,
+    subsample,
+)
 from greedw_p2p.programs.program import Batch, Program
 from greedw_p2p.pytorch.devices import disable_cuda_graphs, is_lost, wait_for_failed_backward
 from greedw_p2p.pytorch.export.saving import describe_model
 from greedw_p2p.pytorch.model.dry_run import ModelDryRun
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, uncompiled
+from greedw_p2p.pytorch.model.loss_terms import LossTerms
 from greedw_p2p.pytorch.model.perturbation import perturb
 from greedw_p2p.pytorch.model.replicated_slots import is_of_batch_norm, is_statistic
 from greedw_p2p.pytorch.state.embedding_rows import EmbeddingRows
@@ -385,9 +392,7 @@ class TorchBackend:
         self._set_observed_state(call)
         before = [floats_of(slot.current) for slot in replicated]
         with draws.active():
-            loss, second = self._loss.for_training(
-                to_device(batch, self._dry_run.device), call.seed
-            )
+            loss, second, terms = self._observed_loss(to_device(batch, self._dry_run.device), call)
             if not call.is_forward_only:
                 self._backward(loss, 1.0, None)
         self.sums.gradients.add_all(1.0)
@@ -419,7 +424,19 @@ class TorchBackend:
             *uses,
             self._loss.second_has_gradient,
             draws.has_half_precision,
+            terms,
         )
+
+    def _observed_loss(
+        self, batch: Batch, call: LossCall
+    ) -> tuple[Tensor, float | None, tuple[Hashable, ...]]:
+        """Return the loss, its second value, and its terms if the analysis needs them."""
+        if call.term is None and not isinstance(batch, TracedBatch):
+            return *self._loss.for_training(batch, call.seed), ()
+        terms = LossTerms()
+        with terms.recording():
+            loss, second = self._loss.for_training(batch, call.seed)
+        return loss, second, terms.select(loss, call.term)
 
     def model_file(self, locations: Sequence[ArrayLocation]) -> ModelFile:
         """Describe the model. ``locations`` are the locations of its arrays in the state."""

@@ -1,4 +1,4 @@
-"""A script's mean over labels is split among machines, with the result of the script alone."""
+"""Means over labels and sums of terms give a job the result of the script alone."""
 
 import importlib
 import os
@@ -14,6 +14,7 @@ import pytest
 
 from greedw_p2p.description.program_settings import SCRIPT_FILE, ZERO_LOSS
 from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import SlicingError
 from tests.programs.rounds import Rounds, examine_program
 from tests.scripts.conftest import WAIT_S
@@ -22,12 +23,23 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 from greedw_p2p.pytorch.model import label_means
 from greedw_p2p.pytorch.tensors import torch
+from tests.scripts.forked_jobs import run_in_fork
 from tests.support.scripts.submission import in_new_process, submit
 
 SPLIT = "smoothed class weights", "shifted in the loss", "own division", "selection"
 WHOLE = "two means", "in-batch negatives", "sequence first"
 LATE_SPLIT = "default index, two terms", "own index", "squeeze"
 LATE_WHOLE = ("own index, two terms",)
+SMALL_SPLIT = "samples", "zero times samples", "loop", "labels and decay"
+SMALL_WHOLE = (
+    "labels and samples", "mean and sum", "balance", "zero times balance",
+    "inactive balance", "broadcast balance", "stacked balance",
+)  # fmt: skip
+TRAINER_SPLIT = "tokens", "tokens, ramp", "no items"
+TRAINER_WHOLE = (
+    "balance", "balance, large", "balance, ramp", "balance, late", "balance, single batches",
+    "samples", "samples, few labels",
+)  # fmt: skip
 SHARES = [(0, 1), (1, 1), (2, 3), (5, 1), (6, 18)]
 
 
@@ -37,22 +49,27 @@ def train_with_python(script, option):
     return found["losses"], {k: v.numpy() for k, v in found["model"].state_dict().items()}
 
 
-def train_as_job(path, request, shares):
+def train_as_job(path, request, shares, micro_batch=None):
     programs = ProgramLoader()
-    spec, notes = examine_program(path, programs, **request | {"micro_batch": None})
+    spec, notes = examine_program(path, programs, **request | {"micro_batch": micro_batch})
     rounds = Rounds(spec, programs=programs)
     for _ in range(spec.rounds):
         rounds.step(shares)
+        assert not rounds.metric_sums.fault, rounds.metric_sums.fault
     return rounds.losses, rounds.arrays(), spec.unit_samples, notes
 
 
-def compare(script, option, *, is_whole, split_unit=1):
+def submit_and_train(script, option, shares=SHARES, micro_batch=None):
     path = Path(SCRIPT_FILE).absolute()
     request = in_new_process(submit, path, script, [option])
-    losses, arrays, unit, notes = in_new_process(train_as_job, path, request, SHARES)
+    return in_new_process(train_as_job, path, request, shares, micro_batch)
+
+
+def compare(script, option, *, is_whole, split_unit=1, micro_batch=None):
+    losses, arrays, unit, notes = submit_and_train(script, option, micro_batch=micro_batch)
     assert (unit, "stay whole" in notes) == ((8, True) if is_whole else (split_unit, False)), option
     if option == "random masks":  # python draws other masks
-        expected = in_new_process(train_as_job, path, request, None)
+        expected = submit_and_train(script, option, None)
     else:
         expected = in_new_process(train_with_python, script, option)
     np.testing.assert_allclose(losses, expected[0], 1e-4, equal_nan=False, err_msg=option)
@@ -60,9 +77,34 @@ def compare(script, option, *, is_whole, split_unit=1):
         np.testing.assert_allclose(arrays[name], array, atol=1e-5, equal_nan=False, err_msg=option)
 
 
-def compare_all(directory):
+def compare_in(directory, function):
     os.chdir(directory)
     importlib.import_module("torch._dynamo")  # each process's optimizer would import it
+    function()
+
+
+def small_terms():
+    for loss in (*SMALL_SPLIT, *SMALL_WHOLE):
+        compare("small_terms.py", loss, is_whole=loss in SMALL_WHOLE)
+    assert "stay whole" in submit_and_train("small_terms.py", "sum and decay")[3]
+
+
+def trainer_terms():
+    importlib.import_module("transformers.trainer")
+    script = "token_terms.py"
+    for loss in (*TRAINER_SPLIT, *TRAINER_WHOLE):
+        compare(script, loss, is_whole=loss in TRAINER_WHOLE)
+    compare(script, "samples", is_whole=False, split_unit=2, micro_batch=2)
+    np.testing.assert_allclose(submit_and_train(script, "count, random masks")[0], 1, 1e-6)
+    assert "stay whole" in submit_and_train(script, "balance, bfloat16")[3]
+    assert "stay whole" not in submit_and_train(script, "tokens, bfloat16")[3]
+    with pytest.raises(AssertionError, match="the loss has a new term"):
+        submit_and_train(script, "balance, once")
+    with pytest.raises(ProgramError, match="not proportional to the loss"):
+        submit_and_train(script, "backward")
+
+
+def means_over_labels():
     for loss in (*SPLIT, "random masks", *WHOLE):
         compare("tagger.py", loss, is_whole=loss in WHOLE)
     for loss in (*LATE_SPLIT, *LATE_WHOLE):
@@ -77,11 +119,28 @@ def compare_all(directory):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("accelerate"), reason="pip install transformers accelerate")
-def test_scripts_give_the_result_of_python_with_whole_batches_only_if_needed(tmp_path, monkeypatch):
+@pytest.mark.parametrize("losses", [means_over_labels, small_terms, trainer_terms])
+def test_scripts_give_the_result_of_python_with_whole_batches_only_if_needed(
+    tmp_path, monkeypatch, losses
+):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     project = shutil.copytree(Path(__file__).with_name("label_samples"), tmp_path / "project")
-    command = [sys.executable, "-c", f"from {__name__} import *; compare_all(sys.argv[1])", project]
-    subprocess.run(command, cwd=Path(__file__).parents[2], timeout=2 * WAIT_S, check=True)
+    code = f"from {__name__} import *; compare_in(sys.argv[1], {losses.__name__})"
+    command = [sys.executable, "-c", code, project]
+    subprocess.run(command, cwd=Path(__file__).parents[2], timeout=4 * WAIT_S, check=True)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("accelerate"), reason="pip install transformers accelerate")
+def test_short_step_does_not_end_the_job_of_a_loss_that_reads_its_batch_count(call, tmp_path):
+    script = Path(__file__).with_name("label_samples") / "token_terms.py"
+    arguments = [tmp_path, "balance"]
+
+    warnings, jobs = call(
+        run_in_fork, "transformers.trainer", arguments, has_jobs=True, script=script
+    )
+
+    assert (warnings, jobs) == ([], [{1, 2, 3, 4}])
 
 
 def loss_of(labels, **options):

@@ -16,12 +16,13 @@ from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.context.failed_checks import CheckError
 from greedw_p2p.adapters.context.noise import NOISE_FACTOR
-from greedw_p2p.adapters.recipes.recipe import BatchPosition, Optimizer, Recipe
+from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Optimizer, Recipe
 from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
+from greedw_p2p.pytorch.model.loss_terms import count_uses
 from greedw_p2p.pytorch.summaries import projection
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
@@ -43,6 +44,7 @@ class _Gradient(NamedTuple):
 
     parts: list[Tensor | None]
     norm: float
+    has_custom_backward: bool = False
 
     def error_of(self, other: "_Gradient") -> float:
         """Return the larger relative error of the parts and of the norm."""
@@ -100,6 +102,8 @@ def check_first_step(
             hint="remove the hook or callback that changes gradients. If there is none, this "
             "release of the framework is not supported: see docs/scripts.md",
         )
+    if own.has_custom_backward:
+        _check_proportional(recipe)
 
 
 @contextmanager
@@ -119,25 +123,45 @@ def _own_gradient(
 ) -> _Gradient:
     """Compute the gradient of a step. ``factor`` affects only its rounding."""
     weights, divisor = list[float](), 0.0
+    has_custom_backward = False
+    items = recipe.count_items(batches) if recipe.needs_step_items() else None
     with _enlarged_gradients(recipe), recipe.undoing():
         for index, batch in enumerate(batches):
             recipe.seed(index)
-            loss: Any = recipe.loss(copy_batch(batch), BatchPosition(0, index))
+            loss: Any = recipe.loss(copy_batch(batch), BatchPosition(0, index, len(batches), items))
             if isinstance(loss, torch.Tensor):
                 observe(batch, loss)
             loss = recipe.substitute_loss() if loss is None else loss
+            has_custom_backward |= _has_custom_backward(loss)
             if is_pair(loss):  # a sum over tokens could overflow in half precision
                 weights.append(float(loss[1]))
-                divisor = divisor or weights[-1] * len(batches)
-                recipe.scaled(loss[0] * (factor / (divisor or 1))).backward()  # pyright: ignore[reportUnknownMemberType]
+                divisor = divisor or (weights[-1] or 1) * len(batches)
+                recipe.scaled(loss[0] * (factor / divisor)).backward()  # pyright: ignore[reportUnknownMemberType]
             else:
                 recipe.scaled(loss * (factor * recipe.batch_factor(len(batches)))).backward()  # pyright: ignore[reportUnknownMemberType]
     for parameter in recipe.trained:
         if parameter.grad is not None:
-            parameter.grad *= (divisor / sum(weights) if divisor else 1) / factor
+            parameter.grad *= (divisor / (sum(weights) or 1) if divisor else 1) / factor
     norm = _norm([parameter.grad for parameter in recipe.trained])
     recipe.clip()
-    return _Gradient(_pop_gradients(recipe), norm)
+    return _Gradient(_pop_gradients(recipe), norm, has_custom_backward)
+
+
+def _has_custom_backward(loss: Loss) -> bool:
+    value = loss[0] if isinstance(loss, tuple) else loss
+    custom = torch.autograd.function.BackwardCFunction
+    return any(isinstance(node, custom) for node in count_uses(value))
+
+
+def _check_proportional(recipe: Recipe) -> None:
+    """Raise CheckError if a part of the gradient ignores the factor by which a job weights it."""
+    with recipe.dry_run():
+        norm = recipe.gradient_norm(0 * recipe.small_loss(0))
+    if norm != 0:
+        raise CheckError(
+            "the backward pass adds a gradient that is not proportional to the loss",
+            hint="add auxiliary terms to the loss, and not in a torch.autograd.Function",
+        )
 
 
 def _pop_gradients(recipe: Recipe) -> list[Tensor | None]:

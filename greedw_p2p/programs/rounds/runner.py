@@ -87,6 +87,9 @@ class ProgramRunner:
         self._largest_size = 0
         """The largest micro-batch of the newest call of ``run``."""
 
+        self._counted: tuple[object, object] = None, None
+        """The samples of the newest step whose items were counted, and their count."""
+
         self._faults = _ConsecutiveRounds()
         self._shortages = _ConsecutiveRounds()
         self._has_fit_in_memory = False
@@ -286,7 +289,20 @@ class ProgramRunner:
 
     def _locate(self, round_number: int, whole_round: range, micro_batch: MicroBatch) -> None:
         part = range(micro_batch.start, micro_batch.stop)
-        self._program.locate(round_number, whole_round, part, self._spec.loss_kind)
+        items = self._step_items(micro_batch.epoch, whole_round)
+        self._program.locate(round_number, whole_round, part, self._spec.loss_kind, items)
+
+    def _step_items(self, epoch: int, positions: range) -> object:
+        """Count over a step's batches. Reads are seeded, so random labels are the other nodes'."""
+        if not self._program.needs_step_items:
+            return None
+        samples = epoch, positions, self._orders.at(epoch, positions)  # a hand-over may reorder
+        if samples != self._counted[0]:
+            size = self._program.batch_size
+            ranges = (positions[at : at + size] for at in range(0, len(positions), size))
+            batches = [self._batch_of(self._orders.at(epoch, one), epoch, one) for one in ranges]
+            self._counted = samples, self._program.count_items(batches)
+        return self._counted[1]
 
     def _upcoming(self) -> Iterator[MicroBatch]:
         return self._share_tracker.upcoming(self.size_limit)

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import product
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from greedw_p2p.description.program_settings import ZERO_LOSS, LabelField
 from greedw_p2p.programs.batches import SlicingError
@@ -19,6 +19,7 @@ from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 
 _ELEMENTWISE: Final = frozenset({"Add", "Clone", "Mul", "Neg", "Sub", "ToCopy"})
 _MEAN_REDUCTION: Final = 1
+_HALF_ROUNDING: Final = 2e-2
 _USUAL_IGNORED: Final = (IGNORED_LABEL, 0)
 _DEPTH_MAX: Final = 16
 """Scalar operations between a mean and the loss. A loop over samples can chain thousands."""
@@ -35,7 +36,7 @@ class _Divisor:
 
     def equals(self, count: float) -> bool:
         is_half = self.value.dtype in {torch.float16, torch.bfloat16}
-        tolerance = 2e-2 if is_half else 1e-5 if self.class_weights is None else 1e-3
+        tolerance = _HALF_ROUNDING if is_half else 1e-5 if self.class_weights is None else 1e-3
         return math.isclose(float(self.value), count, rel_tol=tolerance)
 
     def may_weigh(self, total: float) -> bool:
@@ -44,6 +45,53 @@ class _Divisor:
             self.target is not None or not self.value.is_floating_point()
         )
         return not is_count and self.equals(total)
+
+
+class TermCounts(NamedTuple):
+    """The number of a loss's terms, and of those that some count does not divide."""
+
+    total: int = 0
+    undivided: int = 0
+
+
+def count_terms(loss: Tensor, count: float) -> TermCounts:
+    """Count a loss's terms before its backward pass. A sum that ``count`` divides is one term.
+
+    A larger divisor counts too, because label smoothing multiplies the count by the classes.
+    """
+    smallest = count * (1 - _HALF_ROUNDING)
+    total = undivided = 0
+    pending: list[Any] = [] if loss.grad_fn is None else [loss.grad_fn]
+    seen: set[object] = set()
+    while pending:
+        node = pending.pop()
+        name = node.name().partition("Backward")[0]
+        divisor = node._saved_other if name == "Div" else None  # noqa: SLF001
+        is_divided = divisor is not None and bool(torch.as_tensor(divisor >= smallest).all())
+        # Compiled code has no graph. The checks see its terms, because they run it uncompiled.
+        if is_divided or name == "CompiledFunction":
+            total += 1
+        elif name in _ELEMENTWISE | {"Div", "Stack"} or _combines_scalars(node, name):
+            inputs = {one for one, _ in node.next_functions if one is not None}
+            pending += inputs - seen
+            seen |= inputs
+        else:
+            total += 1
+            undivided += 1
+    return TermCounts(total, undivided)
+
+
+def _combines_scalars(node: Any, name: str) -> bool:  # noqa: ANN401
+    if name not in {"Mean", "Sum"}:
+        return False
+    is_stacked: bool = node.next_functions[0][0].name().startswith("Stack")
+    return is_stacked or node._saved_self_sym_sizes == ()  # noqa: SLF001
+
+
+def is_divided_by(loss: Tensor, count: Tensor) -> bool:
+    """Return whether a term of a loss was divided by this tensor, and not by an equal one."""
+    divisors = (one.value for term in _terms(loss.grad_fn) for one in term)
+    return any(one.data_ptr() == count.data_ptr() for one in divisors)
 
 
 def find_labels(batch: Batch, loss: Tensor) -> LabelField | None:

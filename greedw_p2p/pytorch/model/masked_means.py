@@ -29,6 +29,7 @@ _LOSSES: Final = ("_loss", "cross_entropy", "cross_entropy_with_logits", "kl_div
 _SELECTIONS: Final = frozenset({"argwhere", "masked_select", "nonzero", "unique"})
 _SCATTERS: Final = ("index_add", "index_copy", "index_put", "masked_scatter", "scatter", "setitem")
 _LABEL_EDITS: Final = frozenset({"masked_fill", "setitem", "where"})
+_SUMS: Final = frozenset({"add", "iadd", "isub", "radd", "rsub", "stack", "sub"})
 _VALUE_READS: Final = frozenset({"bool", "contains", "float", "index", "int", "item"})
 _SIZE_READS: Final = frozenset({"len", "nelement", "numel", "shape", "size"})
 
@@ -50,7 +51,8 @@ class _Origin:
     """How a tensor was computed from the batch.
 
     ``selected`` is the length of its dimension that a mask has selected, and ``conditions`` are the
-    counts that matter only if the program branches on the tensor.
+    counts that matter only if the program branches on the tensor. A sum ``is_mixed`` if only some
+    of its terms from the batch depend on a count.
     """
 
     counts: frozenset[_Count] = frozenset()
@@ -58,6 +60,7 @@ class _Origin:
     selected: int | None = None
     uses_model: bool = False
     is_edited: bool = False
+    is_mixed: bool = False
 
 
 class _Trace:
@@ -78,6 +81,11 @@ class _Trace:
         origin: _Origin = self._origins.get(loss, _Origin())
         return self._read | origin.counts
 
+    def is_mixed(self, loss: Tensor) -> bool:
+        """Return whether a loss adds a mean over labels to another term of its samples."""
+        origin: _Origin = self._origins.get(loss, _Origin())
+        return origin.is_mixed
+
     def call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
         """Call a PyTorch function, and record the origin of its results."""
         result = function(*args, **kwargs)
@@ -93,6 +101,7 @@ class _Trace:
             next((one.selected for one in origins if one.selected is not None), None),
             any(one.uses_model for one in origins) or any(one.requires_grad for one in inputs),
             any(one.is_edited for one in origins) or name in _LABEL_EDITS,
+            any(one.is_mixed for one in origins) or (name in _SUMS and self._mixes(inputs)),
         )
         self._note_read(name, origin)
         is_check = name in {"isfinite", "isinf", "isnan"} and origin.uses_model
@@ -102,6 +111,10 @@ class _Trace:
             if not output.is_nested:
                 self._origins[output] = self._origin_of(name, inputs, kwargs, output, origin)
         return result
+
+    def _mixes(self, operands: list[Tensor]) -> bool:
+        terms = (one for one in operands if one.requires_grad and one in self._origins)
+        return len({bool(self._origins[one].counts) for one in terms}) > 1
 
     def _note_read(self, name: str, origin: _Origin) -> None:
         counts: frozenset[_Count] = frozenset()
@@ -207,6 +220,7 @@ def traced_loss(
         structure.has_other_count |= any(not _is_count(one, weight) for one in masked)
         return found
     structure.has_other_count |= any(not _is_count(one, sum(rows)) for one in counts)
+    structure.has_other_count |= trace.is_mixed(loss)
     structure.has_several_terms |= len(counts) > 1 or label_means.has_several_terms(loss)
     structure.has_uneven_labels |= field.has_class_weights or len(set(rows)) > 1
     return found
