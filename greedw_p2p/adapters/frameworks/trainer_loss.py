@@ -17,6 +17,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
+from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.context.noise import is_repeated
 from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrainer
@@ -144,11 +145,10 @@ class TrainerLoss:
         size = recipe.orders.batch_size
         if size <= DRY_RUN_SAMPLES:
             return self._test(recipe, step, size)
-        try:
-            found = self._test(recipe, step, DRY_RUN_SAMPLES)
-        except Exception:  # noqa: BLE001 - the loss may need more samples
-            found = _Normalization(obstacle=_UNKNOWN)
-        return self._test(recipe, step, size) if found.obstacle == _UNKNOWN else found
+        found = attempt(self._test, recipe, step, DRY_RUN_SAMPLES)
+        if isinstance(found, Unknown) or found.obstacle == _UNKNOWN:
+            return self._test(recipe, step, size)
+        return found
 
     def _test(self, recipe: Recipe, step: int, size: int) -> _Normalization:
         """Compare the losses of some samples for their own count and for a much larger one."""

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
+from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrainer
 from greedw_p2p.adapters.recipes.recipe import Recipe
@@ -109,12 +110,10 @@ class TrainerValues(StepValues):
         exact = attributes_of(model).get("_original_forward")
         if exact is None:
             return run()
-        try:
-            with assigned(model, forward=exact):
-                trials = run()
-        except Exception:  # noqa: BLE001 - kernels such as FlashAttention reject float32
-            trials = []
-        return trials or run()
+        with assigned(model, forward=exact):
+            trials = attempt(run)
+        # Kernels such as FlashAttention reject float32.
+        return run() if isinstance(trials, Unknown) else trials
 
     def replay(self, values: Mapping[str, float]) -> None:
         """Record one batch of a step that the job has computed."""

@@ -8,12 +8,15 @@ entry has been checked against its framework's source.
 from functools import lru_cache
 from typing import Final
 
+SET_BY_MEMBERS: Final = ("current_gradient_accumulation_steps",)
+"""Members set these for each step, so the script's own code may read them too."""
+
 _SAVED_SETTINGS: Final = ("architectures", "auto_map", "dtype", "transformers_version")
 _GENERATION: Final = ("generation_config", "prepare_inputs_for_generation")
 
 _COUNTERS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "transformers": {
-        "Trainer": ("current_gradient_accumulation_steps",),  # members set it for each step
+        "Trainer": SET_BY_MEMBERS,
         # Saving and generating set these.
         "PreTrainedConfig": _SAVED_SETTINGS,
         "PretrainedConfig": _SAVED_SETTINGS,

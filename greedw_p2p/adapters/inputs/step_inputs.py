@@ -14,7 +14,7 @@ from greedw_p2p.adapters.context.contents import (
 from greedw_p2p.adapters.context.profiling import paused_collection
 from greedw_p2p.adapters.inputs.data_parts import work_of
 from greedw_p2p.adapters.inputs.data_records import within_budget
-from greedw_p2p.adapters.inputs.framework_counters import counters_of
+from greedw_p2p.adapters.inputs.framework_counters import SET_BY_MEMBERS, counters_of
 from greedw_p2p.adapters.inputs.input_records import (
     DATA_ROOT,
     MODEL_ROOT,
@@ -183,7 +183,7 @@ class StepInputs:
             # A placeholder would hide that a variable has been deleted.
             key: unnamed_place(found, key) if key in now and key not in direct else found.unnamed
             for key in keys
-            if key in direct or key not in counters
+            if key not in counters or (key in direct and key not in SET_BY_MEMBERS)
         }
         if not is_a(found.value, CONTAINERS):
             return [

@@ -48,10 +48,12 @@ def admit(
     return Admission(outcomes[0], headroom)
 
 
-def platform_of(recipe: Recipe, directory: Path) -> int:
+def platform_of(recipe: Recipe, directory: Path, *, is_from_0_6: bool = False) -> int:
     """Return a checksum of the device type, the dtypes and the package versions."""
     dtypes = [str(one.dtype) for one in recipe.model.parameters()]
-    releases = [_release_of(name) for name in _FRAMEWORKS]
+    releases = [str(getattr(sys.modules.get(name), "__version__", "")) for name in _FRAMEWORKS]
+    if not is_from_0_6:  # a local label, such as +cu126, depends on the driver
+        releases = [version.partition("+")[0] for version in releases]
     parts = recipe.device.type, recipe.settings.precision, dtypes, releases, _mismatches(directory)
     return zlib.crc32(repr(parts).encode()) + 1
 
@@ -90,12 +92,6 @@ def fits_whole_batches(recipe: Recipe, admission: Admission) -> bool:
 def _fits(recipe: Recipe, headroom: float) -> bool:
     """Return whether a batch fits, even if all memory of a small pass grows with its samples."""
     return _OUTCOME_SAMPLES * headroom >= recipe.orders.batch_size
-
-
-def _release_of(module: str) -> str:
-    """Return a version without its local label, such as ``+cu126``, which depends on the driver."""
-    version = str(getattr(sys.modules.get(module), "__version__", ""))
-    return version.partition("+")[0]
 
 
 def _mismatches(directory: Path) -> list[tuple[str, str]]:

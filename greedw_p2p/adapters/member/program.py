@@ -119,6 +119,7 @@ class ScriptProgram(AdmittedProgram):
             recipe = self._recipe = self._thread.start()
             if launch.start_file:
                 load_start(recipe, self._start_file)
+                recipe.discover()  # a changed variable may have added a term to the loss
             else:
                 self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
             self._recipe_summary.check_structure(recipe)  # the start file can freeze parameters
@@ -134,6 +135,7 @@ class ScriptProgram(AdmittedProgram):
         if not (recipe.is_movable and recipe.device.type == "cpu"):
             self.own_device = recipe.device
         self.platform = platform_of(recipe, self.directory)
+        self.platform_0_6 = platform_of(recipe, self.directory, is_from_0_6=True)
         self._admission: Admission | None = None
         self._worker_id = os.getpid()
         self._is_verified = self._is_step = False
@@ -178,22 +180,35 @@ class ScriptProgram(AdmittedProgram):
         """CRC-32 of a few samples and of the first epoch's order."""
         return zlib.crc32(self._recipe.orders.checksum.to_bytes(4), super().checksum)
 
-    def locate(self, step: int, positions: range, part: range, kind: LossKind) -> None:
+    @property
+    def needs_step_items(self) -> bool:
+        """Whether the loss of each batch needs a count over all batches of its step."""
+        return self._recipe.needs_step_items()
+
+    def count_items(self, batches: Sequence[Batch]) -> object:
+        """Return that count; raises ProgramError."""
+        with self.wrap_errors("the count of a step's tokens"):
+            return self._recipe.count_items(batches)
+
+    def locate(
+        self, step: int, positions: range, part: range, kind: LossKind, items: object = None
+    ) -> None:
         """Set the position of the next micro-batch, and its weight within its step.
 
         The framework gives each batch of a step the same factor, also a short one at the end of an
         epoch, whereas the job averages over the step's samples.
         """
         size = self._recipe.orders.batch_size
-        self._position = BatchPosition(step, part.start // size)
+        batches = -(-len(positions) // size)
         samples = min(size, positions.stop - part.start // size * size)
+        self._position = BatchPosition(
+            step, part.start // size, batches, cast("Tensor | None", items), len(part) / samples
+        )
         self._is_dry_run, self._is_whole_batch = False, len(part) == samples
         self._part, self._is_summed = part, kind is LossKind.SUM
-        self._scale = self._recipe.batch_factor(-(-len(positions) // size))
+        self._scale = self._recipe.batch_factor(batches)
         earlier = part.start // size - positions.start // size
-        self.accumulated = AccumulatedBatch(
-            earlier, -(-len(positions) // size), samples / len(positions)
-        )
+        self.accumulated = AccumulatedBatch(earlier, batches, samples / len(positions))
         if kind is LossKind.MEAN:
             self._scale *= len(positions) / samples
 

@@ -51,15 +51,20 @@ def compute_gradient(
     settings, total, weight = recipe.settings, 0.0, 0.0
     first = step % settings.steps_per_epoch * settings.accumulate
     divisor = 1 / recipe.batch_factor(settings.batches_in(step))
+    items = None
+    if recipe.needs_step_items():
+        batches = list(batches)
+        items = recipe.count_items(batches)
     for index, loaded in enumerate(batches, first):
-        batch = recipe.prepare(loaded, position := BatchPosition(step, index))
+        position = BatchPosition(step, index, settings.batches_in(step), items)
+        batch = recipe.prepare(loaded, position)
         observe(batch)
         with computing():
             found: Any = recipe.loss(batch, position)
         if found is None:
             continue
         if is_pair(found):  # keep the gradient equal to the weighted mean so far
-            factor = weight / ((weight := weight + found[1]) or 1.0)
+            factor = (weight or 1.0) / ((weight := weight + found[1]) or 1.0)
             _scale_gradients(recipe, factor)
             loss, total = found[0] / (weight or 1.0), total * factor
         else:

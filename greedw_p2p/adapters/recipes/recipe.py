@@ -76,6 +76,14 @@ class BatchPosition(NamedTuple):
 
     step: int
     batch: int
+    batches: int = 0
+    """The number of the step's batches; 0 in a check, whose samples stand for a whole step."""
+
+    step_items: Tensor | None = None
+    """The result of ``Recipe.count_items`` for the step, if the loss needs it."""
+
+    fraction: float = 1.0
+    """The fraction of the batch's samples that the loss gets."""
 
 
 class PeriodicScheduler(NamedTuple):
@@ -126,6 +134,10 @@ class Recipe:
 
     has_read_step: Callable[[], bool] = lambda: False
     """Returns whether any call of ``prepare`` or ``loss`` has used its position's step."""
+
+    needs_step_items: Callable[[], bool] = lambda: False
+    count_items: Callable[[Sequence[Batch]], Tensor | None] = lambda _: None
+    """Returns the count over a step's batches by which the framework normalizes their losses."""
 
     repeats_lists: bool = False
     """Whether ``values`` handles what a step appends to the lists of the model."""
