@@ -42,9 +42,9 @@ _ADAPTERS: Final = {
         "greedw_p2p.adapters.frameworks.member_outputs",
         "install_arguments",
     ),
-    "transformers.trainer": ("greedw_p2p.adapters.frameworks.hugging_face_adapter", "install"),
-    "lightning.pytorch": ("greedw_p2p.adapters.frameworks.lightning_adapter", "install"),
-    "pytorch_lightning": ("greedw_p2p.adapters.frameworks.lightning_adapter", "install"),
+    "transformers.trainer": ("greedw_p2p.adapters.frameworks.trainer_adapter", "install"),
+    "lightning.pytorch": ("greedw_p2p.adapters.frameworks.fit_adapter", "install"),
+    "pytorch_lightning": ("greedw_p2p.adapters.frameworks.fit_adapter", "install"),
 }
 
 TRAINING_CALLS: Final = {

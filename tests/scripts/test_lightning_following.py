@@ -16,7 +16,7 @@ def lightning():
 @pytest.fixture
 def fit(lightning, monkeypatch):
     """Return a function that follows 3 epochs of 4 steps, with the given hooks of the module."""
-    from greedw_p2p.adapters.frameworks import lightning_adapter  # noqa: PLC0415
+    from greedw_p2p.adapters.frameworks import fit_adapter  # noqa: PLC0415
     from greedw_p2p.adapters.session import ScriptSession  # noqa: PLC0415
     from greedw_p2p.adapters.user_process import job_follower  # noqa: PLC0415
     from tests.scripts.forked_jobs import ForkedRun, ForkedState  # noqa: PLC0415
@@ -53,7 +53,7 @@ def fit(lightning, monkeypatch):
     monkeypatch.setattr("tests.scripts.forked_jobs.in_fork", lambda function: function())
     monkeypatch.setattr(job_follower, "KeptState", ForkedState)
     monkeypatch.setattr(lightning.Trainer, "fit", lightning.Trainer.fit)
-    lightning_adapter.install(ScriptSession(is_member=False, begin=ForkedRun().begin), lightning)
+    fit_adapter.install(ScriptSession(is_member=False, begin=ForkedRun().begin), lightning)
     return run
 
 

@@ -185,7 +185,7 @@ def lightning_script(patience=9, **options):
         patch.setattr(lightning.Trainer, "fit", lightning.Trainer.fit)
         for kind in (lightning.loggers.CSVLogger, lightning.loggers.TensorBoardLogger):
             patch.setattr(kind, "_get_next_version", kind._get_next_version)
-        scripts("frameworks.lightning_adapter").install(session, lightning)
+        scripts("frameworks.fit_adapter").install(session, lightning)
         best = lightning.callbacks.ModelCheckpoint(monitor="score", save_last=True)
         trainer = lightning.Trainer(
             callbacks=[
@@ -227,7 +227,7 @@ def trainer_script(patience=9, **options):
     def script(session, patch, out):
         patch.setattr("gc.collect", lambda: 0)  # it would take most of the test's time
         patch.setattr(transformers.Trainer, "train", transformers.Trainer.train)
-        scripts("frameworks.hugging_face_adapter").install(
+        scripts("frameworks.trainer_adapter").install(
             session, import_module("transformers.trainer")
         )
         arguments = transformers.TrainingArguments(
