@@ -4,7 +4,8 @@ Its process then imports ``hugging_face``, ``lightning_fit``, ``member_outputs``
 ``member_uploads`` from this package. The current adapters do not work with the modules that it has
 loaded, so the framework runs as under ``python``. This module must import nothing from greedw.
 
-A script of version 0.5.0 imports the first two names from ``frameworks``.
+A script of version 0.5.0 imports the first two names from ``frameworks``, and one of 0.6.0 imports
+``hugging_face_adapter`` and ``lightning_adapter``.
 """
 
 import sys

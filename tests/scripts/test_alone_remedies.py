@@ -4,7 +4,8 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.user_process.alone_reasons import SET_RATE, AloneReasons
+from greedw_p2p.adapters.guards.schedule_guard import SET_RATE
+from greedw_p2p.adapters.user_process.alone_reasons import AloneReasons
 from greedw_p2p.adapters.user_process.divergence import Divergence
 
 

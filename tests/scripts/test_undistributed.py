@@ -87,10 +87,10 @@ def test_training_has_pythons_bits_and_none_of_greedws_hooks(command, arguments,
     [
         "lightning state",
         "lightning iterator",
-        "lightning writes",
         "lightning stores",
         "lightning average",
         "lightning then-stream",
+        "trainer iterator",
         "trainer two-passes",
     ],
 )
@@ -98,6 +98,28 @@ def test_obstacle_that_shows_after_the_first_step_leaves_pythons_bits(command, a
     found, expected = run_beside_python(command, arguments, RANKS)
     # greedw's hooks still save the states for a restart.
     assert found.splitlines()[-2:] == expected.splitlines()[-2:]
+
+
+@pytest.mark.usefixtures("fork_scripts")
+def test_step_that_writes_trained_weights_has_pythons_bits_before_members_find_that(command):
+    reference = Reference.start("unsupported.py", "lightning", "writes")
+    done = command("run", "unsupported.py", "lightning", "writes")
+
+    assert done.out.splitlines()[-2:] == reference.output().splitlines()[-2:]
+    assert (done.code, "cannot be read" in done.err) == (0, False), done
+
+
+@pytest.mark.usefixtures("fork_scripts")
+def test_script_whose_state_cannot_be_saved_resumes_from_its_start(command, start_greedw, pair):
+    words = "unsupported.py", "lightning", "iterator", "wait"
+    viewer = start_greedw("run", "--state-dir", pair.first.state_dir, *words)
+    expected = [viewer.stdout.readline() for _ in range(3)]
+    run = command("jobs", "--json").json()["runs"][-1]["id"]
+    assert command("stop", run).code == 0
+    Path("end").touch()
+
+    done = command("resume", run)
+    assert (done.code, done.out) == (0, "".join(expected)), done
 
 
 @pytest.mark.usefixtures("fork_scripts")

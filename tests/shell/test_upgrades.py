@@ -614,8 +614,9 @@ running.install_adapters(unittest.mock.Mock(is_member=False))
 
 
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-def test_script_of_0_5_0_imports_a_framework_after_an_upgrade(pytestconfig, tmp_path):
-    output = output_after_upgrade_from_0_5_0(LATE_FRAMEWORKS, pytestconfig, tmp_path)
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+def test_running_script_imports_a_framework_after_an_upgrade(pytestconfig, tmp_path, version):
+    output = output_after_upgrade(version, LATE_FRAMEWORKS, pytestconfig, tmp_path)
 
     assert output.count("upgraded before this script imported") == 3, output
 
@@ -635,11 +636,11 @@ print(flat_state_bytes(types.SimpleNamespace(kind="program", payload_bytes=8, st
 def test_daemon_of_0_5_0_describes_its_first_checkpoint_after_an_installation(
     pytestconfig, tmp_path
 ):
-    assert output_after_upgrade_from_0_5_0(FIRST_CHECKPOINT, pytestconfig, tmp_path) == "16\n"
+    assert output_after_upgrade("0.5.0", FIRST_CHECKPOINT, pytestconfig, tmp_path) == "16\n"
 
 
-def output_after_upgrade_from_0_5_0(code, pytestconfig, tmp_path):
-    release = unpack("0.5.0", pytestconfig)
+def output_after_upgrade(version, code, pytestconfig, tmp_path):
+    release = unpack(version, pytestconfig)
     installed = tmp_path / "site-packages"
     installed.symlink_to(release / "code")
     with subprocess.Popen(

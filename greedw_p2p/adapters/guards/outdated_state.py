@@ -129,7 +129,7 @@ class OutdatedState:
 
     def _use_tensor(self, tensor: Tensor) -> None:
         name = self._locked[id(tensor)][0]
-        self._on_use(name)
+        self._on_use(f"the weights, such as {name}")
         if id(tensor) in self._locked:  # the watch would otherwise call this forever
             raise CheckpointError(f"{name} is outdated, because the script failed to leave its job")
 

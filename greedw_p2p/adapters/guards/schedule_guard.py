@@ -17,6 +17,8 @@ SCHEDULE_REMEDY: Final = (
     "own numbers"
 )
 
+SET_RATE: Final = "set the learning rate or another optimizer setting"
+
 _FIRST_UPDATES: Final = 2
 """A schedule that differs from the members' after so few updates would do so in any further job."""
 
@@ -86,7 +88,7 @@ class ScheduleGuard:
         if self._observed is not None and (name := self._observed.variables.changed_variable()):
             return f"changed {name} in its learning rate schedule"
         if not (self._has_skipped or self._planned.allows(self._recipe.optimizer.param_groups)):
-            return "set the learning rate or another optimizer setting"
+            return SET_RATE
         if self._other_settings() != self._others:
             return "added, removed or changed an optimizer setting"
         return ""

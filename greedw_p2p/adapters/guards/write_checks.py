@@ -75,8 +75,7 @@ def _check_repetition(recipe: Recipe) -> None:
     raise ProgramError(
         f"the loss changes {format_names(names)}, and then gives another result for the same "
         "samples, but each machine would have its own copy of such a variable",
-        hint="keep such state in a buffer of the model: register_buffer(). Or run this script "
-        "with python",
+        hint="keep such state in a buffer of the model: register_buffer()",
     )
 
 
@@ -179,9 +178,8 @@ def _check_accumulated_tensors(recipe: Recipe) -> None:
             raise ProgramError(
                 f"each batch updates {name_of(one.path)}, but with gradient accumulation the "
                 "other machines would update it once per step",
-                hint="use a larger batch without accumulation; keep a weight average in "
-                "torch.optim.swa_utils.AveragedModel, and update it after each step; or run this "
-                "script with python",
+                hint="use a larger batch without accumulation, or keep a weight average in "
+                "torch.optim.swa_utils.AveragedModel, and update it after each step",
             )
 
 
@@ -226,7 +224,7 @@ def _check_variables(recipe: Recipe) -> None:
         raise ProgramError(
             f"each step stores a value in {change.name}, and {reader} reads it, but the steps run "
             "on the other machines",
-            hint="keep such values in a tensor of a fixed shape, or run this script with python",
+            hint="keep such values in a tensor of a fixed shape",
         )
 
 

@@ -1,5 +1,6 @@
 """What a training step writes besides gradients: statistics, weight averages and variables."""
 
+import io
 import math
 import warnings
 from collections import deque
@@ -39,6 +40,7 @@ from greedw_p2p.adapters.inputs.input_records import (
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.unread_variables import UnreadSelection, key_of
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, torch
 
@@ -81,7 +83,8 @@ class ObservedCall:
 
     @contextmanager
     def observing(self, on_iteration: OnIteration | None = None) -> Generator[None]:
-        """Return the context for a call that greedw makes."""
+        """Return the context for a call that greedw makes; raises ProgramError."""
+        self._require_no_iterator()
         aliases: list[tuple[int, Tensor | None]] = []
 
         def watch(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
@@ -105,6 +108,19 @@ class ObservedCall:
                 yield
         finally:
             self.compare({key for key, alias in aliases if alias is None or version_of(alias)})
+
+    def _require_no_iterator(self) -> None:
+        """Prevent a call that would take items from the script, because nothing can return them."""
+        names = self._names
+        if not ("__next__" in names.methods or any("next" in n for n in names.globals.values())):
+            return
+        for one in self._inputs.inputs:
+            if one.is_direct and is_a(one.value, Iterator) and not is_a(one.value, io.IOBase):
+                raise ProgramError(
+                    f"the step takes items from the iterator {name_of(one.path)}, but each machine "
+                    "would have its own copy",
+                    hint="let the data set return those items with its samples",
+                )
 
     def observing_passively(self) -> AbstractContextManager[None]:
         """Return the context for a call that must run as under python. ``compare`` follows it."""

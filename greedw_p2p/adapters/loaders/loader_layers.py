@@ -222,7 +222,7 @@ class LoaderLayer:
             f"the loader {type(self._loader).__name__} is not supported: its __iter__ {reason}, "
             "but any machine may have to read any batch",
             hint="train with a plain DataLoader of the same data set, if the script has an option "
-            "for that. Otherwise run the script without greedw",
+            "for that",
         )
 
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, Final
 
+from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.adapters.context.profiling import paused_collection
-from greedw_p2p.adapters.user_process.script_errors import suppressing_failures
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
@@ -101,8 +101,8 @@ class LoopObserver:
         if self._events == _PAUSED_EVENTS_MAX:
             self._pause.close()
         if event == "call" and frame.f_code.co_name in _CALLS:
-            with suppressing_failures():  # they would reach the script, and only affect the remedy
-                self._record(module_name(frame), frame.f_code.co_name, frame)
+            # An exception would reach the script, and a missed call only affects the remedy.
+            attempt(self._record, module_name(frame), frame.f_code.co_name, frame)
 
     def _record(self, module: str, function: str, frame: FrameType) -> None:
         torch, arguments = sys.modules["torch"], frame.f_locals

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from greedw_p2p.adapters.guards.schedule_guard import SET_RATE
 from greedw_p2p.adapters.refusals.rank_advice import RANK_ADVICE
 from greedw_p2p.adapters.user_process.divergence import Divergence
 from greedw_p2p.adapters.user_process.failures import FailureKind, ScriptFailure
@@ -38,7 +39,6 @@ WEIGHTS_REMEDY: Final = (
 _READ_REMEDY: Final = "A longer training returns to the other machines by itself"
 _LASTING_REMEDY: Final = "To use the other machines, remove that cause"
 
-SET_RATE: Final = "set the learning rate or another optimizer setting"
 _RECURRING_CHANGES: Final = 3
 """This many changes without a job between them get a warning. A single one only delays the job."""
 

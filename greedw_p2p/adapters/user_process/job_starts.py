@@ -42,7 +42,7 @@ from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.errors import Cause, GreedwError
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.programs.host import print_warning
+from greedw_p2p.programs.host import print_note, print_warning
 from greedw_p2p.pytorch.tensors import torch
 
 
@@ -195,11 +195,14 @@ class JobStarts:
                 self._observe(pending, needs_state=needs_state)
             unless_used.pop_all()
 
-    def restart(self, find_job: Callable[[], ScriptJob | None]) -> None:
+    def restart(self, find_job: Callable[[], ScriptJob | None], *, has_state: bool) -> None:
         """Continue a run. ``find_job`` loads its resume point; raises GreedwError."""
-        with restoring_samples(self.recipe):
+        # The earlier process may have saved no state, because it could not make this record.
+        with nullcontext() if has_state else self._checking(), restoring_samples(self.recipe):
             self.changes = record_set_up(self.recipe)
         job = find_job()
+        if isinstance(self.role, roles.Alone):
+            return
         self.recipe.orders.watch.starting_workers = self._restarting_workers
         with suppressing_failures():  # that only delays a job
             self.changes.workers.begin_epoch(self.recipe.settings.first_step)
@@ -258,7 +261,7 @@ class JobStarts:
             examination = role.first.examine()
         self.changes = role.first.changes
         if self.changes is None and self._run.needs_own_states:
-            print_warning("the script's states cannot be saved, so a restart repeats its training")
+            print_note("the script's states cannot be saved, so a restart repeats its training")
         if examination is None:  # pyright: ignore[reportUnnecessaryComparison] - a check has failed
             return
         self._first_samples = examination.guard.samples

@@ -98,9 +98,9 @@ class RemoteTraining:
         self._own.hand_over_if_ready(self.step)
         self._watch_updates()
 
-    def restart(self, find_job: Callable[[], ScriptJob | None]) -> None:
+    def restart(self, find_job: Callable[[], ScriptJob | None], *, has_state: bool = True) -> None:
         """Continue a run. ``find_job`` loads its resume point; raises GreedwError."""
-        self._starts.restart(find_job)
+        self._starts.restart(find_job, has_state=has_state)
         self._watch_updates()
 
     def stay_alone(self) -> None:

@@ -23,6 +23,7 @@ from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import EPOCHS_MAX, JobSpec
 from greedw_p2p.description.tasks import OwnUpdates, ProgramTask
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, JobId
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.export.live_weights import arrays_of_model
 from greedw_p2p.pytorch.state.program_optimizer import OPTIMIZER
 from greedw_p2p.pytorch.state.state_tree import encode_tree
@@ -64,11 +65,13 @@ def store_weights(state_dir: Path, job: JobState, recipe: Recipe, trained: Conta
         _write_state(files, recipe, trained, job.next_round)
         files.write(description)
     except Exception as error:  # noqa: BLE001 - PyTorch and the model decide what is raised
-        reason = getattr(error, "strerror", "") or repr(error)
+        is_unsupported = isinstance(error, ProgramError)  # an earlier warning has that reason
+        reason = str(error) if is_unsupported else getattr(error, "strerror", "") or repr(error)
         files.remove()
         with suppress(OSError):  # the run's record also shows that no job has these weights
             files.write(replace(description, error=reason))
-        print_stderr(f"warning: the weights are not stored for greedw export: {reason}")
+        level = "note" if is_unsupported else "warning"
+        print_stderr(f"{level}: the weights are not stored for greedw export: {reason}")
 
 
 def _write_state(files: OwnWeightFiles, recipe: Recipe, trained: Container[int], step: int) -> None:

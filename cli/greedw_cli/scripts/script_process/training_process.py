@@ -123,7 +123,8 @@ class TrainingProcess:
                 training.restart(partial(self._find_job, call, recipe))
                 restore_unused_parts(recipe, self._session.restart_checkpoint)
             else:
-                training.restart(partial(self._restart_alone, recipe))
+                has_state = self._record.resume_step > 0
+                training.restart(partial(self._restart_alone, recipe), has_state=has_state)
             if self._run.submission is not None:
                 self._default_reason = self._short_training_reason(recipe)
             self._trained.update({id(parameter): parameter for parameter in recipe.optimized})
