@@ -119,7 +119,7 @@ def test_script_whose_state_cannot_be_saved_resumes_from_its_start(command, star
     Path("end").touch()
 
     done = command("resume", run)
-    assert (done.code, done.out) == (0, "".join(expected)), done
+    assert (done.code, done.out) == (0, "".join(expected)), done.err
 
 
 @pytest.mark.usefixtures("fork_scripts")

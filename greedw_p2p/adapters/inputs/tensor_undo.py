@@ -37,6 +37,8 @@ def undoing_tensor_writes(existing: Callable[[], Iterable[Tensor]]) -> Generator
                 stack.callback(setattr, args[0], attribute, getattr(args[0], attribute))
         elif name in _WRITING_OPERATORS or (name.endswith("_") and not name.endswith("__")):
             back_up(args[:1])
+        elif name.startswith("embedding") and kwargs.get("max_norm") is not None:
+            back_up(args[1:2])
         elif "out" in kwargs:
             back_up(kwargs["out"])
         return function(*args, **kwargs)

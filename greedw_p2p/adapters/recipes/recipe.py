@@ -242,7 +242,9 @@ class Recipe:
     def writes(self) -> StepWrites:
         """What a step writes, and the names that its own code reads."""
         self.initialize()
-        with self._seeded(), preserved(self.model, self.owners):
+        # ``StepWrites`` does not observe the trained parameters.
+        undoing = undoing_tensor_writes(lambda: self.trained)
+        with self._seeded(), preserved(self.model, self.owners), undoing:
             return StepWrites(self.search, self.optimized, self._observed_step)
 
     def own_variables(self) -> OwnVariables:

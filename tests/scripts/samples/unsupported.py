@@ -68,6 +68,7 @@ class Net(nn.Module):
     def forward(self, x):
         if "writes" in FEATURES:
             self.layers[0].weight.data.mul_(0.99)
+            x = x + nn.functional.embedding(x.argmax(1), self.layers[0].weight, max_norm=0.3)
         if self.unlabeled is not None:
             x = x + next(self.unlabeled)
         output = self.layers(x + self.hidden[0].to(x.device) + self.average)

@@ -141,8 +141,9 @@ class _CommandProcess:
             self._attach_input()
         warnings.filterwarnings("ignore", "The `srun` command is available")  # from Lightning
         point = ResumePoint(settings.resume_step, settings.resume_path)
-        session = self._session
-        running.install_adapters(session)
+        if self._may_become_job() and any(point):
+            self._session.resume_point = point
+        running.install_adapters(self._session)
         self._report_errors()
         if settings.resume_step:
             _submitted_files().keep_earlier_files(self._execution.path)
@@ -150,7 +151,6 @@ class _CommandProcess:
         if self._may_become_job() and (obstacle := self._launcher_obstacle()):
             self._decline(obstacle)
         if self._may_become_job():
-            session.resume_point = point if any(point) else None
             # All forks, such as a loader's workers, would otherwise create the same generators.
             os.register_at_fork(after_in_child=use_real_entropy)
             before_import("torch", partial(self._note_pytorch_variables, os.environ.copy()))
