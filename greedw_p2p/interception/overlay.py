@@ -13,10 +13,12 @@ import io
 import mmap
 import os
 import posix
+import re
 import shutil
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from enum import Enum, auto
 from os.path import dirname, join
 from pathlib import Path
 from typing import Final
@@ -27,11 +29,24 @@ _LINKS_MAX: Final = 40
 _END: Final = 8
 _UNCHANGED: Final = bytes(_END)
 _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_LOCK_NAME: Final = re.compile(r"[/._-]lock\Z", re.IGNORECASE)
+_LOCK_BYTES_MAX: Final = 256
+"""A lock file holds at most the name of its owner."""
 
 READ_ONLY_MAP: Final = (
     "numpy.memmap has mapped this large file without a mode, which means read-only in a worker. "
     'To write to a private copy, pass mode="r+" to each numpy.memmap of the file'
 )
+
+
+class RealChanges(Enum):
+    """The changes below a directory that reach the real files."""
+
+    NONE = auto()
+    ADDITIONS = auto()
+    """Those of locks, and of the entries that the view's own processes create."""
+
+    ALL = auto()
 
 
 class Overlay:
@@ -43,11 +58,12 @@ class Overlay:
 
     _repeats_creations = True
 
-    def __init__(self, directory: str, writable: Iterable[str]) -> None:
-        """``directory`` stores the view. Changes below the ``writable`` directories are real."""
+    def __init__(self, directory: str, rules: Mapping[str, RealChanges]) -> None:
+        """``directory`` stores the view. A path follows the rule of its innermost directory."""
         self._directory = os.path.realpath(directory)
         self._files, self._markers = f"{self._directory}/files", f"{self._directory}/removed"
-        self._writable = tuple(join(os.path.realpath(one), "") for one in (directory, *writable))
+        self._rules = {os.path.realpath(path): rule for path, rule in rules.items()}
+        self._rules[self._directory] = RealChanges.ALL
         _make_directories(self._files)
         _make_directories(self._markers)
         with io.FileIO(f"{self._directory}/state", "a+") as file:
@@ -60,7 +76,7 @@ class Overlay:
         """Each directory's resolved path, and whether it and all its entries are real."""
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self._directory, self._writable)
+        return type(self), (self._directory, self._rules)
 
     @property
     def has_ended(self) -> bool:
@@ -74,7 +90,24 @@ class Overlay:
 
     def protects(self, path: str) -> bool:
         """Return whether a change of an entry must be private."""
-        return not (path + os.sep).startswith(self._writable)
+        if (rule := self._rule_of(path)) is not RealChanges.ADDITIONS:
+            return rule is RealChanges.NONE
+        if any(self.location(one) != one for one in (path, dirname(path))):
+            return True
+        return may_be_result(path) and not self._is_added(path)
+
+    def record_addition(self, path: str) -> None:
+        """Take note that a process of the view may create a real entry."""
+        is_new = self._rule_of(path) is RealChanges.ADDITIONS and not _mode(path)
+        if is_new and not self._is_added(path):
+            io.FileIO(self._addition_marker(path), "w").close()
+
+    def _is_added(self, path: str) -> bool:
+        return any(_mode(self._addition_marker(one)) for one in _with_parents(path))
+
+    def _rule_of(self, path: str) -> RealChanges:
+        rules = (self._rules[one] for one in _with_parents(path) if one in self._rules)
+        return next(rules, RealChanges.NONE)
 
     def resolve(self, given: str, *, follows: bool = True) -> str:
         """Return the absolute path without links; ``follows`` applies to the last component."""
@@ -160,6 +193,7 @@ class Overlay:
     def to_change(self, path: str, *, keeps_content: bool = True) -> str:
         """Return the place at which an entry can be created or changed."""
         if not self.protects(path):
+            self.record_addition(path)
             self._note_change(only_if_used=True)  # it may become a link to a private entry
             return path
         if not self.is_directory(dirname(path)):
@@ -303,47 +337,32 @@ class Overlay:
     def _map_marker(self, path: str) -> str:
         return f"{self._directory}/mapped-{os.path.basename(self._marker(path))}"
 
+    def _addition_marker(self, path: str) -> str:
+        return f"{self._directory}/added-{os.path.basename(self._marker(path))}"
+
     def _is_removed(self, path: str) -> bool:
         return posix.access(self._marker(path), os.F_OK)
 
 
 class RestartOverlay(Overlay):
-    """A view that only keeps earlier files from being removed, replaced or truncated.
+    """A view that only keeps other processes' files from being removed, replaced or truncated.
 
-    New files and appended text are real, because the script goes on to use them. The processes of
-    a command share the view, until one of them calls ``end``.
+    New files and appended text are real, because the script goes on to use them. Caches therefore
+    need no exception. The processes of a command share the view, until one of them calls ``end``.
     """
 
     _repeats_creations = False  # a search for a free name would find another run's directory
 
-    def __init__(self, directory: str, writable: Iterable[str]) -> None:
-        super().__init__(directory, writable)
-        self._started = f"{self._directory}/started"
-        _make_directories(self._started)
-        self._started_ns = posix.stat(self._started).st_ctime_ns
-        self._earlier: set[str] = set()
-        """The files that have been found to be earlier, and may have been appended to since."""
-
+    def __init__(self, directory: str, rules: Mapping[str, RealChanges]) -> None:
+        super().__init__(directory, {os.sep: RealChanges.ADDITIONS, **rules})
         self._descriptors: dict[int, str] = {}
-
-    def protects(self, path: str) -> bool:
-        """Return whether an entry is private, or holds anything from before the restart."""
-        if not super().protects(path):
-            return False
-        if path in self._earlier or self.location(path) != path:
-            return True
-        with suppress(OSError):
-            if stat.S_ISDIR((status := posix.lstat(path)).st_mode):
-                return bool(posix.listdir(path))
-            if status.st_size and status.st_ctime_ns < self._started_ns:
-                self._earlier.add(path)
-        return path in self._earlier or self.location(dirname(path)) != dirname(path)
 
     def to_open(self, given: str, flags: int) -> str:
         """Return the path that ``open`` must use with some flags."""
-        if flags & _WRITING and not flags & os.O_TRUNC:
+        if flags & _WRITING:
             path = self.resolve(given)
-            if self.protects(path) and self.location(path) == path and _mode(path):
+            is_real = self.protects(path) and self.location(path) == path and _mode(path)
+            if is_real and not (flags & os.O_TRUNC and posix.stat(path).st_size):
                 return given
         return super().to_open(given, flags)
 
@@ -391,6 +410,27 @@ def _mode(path: str, *, follows: bool = False) -> int:
 
 def _is_directory(path: str) -> bool:
     return stat.S_ISDIR(_mode(path))
+
+
+def may_be_result(path: str) -> bool:
+    """Return whether an entry exists, and is no lock, socket, pipe or device."""
+    try:
+        status = posix.lstat(path)
+    except OSError:
+        return False
+    kind = stat.S_IFMT(status.st_mode)
+    if _LOCK_NAME.search(path):
+        return (
+            bool(posix.listdir(path)) if kind == stat.S_IFDIR else status.st_size > _LOCK_BYTES_MAX
+        )
+    return kind in {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}
+
+
+def _with_parents(path: str) -> Iterator[str]:
+    yield path
+    while path != dirname(path):
+        path = dirname(path)
+        yield path
 
 
 def _identity(path: str) -> tuple[int, int] | None:

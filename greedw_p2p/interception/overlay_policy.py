@@ -8,7 +8,7 @@ import shutil
 import stat
 import sys
 import tempfile
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from importlib.machinery import ModuleSpec, PathFinder
@@ -17,28 +17,24 @@ from typing import Any, Final
 
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.interception import interceptor
+from greedw_p2p.interception.caches import cache_directories
 from greedw_p2p.interception.functions import ALL_FUNCTIONS
 from greedw_p2p.interception.memory_maps import wrap_memmap
-from greedw_p2p.interception.overlay import Overlay, RestartOverlay
+from greedw_p2p.interception.overlay import Overlay, RealChanges, RestartOverlay
 from greedw_p2p.interception.policy import FilePolicy, Operand, PathArgument, PolicyStage, Use
 
 # ruff: noqa: ANN401
 
-_CACHE_VARIABLES: Final = (
-    "CUDA_CACHE_PATH", "CUPY_CACHE_DIR", "HF_DATASETS_CACHE", "HF_HOME", "HF_HUB_CACHE",
-    "HF_MODULES_CACHE", "HF_XET_CACHE", "HUGGINGFACE_HUB_CACHE", "KERAS_HOME", "MODELSCOPE_CACHE",
-    "MPLCONFIGDIR", "NLTK_DATA", "NUMBA_CACHE_DIR", "PYTHONPYCACHEPREFIX",
-    "SENTENCE_TRANSFORMERS_HOME", "TORCH_EXTENSIONS_DIR", "TORCH_HOME", "TORCHINDUCTOR_CACHE_DIR",
-    "TRANSFORMERS_CACHE", "TRITON_CACHE_DIR", "XDG_CACHE_HOME",
-)  # fmt: skip
-_HOME_CACHES: Final = ("~/.cupy", "~/.keras", "~/.nv", "~/.triton", "~/nltk_data")
 
-
-def cache_directories() -> list[str]:
-    """Return the directories in which libraries keep downloads and compiled code."""
-    named = filter(None, map(os.environ.get, _CACHE_VARIABLES))
-    paths = "~/.cache", *filter(os.path.isdir, map(os.path.expanduser, _HOME_CACHES)), *named
-    return [os.path.realpath(os.path.expanduser(path)) for path in paths]
+def member_rules(projects: Sequence[str], writable: Iterable[str]) -> dict[str, RealChanges]:
+    """Return an overlay's rules for a copy of a script, whose original is in ``projects``."""
+    caches = cache_directories(projects)
+    return {
+        **dict.fromkeys(projects, RealChanges.NONE),
+        **dict.fromkeys(filter(os.path.isdir, caches.named), RealChanges.ADDITIONS),
+        **dict.fromkeys(filter(os.path.isdir, caches.managed), RealChanges.ALL),
+        **dict.fromkeys(writable, RealChanges.ALL),
+    }
 
 
 def activate(overlay: Overlay) -> None:
@@ -51,14 +47,16 @@ def activate(overlay: Overlay) -> None:
 
 
 @contextmanager
-def temporary_overlay(directory: Path) -> Generator[None]:
+def temporary_overlay(directory: Path, projects: Sequence[str]) -> Generator[None]:
     """Discard the block's changes outside a directory, unless an overlay is already active."""
     if _active_overlay():
         yield
         return
     private, own = tempfile.mkdtemp(prefix="greedw-"), tempfile.tempdir
     atexit.register(shutil.rmtree, private, ignore_errors=True)  # the script still uses it
-    activate(Overlay(f"{private}/overlay", [private, str(directory), "/dev", *cache_directories()]))
+    activate(
+        Overlay(f"{private}/overlay", member_rules(projects, [private, str(directory), "/dev"]))
+    )
     tempfile.tempdir = private
     try:
         yield
@@ -226,6 +224,8 @@ class _OverlayPolicy(FilePolicy):
                 if operand.use is Use.READ:
                     return self._read_operand(path, operand.word)
                 return self._written_operand(path, operand.use)
+        else:
+            self.overlay.record_addition(path)
         return None
 
     def _written_operand(self, path: str, use: Use) -> str:

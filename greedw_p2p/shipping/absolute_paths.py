@@ -20,7 +20,7 @@ from greedw_p2p.shipping.file_layout import (
     is_translated,
     path_pattern,
 )
-from greedw_p2p.shipping.file_selection import is_hidden_or_generated, parents_of
+from greedw_p2p.shipping.file_selection import is_environment, is_hidden_or_generated, parents_of
 
 ABSOLUTE_BYTES_MAX: Final = 10 * 1024 * MIB
 ABSOLUTE_FILES_MAX: Final = 100_000
@@ -41,6 +41,9 @@ class AbsolutePaths:
         in_text = {name for text in texts for name in self._find(text).values()}
         read = self._names(accesses.read - accesses.sampled)
         for name in sorted(read, key=lambda name: (name.count(os.sep), name))[:_SEARCHED_FILES]:
+            # Closing a file of the state directory would release this process's lock on it.
+            if any(is_environment(layout.path_of(parent)) for parent in parents_of(name)):
+                continue
             with suppress(OSError), open(layout.path_of(name), "rb") as file:
                 content = file.read(_SEARCHED_BYTES)
                 found = in_text if is_translated(name, len(content)) else self._in_data

@@ -23,6 +23,7 @@ from greedw_p2p.record import Record, pack, unpack
 from greedw_p2p.shipping import relocation
 from greedw_p2p.shipping.bundle import Bundle
 from greedw_p2p.shipping.credentials import may_hold_secret
+from greedw_p2p.shipping.file_layout import FileLayout, decoded, is_within
 
 LAUNCH_FILE: Final = ".launch"
 
@@ -161,6 +162,17 @@ class Argv(list[str]):
     def __contains__(self, word: object) -> bool:
         self.is_read = True
         return super().__contains__(word)
+
+
+def original_projects(directory: Path) -> list[str]:
+    """Return the paths of the project that a program's directory copies; raises ProgramError."""
+    origin = os.fsdecode(LaunchSettings.read(directory).origin)
+    if not origin:
+        return []
+    layout = FileLayout.read(directory)
+    # The origin can be a common parent of the project and its data.
+    paths = map(layout.path_of, decoded(layout.spellings).values())
+    return [origin, *(path for path in paths if is_within(path, origin))]
 
 
 def portable_variables(variables: Mapping[str, str]) -> dict[str, str]:

@@ -1,11 +1,16 @@
 """The search for the calls with which a script starts its own ranks."""
 
 import os
+import subprocess
 import sys
 
 import pytest
 
-from greedw_daemon.rank_process.launching.launch_search import find_launches, launches_in
+from greedw_daemon.rank_process.launching.launch_search import (
+    asks_for_launcher,
+    find_launches,
+    launches_in,
+)
 from greedw_p2p.shipping.command_imports import CommandImports
 
 IMPORTS = "import os, subprocess, torch.multiprocessing as mp\n"
@@ -143,3 +148,34 @@ def test_shell_script_with_other_stages_runs_on_every_rank(search_shell, capsys,
 def test_shell_script_with_stages_can_still_spawn(search_shell):
     found = search_shell("python spawn.py; python own.py")
     assert (found.only_spawns, found.lookups) == (True, ())
+
+
+@pytest.mark.parametrize(
+    ("ending", "is_request"),
+    [
+        ("if RANK is None: raise SystemExit('use torchrun')", True),
+        ("if RANK is None: print('RANK is not set'); sys.exit()", True),
+        ("if RANK: pass\nelif len('a') > 1: pass\nelse: raise OSError('use torchrun')", True),
+        ("assert RANK is not None", True),
+        ("rank = int(RANK)", True),
+        ("if RANK is None and os.path.exists('.'): sys.exit('not starting torchrun')", False),
+        ("if RANK is None:\n if sys.argv: sys.exit('not starting torchrun')", False),
+        ("if os.path.exists('.'):\n if RANK is None: sys.exit('it exists')", False),
+        ("if RANK is None: print('starting torchrun'); os.mkdir('.'); sys.exit()", False),
+        ("assert RANK or not sys.argv", False),
+        ("int(RANK or 0) or os.mkdir('.')", False),
+    ],
+)
+def test_only_an_exit_for_a_missing_variable_asks_for_a_launcher(tmp_path, ending, is_request):
+    source = (
+        f"import os, sys\nRANK = os.getenv('RANK')\n{ending}\n"
+        "if RANK is None: os.system('torchrun a.py')"
+    )
+    script = tmp_path / "a.py"
+    script.write_text(source)
+    command = [sys.executable, "-S", script]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+    launches = launches_in([{str(script): source}])
+
+    assert asks_for_launcher(launches, done.stdout + done.stderr) == is_request

@@ -269,8 +269,6 @@ def test_refused_launch_has_no_traceback(run, arguments, message):
         "os.system(f'{TORCHRUN} --nproc_per_node=0 start.py')",
         "os.execlp('sh', 'sh', '-c', f'{TORCHRUN} --nproc_per_node=0 start.py')",
         "os.system(f'{TORCHRUN} --nproc_per_node={count} start.py {6 // count}')",
-        "assert count > 8; os.system(TORCHRUN)",
-        "count > 8 or os._exit(0); os.system(TORCHRUN)",
     ],
 )
 def test_guarded_launch_that_cannot_start_the_ranks_runs_as_under_torchrun(run, launch):
@@ -288,6 +286,42 @@ def test_guarded_launch_that_cannot_start_the_ranks_runs_as_under_torchrun(run, 
     assert done.code == 0, done.err
     assert logged() == ["01", "11"]
     assert "starts again" in done.err
+
+
+@pytest.mark.parametrize(
+    ("ending", "code"), [("assert not sys.argv", 1), ("os._exit(0)", 0), ("sys.exit(3)", 3)]
+)
+def test_own_exit_before_the_launch_ends_the_run_with_its_code(run, ending, code):
+    Path("start.py").write_text(
+        "import os, sys\n"
+        f"if 'RANK' not in os.environ: {ending}; os.system('torchrun start.py')\n"
+        "open('log', 'w').close()"
+    )
+    done = run("--max-restarts", 1, "start.py", 1)
+
+    assert done.code == code, done.err
+    assert not os.path.exists("log")
+    assert "greedw run torchrun --nproc-per-node 2 start.py 1" in " ".join(done.err.split())
+
+
+def test_preparation_before_a_refusal_causes_no_second_start(run):
+    done = run(
+        source="""
+        def prepare(number):
+            print(number)
+        if "RANK" not in os.environ:
+            mp.start_processes(prepare, nprocs=3, start_method="fork")
+            step()
+            if os.path.exists("train.py"):
+                sys.exit(3)
+            mp.spawn(meet, nprocs=2)
+        else:
+            meet(int(os.environ["RANK"]))
+    """
+    )
+
+    assert done.code == 3, done.err
+    assert not os.path.exists("log")
 
 
 @pytest.mark.parametrize("alone", ["step(); log('saved')", "meet(0, size=1)"])

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.rank_process.launching import undo_log
+from greedw_daemon.rank_process.launching import undo, undo_recorder
 from greedw_daemon.rank_process.launching.orders import LaunchFiles, LaunchOrder
+from greedw_daemon.rank_process.launching.undo_log import UndoError
 from greedw_p2p.interception import interceptor
 
 
@@ -25,15 +26,24 @@ def files(tmp_path, monkeypatch):
     return LaunchFiles(tmp_path)
 
 
-def run_and_undo(files, source):
-    recorder = undo_log.UndoRecorder(files, lambda _: True)
-    names = {one.__name__: one for one in (os, posix, shutil, sqlite3, subprocess, Path)}
+def other(command):
+    """Run a command in a process that the recorder does not see."""
+    assert not posix.system(command)
+
+
+def record(files, source):
+    recorder = undo_recorder.UndoRecorder(files, lambda _: True)
+    names = {one.__name__: one for one in (os, posix, shutil, sqlite3, subprocess, Path, other)}
     interceptor.add(recorder)
     try:
         exec(source, names | {"write": lambda path: Path(path).write_text("new")})  # noqa: S102
     finally:
         interceptor.remove(recorder)
-    return undo_log.undo_changes(files, Path.cwd() / "kept")
+
+
+def run_and_undo(files, source):
+    record(files, source)
+    return undo.undo_changes(files, Path.cwd() / "kept")
 
 
 def project():
@@ -56,14 +66,18 @@ def project():
         "for _ in range(2): write('new'); os.replace('new', 'b')",
         "os.mkdir('x'); shutil.move('b', 'x'); shutil.rmtree('x')",
         "os.rename('b', 'b')",
+        "os.system('rm -rf old && mkdir old'); write('old/c')",
+        "os.mkdir('x'); os.system('cp -r old x/code; cp b x')",
+        "shutil.copytree('old', 'x'); Path('x/a').touch(); open('x/b', 'a').close()",
+        "with open('c', 'a') as one, open('c', 'ab') as two: one.write('é'); two.write(b'2')",
         "os.remove('b'); os.link('old/a', 'b')",
-        "os.remove('b'); posix.link('old/a', 'b')",
+        "os.remove('b'); os.system('sort -o b old/a')",
         "os.symlink('c', 'old/new'); write('old/new')",
         "os.link('b', 'c'); write('c')",
         "os.mkdir('x'); write('x/a'); shutil.rmtree('x'); os.symlink('old', 'x')",
         "write('old/c'); os.rename('old', 'x'); os.symlink(os.path.abspath('x'), 'old')",
         "write('old/c'); os.rename('old', 'x'); write('old')",
-        "os.system('mkdir -p x/y; echo 1 >> b; rm old/a*'); subprocess.run(['touch', 'c'])",
+        "os.system('mkdir -p x/y; echo 1 > b; rm old/a*'); subprocess.run(['touch', 'c'])",
     ],
 )
 def test_project_is_restored(files, source):
@@ -80,7 +94,8 @@ def test_files_of_the_first_start_are_kept_also_from_unknown_programs(files):
 
 def test_undo_does_not_follow_an_unobserved_link(files):
     source = "os.mkdir('x'); write('x/a'); shutil.rmtree('x'); posix.symlink('old', 'x')"
-    assert "x has become a link" in run_and_undo(files, source)
+    with pytest.raises(UndoError, match="project/x"):
+        run_and_undo(files, source)
     assert Path("old/a").read_text() == "a"
 
 
@@ -89,11 +104,60 @@ def test_empty_directories_are_not_kept(files):
     assert not os.path.exists("kept")
 
 
-@pytest.mark.parametrize("change", ["os.remove('b')", "os.system('mv b x')"])
+def assert_undo_is_refused(files, source, reason):
+    record(files, source)
+    before = project()
+    with pytest.raises(UndoError, match=reason):
+        undo.undo_changes(files, Path.cwd() / "kept")
+    assert project() == before
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["shutil.copy('b', 'x'); os.remove('b')", "open('b', 'a').close()", "os.system('mv b x')"],
+)
 def test_nothing_is_undone_if_a_change_cannot_be_recorded(files, monkeypatch, change):
-    monkeypatch.setattr(undo_log, "_COPIED_BYTES_MAX", 0)
-    assert "project/b cannot be undone" in run_and_undo(files, f"os.mkdir('x'); {change}")
-    assert os.path.isdir("x")
+    monkeypatch.setattr(undo_recorder, "_COPIED_BYTES_MAX", 0)
+    assert_undo_is_refused(files, f"os.mkdir('x'); {change}", "no copy of the earlier .*project/b")
+
+
+def test_large_files_that_are_discarded_unread_need_no_copy(files, monkeypatch):
+    monkeypatch.setattr(undo_recorder, "_COPIED_BYTES_MAX", 0)
+    source = "os.system('false && rm b'); shutil.rmtree('old'); os.mkdir('old'); write('old/a')"
+    run_and_undo(files, source)
+    assert not os.path.exists("old/a")
+    assert Path("b").read_text() == "b"
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "os.makedirs('x/own'); other('mkdir x/y')",
+        "os.system('mkdir -p x/own'); other('touch x/own/y')",
+        "os.mkdir('x'); other('mkdir x/y'); os.makedirs('x/y', exist_ok=True)",
+        "shutil.rmtree('old'); os.mkdir('old'); other('touch old/y')",
+        "os.mkdir('x'); os.rename('x', 'y'); other('touch y/z')",
+        "os.rename('old', 'x'); other('mkdir old')",
+        "os.remove('b'); other('touch b')",
+        "os.remove('b'); posix.link('old/a', 'b')",
+        "write('c'); other('echo 1 >> c')",
+        "write('c'); os.replace('c', 'b'); other('echo 1 > b')",
+        "write('b'); other('echo 1 >> b'); Path('b').touch()",
+        "open('b', 'r+').close(); other('echo 1 > b')",
+        "open('c', 'a').close(); other('echo 1 >> c'); open('c', 'a').close()",
+        "with open('b', 'a', 1) as log: print(file=log); other('echo 1 >> b'); print(file=log)",
+        "os.system('echo 1 | tee -a b'); other('echo 2 >> b')",
+    ],
+)
+def test_nothing_is_undone_if_another_process_shares_a_path(files, source):
+    assert_undo_is_refused(files, source, "another process may have")
+
+
+def test_other_writes_beside_those_of_the_first_start_stay(files):
+    source = "write('old/c'); os.system('echo 1 >> b'); other('touch old/d; echo 2 >> b')"
+    run_and_undo(files, source)
+    assert sorted(os.listdir("old")) == ["a", "d", "empty"]
+    assert Path("b").read_text() == "b1\n2\n"
 
 
 def test_existing_database_is_not_replaced(files):

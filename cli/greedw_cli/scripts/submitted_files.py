@@ -4,7 +4,7 @@ The script keeps its real directory and paths, so it saves where it did before. 
 modules get the submitted source. Until the training begins, so does ``open`` for the small files of
 the bundle, such as configurations. Later, the script may read files that it has written itself.
 
-The repeated set-up also cannot remove or truncate the files that the script has written before.
+The repeated set-up also cannot remove or truncate any file that it has not created itself.
 """
 
 import os
@@ -21,7 +21,7 @@ from typing import Any, Final
 from greedw_cli.console import print_stderr
 from greedw_p2p.interception import interceptor, overlay_policy
 from greedw_p2p.interception.functions import IMPORT
-from greedw_p2p.interception.overlay import RestartOverlay
+from greedw_p2p.interception.overlay import RealChanges, RestartOverlay
 from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.record import unpack
@@ -58,8 +58,7 @@ def changed_files(bundle: Bundle, script: Path) -> dict[str, bytes]:
 
 def keep_earlier_files(execution: Path) -> None:
     """Protect existing files until ``release_earlier_files`` in any process of an execution."""
-    writable = str(execution.parent), *overlay_policy.cache_directories()
-    overlay = RestartOverlay(str(execution / "overlay"), writable)
+    overlay = RestartOverlay(str(execution / "overlay"), {str(execution.parent): RealChanges.ALL})
     if not overlay.has_ended:
         overlay_policy.activate(overlay)
 

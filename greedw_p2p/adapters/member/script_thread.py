@@ -34,6 +34,7 @@ from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.pytorch.devices import disable_cuda_graphs
 from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.shipping.launch import original_projects
 
 
 class ScriptThread:
@@ -57,7 +58,7 @@ class ScriptThread:
         disable_loader_workers()
         disable_cuda_graphs()  # the set-up may already call the model
         # A worker has a permanent overlay, but greedw export also runs scripts.
-        with temporary_overlay(self._directory):
+        with temporary_overlay(self._directory, original_projects(self._directory)):
             thread = threading.Thread(target=self._run, name="script", daemon=True)
             recipe = self._next_event(thread.start)
         assert recipe is not None, "a recipe precedes the first optimizer step"

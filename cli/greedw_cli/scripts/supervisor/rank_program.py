@@ -130,7 +130,7 @@ def rank_0_environment(
     """Return the variables of rank 0."""
     command = unpack(program.script, RankCommand)
     launches = command.launches if settings.world_size > 1 else None
-    hook = HookSettings(settings, (os.getcwdb(),), launches=launches)
+    hook = HookSettings(settings, (os.getcwdb(),), launches=launches, working=os.getcwdb())
     names = map(os.fsdecode, command.console_scripts)
     return rank_environment(settings, environment, scratch, hook, names)
 
@@ -169,7 +169,7 @@ def _with_data(
     """Return the layout for ranks, and the sizes of all files outside the bundle."""
     working, directories = os.getcwd(), decoded(files.layout.directories)
     projects = [os.path.expanduser(path) for path in decoded(files.layout.spellings)]
-    paths = SharedPaths([*projects, working])
+    paths = SharedPaths(working, [*projects, working])
     named = [path for path in named if paths.may_share(path) and "/." not in paths.inner(path)]
     searched = {one for one in projects if is_within(working, one)}
     searched |= {working} if searched else set()

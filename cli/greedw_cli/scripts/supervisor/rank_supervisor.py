@@ -7,6 +7,7 @@ rank's gradients in native code, and its handler would never run.
 import contextlib
 import os
 import select
+import shlex
 import shutil
 import signal
 import sys
@@ -31,13 +32,16 @@ from greedw_cli.scripts.supervisor.rank_program import (
     pack_command,
     rank_0_environment,
 )
-from greedw_cli.scripts.user_command import start_error
+from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_cli.waiting import WaitingClient, WaitLine
 from greedw_daemon.control import calls
 from greedw_daemon.rank_process.files.environment import command_processes, kill_command
 from greedw_daemon.rank_process.files.server import OriginServer
+from greedw_daemon.rank_process.files.start_records import RankCommand
+from greedw_daemon.rank_process.launching.launch_search import asks_for_launcher
 from greedw_daemon.rank_process.launching.orders import LaunchFiles, LaunchOrder
-from greedw_daemon.rank_process.launching.undo_log import undo_changes
+from greedw_daemon.rank_process.launching.undo import undo_changes
+from greedw_daemon.rank_process.launching.undo_log import UndoError
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
 from greedw_daemon.runs.directory import PREEMPTED_EXIT, RANK_EXIT_S, RunDirectory, RunRecord
@@ -53,13 +57,14 @@ _HANDLER_S: Final = 120.0
 """An interrupted shell may exit at once, while its script's handler is still saving."""
 
 _TAIL_BYTES: Final = 3000
+_INTERRUPTED: Final = "The run was interrupted, and all its ranks are stopped."
 
 
-class _InterruptedError(Exception):
-    """The user's interrupt has ended the run, which therefore neither restarts nor has an error."""
+class _RunEndedError(Exception):
+    """An interrupt or a parent's exit has ended the run, without a restart or an error."""
 
-    def __init__(self, exit_code: int) -> None:
-        super().__init__()
+    def __init__(self, exit_code: int, text: str = _INTERRUPTED) -> None:
+        super().__init__(text)
         self.exit_code: Final = exit_code
 
 
@@ -80,26 +85,45 @@ class _RankZero(CommandProcess):
         self._scratch.mkdir(exist_ok=files is not None)
         self._launches = LaunchFiles(self._scratch)
         self._first_files = Path.cwd() / f".greedw-first-start-{settings.run}"
-        self._errors = directory.outputs[1]
-        self._errors_start = self._errors.stat().st_size
+        self._script_launches = unpack(program.script, RankCommand).launches
+        self.torchrun_command = _torchrun_command(directory.read(), settings.world_size)
+        self._outputs = [(path, path.stat().st_size) for path in directory.outputs]
         self.files: Final = files or OriginServer(program.layout, self._scratch)
         variables = {"OMP_NUM_THREADS": str(settings.threads), **os.environ}
         super().__init__(directory, rank_0_environment(program, settings, variables, self._scratch))
 
     def must_run_as_rank(self, status: int | None) -> bool:
-        """Return whether the command has missed torchrun's variables, and will launch nothing."""
-        if self.is_interrupted or not self._launches.is_misled():
+        """Return whether the command has missed torchrun's variables, and has needed them."""
+        if not self.is_misled():
             return False
-        return self._launches.restart.exists() if status is None else status >= 0
+        if self._launches.restart.exists():
+            return True
+        if status is None or status < 0 or self._script_launches is None:
+            return False
+        for recorder in self._recorders:
+            recorder.finish()
+        output = "".join(_tail(path, start) for path, start in self._outputs)
+        return asks_for_launcher(self._script_launches, output)
+
+    def is_misled(self) -> bool:
+        """Return whether the command has missed torchrun's variables, and has launched nothing."""
+        return not self.is_interrupted and self._launches.is_misled()
 
     def restart_as_rank(self) -> "_RankZero":
-        """End the command, and start it on all ranks as torchrun does; raises OSError."""
+        """End the command, and start it as under torchrun; raises DaemonError and OSError."""
         self.kill(self.processes())
         self.process.wait()
         kill_command(self._scratch)
         self.finish_output()
-        undone = undo_changes(self._launches, self._first_files)
-        remedy = f"{undone} To skip the first start: greedw run torchrun SCRIPT".lstrip()
+        try:
+            undone = undo_changes(self._launches, self._first_files)
+        except UndoError as error:
+            raise DaemonError(
+                "the script has not started one process for each rank, and its changes to files "
+                f"cannot be undone for a second start, because {error}",
+                hint=f"start it as ranks: {self.torchrun_command}",
+            ) from error
+        remedy = f"{undone} To skip the first start: {self.torchrun_command}".lstrip()
         print_stderr(
             "warning: the script has not started one process for each rank, so it starts again "
             f"as under torchrun. {remedy}"
@@ -110,9 +134,7 @@ class _RankZero(CommandProcess):
     def last_errors(self) -> str:
         """Return the end of the failed command's standard error."""
         self._recorders[-1].finish()
-        with self._errors.open("rb") as file:
-            file.seek(max(self._errors_start, self._errors.stat().st_size - _TAIL_BYTES))
-            return without_marks(file.read(_TAIL_BYTES)).decode(errors="replace")
+        return _tail(*self._outputs[1])
 
     def end(self) -> None:
         """End all processes of a command that has not succeeded, and complete its output."""
@@ -193,16 +215,23 @@ class _RankSupervisor:
             rank = self._rank
             if InterruptRequest(self._directory.path).take():
                 if rank is None or rank.files.has_rank_0_exited:
-                    raise _InterruptedError(Exit.INTERRUPTED)
+                    raise _RunEndedError(Exit.INTERRUPTED)
                 rank.interrupt({one for one in rank.processes() if not _is_loader(one)})
             status = rank.process.poll() if rank else None
             if rank and rank.must_run_as_rank(status):
                 self._rank = rank.restart_as_rank()
+            elif rank and status is not None and status >= 0 and rank.is_misled():
+                raise _RunEndedError(
+                    status,
+                    f"The script has exited with code {status} before starting its processes. If "
+                    "it needs a launcher, this skips its code and its checks for a missing RANK: "
+                    f"{rank.torchrun_command}",
+                )
             elif rank and not rank.files.has_rank_0_exited and status is not None:
                 rank.files.has_rank_0_exited, self.rank_status = True, status
                 if rank.is_interrupted and status:
                     rank.await_exit(_HANDLER_S)
-                    raise _InterruptedError(exit_code_of(status))
+                    raise _RunEndedError(exit_code_of(status))
                 daemon.send(
                     protocol.Exited(rank.restarts, status, rank.last_errors() if status else "")
                 )
@@ -217,7 +246,7 @@ class _RankSupervisor:
         is_ending = isinstance(message, protocol.StopRank | protocol.LocalFailure)
         if is_ending and own is not None and own.is_interrupted:
             if own.process.poll() == 0:  # the other ranks now miss it in their next collective
-                raise _InterruptedError(Exit.DONE)
+                raise _RunEndedError(Exit.DONE)
             print_stderr("note: only rank 0 was interrupted, so its handler cannot use collectives")
         match message:
             case protocol.RankSettings():
@@ -267,6 +296,20 @@ class _RankSupervisor:
             rank.end()
 
 
+def _tail(output: Path, start: int) -> str:
+    with output.open("rb") as file:
+        file.seek(max(start, output.stat().st_size - _TAIL_BYTES))
+        return without_marks(file.read(_TAIL_BYTES)).decode(errors="replace")
+
+
+def _torchrun_command(record: RunRecord, ranks: int) -> str:
+    """Return the command that runs a script as ranks from its start."""
+    words = UserCommand.of(record).python_arguments
+    is_script = words and (words[0] == "-m" or not words[0].startswith("-"))
+    script = shlex.join(words) if is_script else "SCRIPT"
+    return f"greedw run torchrun --nproc-per-node {ranks} {script}"
+
+
 def _is_loader(process: int) -> bool:
     """Return whether a process is a loader's worker, which a rank needs until its handler runs."""
     try:
@@ -301,9 +344,9 @@ def supervise_ranks(directory: RunDirectory) -> int:
     supervisor, code = _RankSupervisor(directory), 0
     try:
         supervisor.run()
-    except _InterruptedError as interrupted:
-        print_stderr("The run was interrupted, and all its ranks are stopped.")
-        code = int(interrupted.exit_code)
+    except _RunEndedError as ended:
+        print_stderr(str(ended))
+        code = int(ended.exit_code)
     except (GreedwError, OSError) as error:
         report_error(str(error), getattr(error, "hint", ""))
         code = exit_code_of(supervisor.rank_status) or int(Exit.FAILED)

@@ -91,7 +91,7 @@ class TrainingGuard:
     def before_group(self) -> None:
         """Restart a script that has missed torchrun's variables, and would ask for a wrong size."""
         if self._parent is not None:
-            self._parent.restart_if_misled()
+            self._parent.abandon_launch()
 
     def note_group(self) -> None:
         """Record that the script has created its process group, which ends a warm-up."""

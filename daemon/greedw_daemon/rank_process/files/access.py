@@ -49,7 +49,7 @@ class Access:
             set(map(os.fsdecode, layout.shared)),
             os.fsdecode(layout.working),
         )
-        self._paths = SharedPaths([*self._given, self._working])
+        self._paths = SharedPaths(self._working, [*self._given, self._working])
         self._trees, self._writable = set(self._given), {self._working}
         self._open_trees: set[str] = set()
         """The existing directories that accept new entries at any depth."""

@@ -202,7 +202,8 @@ class DiskClient:
 
     def _shared_paths(self) -> paths.SharedPaths:
         local = str(self._scratch), os.fsdecode(self._settings.rank.state_dir), *self._installed
-        return paths.SharedPaths(map(os.fsdecode, self._settings.shared), local)
+        working = os.fsdecode(self._settings.working)
+        return paths.SharedPaths(working, map(os.fsdecode, self._settings.shared), local)
 
     def _record(self, path: str, use: Use) -> None:
         is_new = use >= Use.UPDATE and _is_missing_or_empty_directory(path)

@@ -110,7 +110,13 @@ class MemberCommand:
         aliases = filter(None, (replace_prefix(one, homes) for one in self.shared))
         shared = *layout.shared, *(os.fsencode(one) for one in aliases if "/." in one)
         hook = HookSettings(
-            settings, shared, modules, import_path, bytes(defaults), launches=self.launches
+            settings,
+            shared,
+            modules,
+            import_path,
+            bytes(defaults),
+            launches=self.launches,
+            working=layout.working,
         )
         variables = rank_environment(settings, variables, self._scratch, hook)
         for name, source in self._command.console_scripts.items():

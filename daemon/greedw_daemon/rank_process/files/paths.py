@@ -17,8 +17,8 @@ from typing import Final
 
 from greedw_daemon.system.proc_files import descriptor_path
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
+from greedw_p2p.interception.caches import cache_directories
 from greedw_p2p.interception.libraries import SHARED_MEMORY_FILES
-from greedw_p2p.interception.overlay_policy import cache_directories
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.file_access import GREEDW_MODULES, is_library_path
 
@@ -55,11 +55,11 @@ class PrivatePathError(PermissionError):
 class SharedPaths:
     """Separates the user's files from a machine's system, packages, settings and caches."""
 
-    def __init__(self, projects: Iterable[str], local: Iterable[str] = ()) -> None:
+    def __init__(self, working: str, projects: Iterable[str], local: Iterable[str] = ()) -> None:
         packages = (sys.modules[name].__path__[0] for name in GREEDW_MODULES & sys.modules.keys())
         programs = (one for one in os.get_exec_path() if one.endswith("bin"))
         self._software = {*_SYSTEM, sys.prefix, sys.base_prefix, *packages, *programs, *local}
-        self._roots = dict.fromkeys((*self._software, *cache_directories()), False)
+        self._roots = dict.fromkeys((*self._software, *cache_directories([working]).roots()), False)
         self._roots |= dict.fromkeys(("/run/media", *projects), True)
 
     def may_share(self, path: str) -> bool:

@@ -33,6 +33,7 @@ class HookSettings(Record, frozen=True):
         accelerate_defaults: on a member, the place for the user's configuration of Accelerate.
         gpu_variables: the variables that select the rank's GPU, before a shell can change them.
         variable_hashes: with ``launches``, the ``hash_of_value`` of each variable at the start.
+        working: the command's directory on the user's machine.
     """
 
     rank: RankSettings
@@ -43,3 +44,4 @@ class HookSettings(Record, frozen=True):
     gpu_variables: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     launches: ScriptLaunches | None = None
     variable_hashes: dict[bytes, int] = msgspec.field(default_factory=dict[bytes, int])
+    working: bytes = b""

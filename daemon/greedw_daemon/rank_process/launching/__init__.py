@@ -8,7 +8,8 @@ the command, run their one process, and meet the parent in a barrier.
 - ``shell_stages``: decides whether a shell script must run on every rank.
 - ``orders``, ``transfer``: the orders, and the description of a launch.
 - ``parent``, ``spawning``, ``polling``: the hooks in the parent.
-- ``undo_log``: restores the files before a command starts again as a rank.
+- ``exit_messages``: recognizes the exits of a parent that ask for torchrun.
+- ``undo_recorder``, ``undo_log``, ``undo``: restore the files before a command's second start.
 - ``process_count``: decides whether a launcher may get another number of processes.
 - ``follower``, ``spawn_arguments``: the processes of the other ranks.
 """

@@ -13,12 +13,19 @@ import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from greedw_daemon.rank_process.launching.exit_messages import (
+    EXIT,
+    SEVERAL,
+    is_file_check,
+    launcher_requests,
+)
 from greedw_daemon.rank_process.launching.orders import (
     COUNT_OPTION,
+    QUOTED_VARIABLE,
     RANK_VARIABLES,
     ScriptLaunches,
     place_of,
@@ -34,9 +41,6 @@ _SPAWN: Final = re.compile(r"torch\.multiprocessing\.(spawn\.)?(spawn|start_proc
 _LIBRARY_CALL: Final = re.compile(r"torch\.distributed\.(run|launch)\.(main|run|launch)")
 _PROGRAM_CALL: Final = re.compile(r"subprocess\.\w+|os\.(system|popen|exec\w+|\w*spawn\w*)")
 _DISTRIBUTED: Final = re.compile(r"(?i)\bdist\b|distrib|ddp|_group|mesh|acceler|fabric|trainer")
-_EXIT: Final = re.compile(r"return\b|raise SystemExit|[\w.]*exit\(")
-_SEVERAL: Final = re.compile(r"\S+ (> 1|>= 2)")
-_VARIABLE: Final = "|".join(f"[\"']{name}[\"']" for name in RANK_VARIABLES)
 _DEPTH_MAX: Final = 4
 """The assignments or calls through which a name is followed."""
 
@@ -97,10 +101,18 @@ def launches_in(projects: Iterable[Mapping[str, str]]) -> ScriptLaunches | None:
         lookups=tuple(sorted({place for one in conditions for place in _lookups(one)})),
         is_optional=is_optional,
         preparation=tuple(sorted({place for one in launches for place in _preparation(one)})),
-        count_files=tuple(sorted(os.fsencode(os.path.abspath(one)) for one in count_files)),
+        count_files=_absolute(count_files),
         guarded=tuple(sorted(guarded)),
         rank_lookups=rank_lookups or (),
+        lookup_files=_absolute(one.tree.path for one in conditions),
     )
+
+
+def asks_for_launcher(launches: ScriptLaunches, output: str) -> bool:
+    """Return whether a parent's last output shows an exit for lack of torchrun's variables."""
+    files = {Path(os.fsdecode(one)) for one in launches.lookup_files}
+    project = _Project(dict(_read(files)))
+    return any(re.search(pattern, output) for pattern in project.launcher_requests())
 
 
 class _Project:
@@ -115,7 +127,7 @@ class _Project:
     def rank_lookups(self) -> tuple[str, ...]:
         """Return the places of ``os.environ["RANK"]``, if no code expects a missing variable."""
         places = set[str]()
-        for tree in self._trees_with(_VARIABLE):
+        for tree in self._trees_with(QUOTED_VARIABLE):
             for name in (one for one in tree.find(ast.Constant) if _is_variable(one)):
                 lookup = tree.parents[name]
                 may_fail = any(isinstance(one, ast.Try | ast.With) for one in tree.ancestors(name))
@@ -124,6 +136,11 @@ class _Project:
                 if isinstance(lookup.ctx, ast.Load) and name.value in {"RANK", "LOCAL_RANK"}:
                     places.add(place_of(tree.path, lookup.lineno))
         return tuple(sorted(places))
+
+    def launcher_requests(self) -> Iterator[str]:
+        """Yield a pattern for the output of each exit that asks for torchrun."""
+        for tree in map(self._tree, self._sources):
+            yield from launcher_requests(tree, partial(self._text_in, tree))
 
     def spawns(self) -> Iterator[_Code]:
         """Yield the calls of ``torch.multiprocessing`` that start ranks."""
@@ -159,7 +176,7 @@ class _Project:
             for early in _early_exits(outer, inner):
                 yield _Code(code.tree, early.test), may_guard
             if isinstance(outer, ast.If) and inner is not outer.test:
-                is_count = inner in outer.body and bool(_SEVERAL.fullmatch(ast.unparse(outer.test)))
+                is_count = inner in outer.body and bool(SEVERAL.fullmatch(ast.unparse(outer.test)))
                 yield _Code(code.tree, outer.test), may_guard and not is_count
                 may_guard &= is_count
             if isinstance(outer, ast.FunctionDef):
@@ -170,7 +187,7 @@ class _Project:
 
     def parts_behind(self, code: _Code) -> list[_Code]:
         """Return the nodes of an expression, and of the definitions of its names."""
-        others = self._trees_with(f"{_TORCHRUN}|{_VARIABLE}")
+        others = self._trees_with(f"{_TORCHRUN}|{QUOTED_VARIABLE}")
         found: dict[_Code, None] = {}
         level = [code]
         for _ in range(_DEPTH_MAX):
@@ -187,12 +204,15 @@ class _Project:
             repr(one.value) if isinstance(one, ast.Constant) else last_name(one) for one in nodes
         )
 
+    def _text_in(self, tree: SourceTree, node: ast.AST) -> str:
+        return self.text_behind(_Code(tree, node))
+
     def _defined(self, name: str, own: SourceTree, others: list[SourceTree]) -> list[_Code]:
         trees = [own] if name in self._definitions(own) else others
         return [_Code(one, node) for one in trees for node in self._definitions(one).get(name, ())]
 
     def _callers(self, own: SourceTree, name: str) -> Iterator[_Code]:
-        for tree in {own, *self._trees_with(_VARIABLE)}:
+        for tree in {own, *self._trees_with(QUOTED_VARIABLE)}:
             calls = (one for one in tree.find(ast.Call) if last_name(one.func) == name)
             yield from (_Code(tree, one) for one in calls)
 
@@ -212,6 +232,10 @@ class _Project:
 
     def _search(self, pattern: str) -> list[SourceTree]:
         return [self._tree(one) for one, text in self._sources.items() if re.search(pattern, text)]
+
+
+def _absolute(paths: Iterable[str]) -> tuple[bytes, ...]:
+    return tuple(sorted({os.fsencode(os.path.abspath(one)) for one in paths}))
 
 
 def _package_files(name: str) -> list[Path]:
@@ -286,7 +310,7 @@ def _early_exits(outer: ast.AST, inner: ast.AST) -> Iterator[ast.If]:
     """Yield the conditions that can end a block before one of its statements."""
     body: list[ast.AST] = getattr(outer, "body", []) if isinstance(inner, ast.stmt) else []
     for one in body[: body.index(inner)] if inner in body else ():
-        if isinstance(one, ast.If) and _EXIT.match(ast.unparse(one.body[-1])):
+        if isinstance(one, ast.If) and EXIT.match(ast.unparse(one.body[-1])):
             yield one
 
 
@@ -298,8 +322,8 @@ def _preparation(launch: _Code) -> Iterator[str]:
             block = (
                 outer.orelse if isinstance(outer, ast.If) and inner in outer.orelse else outer.body
             )
-            earlier = [one for one in block if one.lineno < inner.lineno]
-            exits = [one.end_lineno or 0 for one in earlier if _EXIT.search(ast.unparse(one))]
+            earlier = [one for one in block if one.lineno < inner.lineno and not is_file_check(one)]
+            exits = [one.end_lineno or 0 for one in earlier if EXIT.search(ast.unparse(one))]
             first = max(exits) + 1 if exits else block[0].lineno
             yield from (place_of(tree.path, line) for line in range(first, inner.lineno))
             return

@@ -17,6 +17,9 @@ RANK_VARIABLES: Final = (
 )
 """The variables by which a process recognizes that it is a rank."""
 
+QUOTED_VARIABLE: Final = "|".join(f"[\"']{name}[\"']" for name in RANK_VARIABLES)
+"""Matches one of these names in source code."""
+
 COUNT_OPTION: Final = r"--(?:nproc.per.node|num.processes)"
 """Matches a launcher's option for its number of processes."""
 
@@ -36,6 +39,7 @@ class ScriptLaunches(Record, frozen=True):
         guarded: each ``place_of`` a launch that depends on ``lookups``.
         rank_lookups: each ``place_of`` a lookup of the rank that would fail without a launcher.
         only_spawns: a call of torchrun makes all ranks run the whole command.
+        lookup_files: the files with ``lookups``, and with the conditions that use them.
     """
 
     lookups: tuple[str, ...] = ()
@@ -45,6 +49,7 @@ class ScriptLaunches(Record, frozen=True):
     guarded: tuple[str, ...] = ()
     rank_lookups: tuple[str, ...] = ()
     only_spawns: bool = False
+    lookup_files: tuple[bytes, ...] = ()
 
 
 class LaunchOrder(IntEnum):
@@ -83,7 +88,11 @@ class LaunchFiles:
 
     def orders(self) -> bytes:
         """Return the orders so far."""
-        return self._orders.read_bytes() if posix.access(self._orders, os.F_OK) else b""
+        return self._orders.read_bytes() if self.has_orders() else b""
+
+    def has_orders(self) -> bool:
+        """Return whether there is an order, without opening a file."""
+        return posix.access(self._orders, os.F_OK)
 
     def add(self, order: LaunchOrder) -> None:
         """Record an order."""

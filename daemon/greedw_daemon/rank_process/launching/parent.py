@@ -1,8 +1,9 @@
 """A process of a command that may start its own ranks.
 
 It has torchrun's variables, because it may turn out to be a rank itself. Only the lookups on which
-a launch depends do not find them. If such a process does not launch after all, it has acted on a
-wrong answer. The supervisor then undoes its changes to files, and starts it again as a rank.
+a launch depends do not find them. That answer was wrong if the process then creates a process
+group, trains, waits for other ranks or makes a launch that does not fit the ranks. The supervisor
+then undoes its changes to files, and starts it again as a rank.
 """
 
 # ruff: noqa: ANN401
@@ -44,7 +45,7 @@ from greedw_daemon.rank_process.launching.transfer import (
     generated_files,
     read_request,
 )
-from greedw_daemon.rank_process.launching.undo_log import UndoRecorder
+from greedw_daemon.rank_process.launching.undo_recorder import UndoRecorder
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.interception import interceptor
 from greedw_p2p.interception.policy import Use

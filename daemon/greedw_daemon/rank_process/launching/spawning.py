@@ -60,8 +60,9 @@ def _starts_ranks(parent: LaunchingProcess, options: dict[str, Any]) -> bool:
         is_forked = options["start_method"] == "fork"
         return parent.role is LaunchRole.PARENT if is_forked else parent.can_launch()
     if parent.can_launch():
-        parent.restart_if_misled()
+        parent.restart_if_guarded()
         if not options["nprocs"]:  # the device count of a machine without a GPU
+            parent.restart_if_misled()
             parent.refuse_count(0)
     return False
 

@@ -21,10 +21,11 @@ from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES, limit_writes
 from greedw_daemon.worker.process.child_processes import clean_up_at_exit
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.interception import overlay_policy
-from greedw_p2p.interception.overlay import Overlay
+from greedw_p2p.interception.caches import cache_directories
+from greedw_p2p.interception.overlay import Overlay, RealChanges
 from greedw_p2p.shipping.bundle import unpack
 from greedw_p2p.shipping.file_layout import is_within
-from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.launch import LaunchSettings, original_projects
 from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest
 
 _BUNDLE: Final = "packed"
@@ -47,6 +48,7 @@ def isolate_script(directory: Path) -> None:
         DataSetError: the state directory or the temporary directory cannot be written.
     """
     launch, overlays = LaunchSettings.read(directory), directory.with_name(_OVERLAYS)
+    projects = list(map(os.path.realpath, original_projects(directory)))
     load_cuda_module()
     keep_own_gpu()
     os.environ.update({name: os.fsdecode(value) for name, value in launch.variables.items()})
@@ -57,8 +59,10 @@ def isolate_script(directory: Path) -> None:
         temporary = tempfile.mkdtemp(prefix="greedw-")
         _cleaners.append(clean_up_at_exit(private, temporary))
         state_dir = str(directory.parents[2])
-        writable = [state_dir, temporary, *SYSTEM_DIRECTORIES, *_caches(os.fsdecode(launch.origin))]
-        overlay = Overlay(private, writable)
+        _create_caches(projects)
+        writable = [state_dir, temporary, *SYSTEM_DIRECTORIES, *_package_directories(projects)]
+        rules = overlay_policy.member_rules(projects, writable)
+        overlay = Overlay(private, rules)
     except OSError as error:
         raise DataSetError(
             f"the directories for the script's outputs cannot be prepared: {error}",
@@ -68,7 +72,7 @@ def isolate_script(directory: Path) -> None:
     if launch.credential_names and "HF_TOKEN" in os.environ:
         # huggingface_hub.login() would save the token in the cache, over that of the owner.
         os.environ["HF_TOKEN_PATH"] = os.path.join(temporary, "token")
-    limit_writes(writable)
+    limit_writes(path for path, rule in rules.items() if rule is not RealChanges.NONE)
     overlay_policy.activate(overlay)
 
 
@@ -92,23 +96,25 @@ def keep_own_gpu(given: Mapping[str, str] = os.environ) -> None:
     os.environ.update(gpu_variables(given) | gpu_variables(os.environ))  # a shell's choice
 
 
-def _caches(origin: str) -> list[str]:
-    """Return the caches and the installed packages, which need bytecode files."""
+def _create_caches(projects: list[str]) -> None:
+    """Create the caches, because Landlock can only allow a directory that exists."""
     with suppress(KeyError, OSError):  # the user has no name
         kernels = os.path.join(tempfile.gettempdir(), f"torchinductor_{getpass.getuser()}")
         os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", kernels)  # its default follows TMPDIR
-    # Landlock can only allow a directory that exists.
     for variable, name in _NATIVE_CACHES.items():
         if not os.path.isdir(os.path.expanduser(f"~/.{name}")):
             os.environ.setdefault(variable, os.path.expanduser(f"~/.cache/{name}"))
-    for path in overlay_policy.cache_directories():
+    for path in cache_directories(projects).named:
         with suppress(OSError):
             os.makedirs(path, exist_ok=True)
-    caches = filter(os.path.isdir, overlay_policy.cache_directories())
+
+
+def _package_directories(projects: list[str]) -> list[str]:
+    """Return the directories of the installed packages, which need bytecode files."""
     packages = *site.getsitepackages(), site.getusersitepackages(), os.path.dirname(os.__file__)
     installed = (one for one in sys.path if os.path.basename(one) == "site-packages")
-    paths = map(os.path.realpath, (*caches, *packages, *installed))
-    return [path for path in paths if not is_within(os.path.realpath(origin), path)]
+    paths = map(os.path.realpath, (*packages, *installed))
+    return [path for path in paths if not any(is_within(one, path) for one in projects)]
 
 
 def _discard_earlier_outputs(directory: Path, overlays: Path) -> None:

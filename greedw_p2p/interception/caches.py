@@ -1,0 +1,90 @@
+"""Decides which directories are caches. A directory that contains a project is never one.
+
+Users also keep results below ``~/.cache`` or ``HF_HOME``, which may name a whole disk. Only the
+directories that a library manages are therefore assumed to hold nothing else.
+"""
+
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import PurePath
+from typing import Final, NamedTuple
+
+_MANAGED_VARIABLES: Final = (
+    "HF_MODULES_CACHE", "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR",
+)  # fmt: skip
+"""Compilers and imports read these caches without interception, so they need the real files."""
+
+_GENERAL_VARIABLES: Final = (
+    "CUDA_CACHE_PATH", "CUPY_CACHE_DIR", "HF_DATASETS_CACHE", "HF_HOME", "HF_HUB_CACHE",
+    "HF_XET_CACHE", "HUGGINGFACE_HUB_CACHE", "KERAS_HOME", "MODELSCOPE_CACHE", "MPLCONFIGDIR",
+    "NLTK_DATA", "NUMBA_CACHE_DIR", "PYTHONPYCACHEPREFIX", "SENTENCE_TRANSFORMERS_HOME",
+    "TORCH_HOME", "TRANSFORMERS_CACHE", "XDG_CACHE_HOME",
+)  # fmt: skip
+_MANAGED_IN_HOME: Final = ("~/.cupy", "~/.nv", "~/.triton")
+_GENERAL_IN_HOME: Final = ("~/.keras", "~/nltk_data")
+_MANAGED_ENTRIES: Final = {
+    "HF_HOME": ("hub", "modules", "xet"),
+    "TORCH_HOME": ("hub",),
+    "XDG_CACHE_HOME": (
+        "flashinfer", "huggingface/hub", "huggingface/modules", "huggingface/xet", "torch/hub",
+        "torch_extensions",
+    ),
+}  # fmt: skip
+
+
+class CacheDirectories(NamedTuple):
+    """The caches of this process, as paths without links. They need not exist."""
+
+    named: list[str]
+    """The caches that a variable or a convention names."""
+
+    managed: list[str]
+    """The directories that hold only a library's own files. Most are in or among ``named``."""
+
+    def may_hold_results(self, path: str) -> bool:
+        """Return whether a path is an entry of a cache, apart from the libraries' directories."""
+        if any(_contains(path, one) for one in (*self.named, *self.managed)):
+            return False
+        is_managed = any(_contains(one, path) for one in self.managed)
+        return not is_managed and any(_contains(one, path) for one in self.named)
+
+    def roots(self) -> list[str]:
+        """Return the named caches, and the managed directories outside them."""
+        outside = [
+            path for path in self.managed if not any(_contains(one, path) for one in self.named)
+        ]
+        return [*self.named, *outside]
+
+
+def cache_directories(projects: Iterable[str]) -> CacheDirectories:
+    """Return the directories in which libraries keep downloads and compiled code."""
+    own = list(map(_real, projects))
+    managed = _configured(_MANAGED_VARIABLES, _MANAGED_IN_HOME)
+    named = [_real("~/.cache"), *_configured(_GENERAL_VARIABLES, _GENERAL_IN_HOME), *managed]
+    managed.extend(_managed_entries(own))
+
+    def without_projects(paths: list[str]) -> list[str]:
+        return [path for path in paths if not any(_contains(path, one) for one in own)]
+
+    return CacheDirectories(without_projects(named), without_projects(managed))
+
+
+def _configured(variables: Iterable[str], defaults: Iterable[str]) -> list[str]:
+    values = filter(None, map(os.environ.get, variables))
+    return [*map(_real, values), *filter(os.path.isdir, map(_real, defaults))]
+
+
+def _managed_entries(projects: list[str]) -> Iterator[str]:
+    parents = [(os.environ.get(name), entries) for name, entries in _MANAGED_ENTRIES.items()]
+    parents.append(("~/.cache", _MANAGED_ENTRIES["XDG_CACHE_HOME"]))
+    for parent, entries in parents:
+        if parent and _real(parent) not in projects:  # a project can have its own ``modules``
+            yield from (_real(os.path.join(parent, entry)) for entry in entries)
+
+
+def _real(path: str) -> str:
+    return os.path.realpath(os.path.expanduser(path))
+
+
+def _contains(directory: str, path: str) -> bool:
+    return PurePath(path).is_relative_to(directory)
