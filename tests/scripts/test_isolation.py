@@ -294,7 +294,7 @@ def test_restart_keeps_earlier_files_and_continues_its_log(run, out):
         os.makedirs(out / "new")
         log, events = open(out / "log.txt", "w"), open(out / "new/events", "w")
         print("header", file=log, flush=True)
-        release_earlier_files()
+        release_earlier_files(Path.cwd() / "execution")
         for file in (log, events):
             print("later", file=file, flush=True)
         os.remove(out / "model.pt")

@@ -225,6 +225,27 @@ def test_forced_restart_of_a_notebook_adds_only_its_script(machine):
     assert machine.files() == expected
 
 
+@pytest.mark.parametrize("layout", list(LAYOUTS)[:1])
+def test_resume_restores_the_files_that_a_shell_launcher_removes(machine):
+    launcher = (
+        'set -e; rm -rf "$RESULTS/runs"; mkdir "$RESULTS/runs"\n'
+        'test ! -e "$EVENTS/broken"; touch one two; rm one; python train.py; rm two'
+    )
+    Path("run.sh").write_text(machine.with_paths(launcher))
+    expected = machine.reference(TRAINING)
+    (machine.events / "fault").write_text(DEATH)
+    machine.run("--together", "sh", "run.sh", code=1)
+    interrupted = machine.files()
+
+    (machine.events / "broken").touch()
+    machine.greedw("resume", code=1)
+    assert machine.files() == interrupted
+
+    (machine.events / "broken").unlink()
+    machine.greedw("resume")
+    assert machine.files() == expected
+
+
 @pytest.mark.boundary(cases=1)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_parent_that_must_not_start_again_leaves_the_files_of_python(machine):

@@ -19,6 +19,7 @@ from types import CodeType
 from typing import Any, Final
 
 from greedw_cli.console import print_stderr
+from greedw_cli.scripts.removed_files import restore_removed
 from greedw_p2p.interception import interceptor, overlay_policy
 from greedw_p2p.interception.functions import IMPORT
 from greedw_p2p.interception.overlay import RealChanges, RestartOverlay
@@ -63,9 +64,11 @@ def keep_earlier_files(execution: Path) -> None:
         overlay_policy.activate(overlay)
 
 
-def release_earlier_files() -> None:
+def release_earlier_files(execution: Path) -> None:
     """End the protection, if there is one, and name the files that have needed it."""
-    if kept := overlay_policy.end_restart():
+    kept = overlay_policy.end_restart()
+    kept += restore_removed(execution)
+    if kept:
         print_stderr(
             "note: the repeated set-up has not removed or overwritten files from before the "
             f"restart: {format_names(kept)}"

@@ -235,7 +235,8 @@ class _CommandProcess:
         self._detector.stop()
         self._attach_input()
         if self._settings.resume_step and self._session.restart_checkpoint is None:
-            _submitted_files().release_earlier_files()  # the framework loads one of them
+            # The framework loads one of these files.
+            _submitted_files().release_earlier_files(self._execution.path)
         self._training = TrainingProcess(
             self._execution, self._invocation, self._seed, self._recorder, self._session
         )
@@ -259,7 +260,7 @@ class _CommandProcess:
         assert self._training is not None, "an adapter claims the session first"
         self._imports.stop()
         if self._settings.resume_step and not self._training.has_begun:
-            _submitted_files().release_earlier_files()
+            _submitted_files().release_earlier_files(self._execution.path)
         remote_training = self._training.begin(recipe)
         if self._submitted is not None:
             self._submitted.end_setup()

@@ -26,6 +26,7 @@ from greedw_cli.scripts.execution import (
 from greedw_cli.scripts.interrupt_request import InterruptRequest
 from greedw_cli.scripts.own_restart import choose_resume_point
 from greedw_cli.scripts.remote_job import RemoteJob
+from greedw_cli.scripts.removed_files import restore_removed, wrap_rm
 from greedw_cli.scripts.script_clock import finish_times
 from greedw_cli.scripts.submitted_files import changed_files
 from greedw_cli.scripts.supervisor.command_process import (
@@ -84,6 +85,8 @@ class _Supervisor:
             self._execution.mark("forced")
         hooked = self._execution.path
         environment = with_hook(os.environ | {"PATH": path_with_wrappers(hooked)}, hooked)
+        if record.resume_step:
+            wrap_rm(hooked)
         self._child = CommandProcess(directory, environment)
         # The parent is the user's ``greedw`` command, unless that has ended already.
         launch_s = min(process_age_s(os.getppid()), time.time() - record.started_s + _LAUNCH_S_MAX)
@@ -99,6 +102,7 @@ class _Supervisor:
         while self._execution.training_process() is not None:
             self._poll_interrupt()
         self._child.finish_output()
+        restore_removed(self._execution.path)  # the set-up may have failed
         code = exit_code_of(status)
         if code == 0 and self._execution.is_marked("failed"):
             code = int(Exit.FAILED)
