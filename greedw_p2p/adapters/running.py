@@ -76,6 +76,11 @@ def seed_script(seed: int) -> None:
     seed_global_generators(seed)
     seed_unused_devices()
     after_import("numpy.random", partial(_separate_library_entropy, seed))
+    undo_import_draw()
+
+
+def undo_import_draw() -> None:
+    """Keep a later import of greedw's console from advancing the script's random numbers."""
     if _DRAWING_MODULE not in sys.modules:
         states: list[Any] = []
         before_import(_DRAWING_MODULE, lambda: states.append(random.getstate()))

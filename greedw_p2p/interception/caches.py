@@ -9,10 +9,14 @@ from collections.abc import Iterable, Iterator
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
-_MANAGED_VARIABLES: Final = (
-    "HF_MODULES_CACHE", "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR",
-)  # fmt: skip
-"""Compilers and imports read these caches without interception, so they need the real files."""
+_MANAGED_VARIABLES: Final = {
+    "HF_MODULES_CACHE": "modules",
+    "TORCH_EXTENSIONS_DIR": "extensions",
+    "TORCHINDUCTOR_CACHE_DIR": "inductor",
+    "TRITON_CACHE_DIR": "triton",
+}
+"""Compilers and imports read these caches without interception, so they need the real files. Only
+a directory with this word in its name counts as the library's own, unlike ``/tmp``, for example."""
 
 _GENERAL_VARIABLES: Final = (
     "CUDA_CACHE_PATH", "CUPY_CACHE_DIR", "HF_DATASETS_CACHE", "HF_HOME", "HF_HUB_CACHE",
@@ -59,8 +63,14 @@ class CacheDirectories(NamedTuple):
 def cache_directories(projects: Iterable[str]) -> CacheDirectories:
     """Return the directories in which libraries keep downloads and compiled code."""
     own = list(map(_real, projects))
-    managed = _configured(_MANAGED_VARIABLES, _MANAGED_IN_HOME)
-    named = [_real("~/.cache"), *_configured(_GENERAL_VARIABLES, _GENERAL_IN_HOME), *managed]
+    dedicated = (
+        name
+        for name, word in _MANAGED_VARIABLES.items()
+        if word in PurePath(os.environ.get(name, "")).name
+    )
+    managed = _configured(dedicated, _MANAGED_IN_HOME)
+    variables = *_GENERAL_VARIABLES, *_MANAGED_VARIABLES
+    named = [_real("~/.cache"), *_configured(variables, _GENERAL_IN_HOME + _MANAGED_IN_HOME)]
     managed.extend(_managed_entries(own))
 
     def without_projects(paths: list[str]) -> list[str]:

@@ -33,6 +33,9 @@ _LOCK_NAME: Final = re.compile(r"[/._-]lock\Z", re.IGNORECASE)
 _LOCK_BYTES_MAX: Final = 256
 """A lock file holds at most the name of its owner."""
 
+_PARTIAL_DOWNLOAD: Final = re.compile(r"[\da-f]{40}\.incomplete\Z")
+"""The Hugging Face Hub continues such a file in native code, which would miss a private copy."""
+
 READ_ONLY_MAP: Final = (
     "numpy.memmap has mapped this large file without a mode, which means read-only in a worker. "
     'To write to a private copy, pass mode="r+" to each numpy.memmap of the file'
@@ -413,12 +416,14 @@ def _is_directory(path: str) -> bool:
 
 
 def may_be_result(path: str) -> bool:
-    """Return whether an entry exists, and is no lock, socket, pipe or device."""
+    """Return whether an entry exists, and is no lock, partial download, socket, pipe or device."""
     try:
         status = posix.lstat(path)
     except OSError:
         return False
     kind = stat.S_IFMT(status.st_mode)
+    if _PARTIAL_DOWNLOAD.search(path):
+        return False
     if _LOCK_NAME.search(path):
         return (
             bool(posix.listdir(path)) if kind == stat.S_IFDIR else status.st_size > _LOCK_BYTES_MAX

@@ -50,7 +50,7 @@ def seed_libraries(seed: int) -> None:
 
 
 def use_real_entropy() -> None:
-    """Make numpy's generators without a seed random, as under python, until the next seed."""
+    """Leave new generators without a seed random, as under python, until the next seed."""
     _SEED_STATE.has_real_entropy = True
 
 
@@ -94,7 +94,8 @@ def seed_future_generators() -> None:
 
 
 def _seed_numpy(module: ModuleType) -> None:
-    module.seed(_SEED_STATE.seed & 0xFFFFFFFF)
+    if not _SEED_STATE.has_real_entropy:
+        module.seed(_SEED_STATE.seed & 0xFFFFFFFF)
 
 
 def _replace_entropy(module: ModuleType) -> None:
@@ -120,4 +121,5 @@ def _seed_torch() -> None:
 
 
 def _seed_imported_torch(torch: Any) -> None:  # noqa: ANN401
-    torch.manual_seed(_SEED_STATE.seed)  # includes GPUs that are initialized later
+    if not _SEED_STATE.has_real_entropy:
+        torch.manual_seed(_SEED_STATE.seed)  # includes GPUs that are initialized later

@@ -58,6 +58,21 @@ def test_member_downloads_and_locks_in_a_cache_but_keeps_its_results(disk, tmp_p
     assert not (disk / "partial").exists()
 
 
+@pytest.mark.parametrize("variable", [*caches._MANAGED_VARIABLES, *caches._GENERAL_VARIABLES])
+def test_member_keeps_the_results_on_a_disk_that_any_variable_names(disk, monkeypatch, variable):
+    monkeypatch.setenv(variable, str(disk))
+    download = disk / f"{64 * 'a'}.incomplete"
+    download.write_text("first")
+
+    with temporary_overlay(disk.parent / "copy", [str(disk.parent / "elsewhere")]):
+        shutil.rmtree(disk / "results")
+        with download.open("a") as file:
+            file.write(" second")
+
+    assert (disk / "results/model.pt").read_text() == "earlier"
+    assert download.read_text() == "first second"
+
+
 def test_project_in_a_writable_directory_stays_protected(disk):
     with temporary_overlay(disk, [str(disk / "project")]):
         shutil.rmtree("link/project")

@@ -286,17 +286,18 @@ def test_launcher_of_several_ranks_runs_them_here_with_one_warning():
 
 
 FORKS = """
-import os, numpy.random
+import os, {}
 for _ in range(2):
     if not os.fork():
-        print(numpy.random.default_rng().random(), flush=True)
+        print(numpy.random.{}, flush=True)
         os._exit(0)
     os.wait()
 """
 
 
 @pytest.mark.slow
-def test_forks_create_different_generators_as_under_python():
-    write("train.py", FORKS)
+@pytest.mark.parametrize("parts", [("numpy.random", "default_rng().random()"), ("numpy", "rand()")])
+def test_forks_create_different_generators_as_under_python(parts):
+    write("train.py", FORKS.format(*parts))
     first, second = map(float, run("train.py")[1].split()[:2])
     assert first != second

@@ -113,13 +113,13 @@ def test_step_that_writes_trained_weights_has_pythons_bits_before_members_find_t
 def test_script_whose_state_cannot_be_saved_resumes_from_its_start(command, start_greedw, pair):
     words = "unsupported.py", "lightning", "iterator", "wait"
     viewer = start_greedw("run", "--state-dir", pair.first.state_dir, *words)
-    expected = [viewer.stdout.readline() for _ in range(3)]
+    expected = [viewer.stdout.readline() for _ in range(3)][1:]
     run = command("jobs", "--json").json()["runs"][-1]["id"]
     assert command("stop", run).code == 0
     Path("end").touch()
 
     done = command("resume", run)
-    assert (done.code, done.out) == (0, "".join(expected)), done.err
+    assert (done.code, done.out.splitlines(keepends=True)[1:]) == (0, expected), done.err
 
 
 @pytest.mark.usefixtures("fork_scripts")

@@ -129,6 +129,10 @@ READS = {
     "number": "def always(x):\n    value = metric.compute().item()\n    return max(1, value)",
     "count": "always = lambda x: 1 + metric.update_count",
     "stored method": "read = metric.compute; always = lambda x: 1 + (read() > 1)",
+    "argument": (
+        "def always(x):\n    factor = torch.ones(())\n"
+        "    factor.add_(max(1, metric.compute().item()))\n    return factor"
+    ),
     "global": "del net.metric; always = lambda x: 1 + metric.compute()",
     "collection": (
         "net.group = torchmetrics.MetricCollection({'sum': metric})\n"

@@ -4,6 +4,8 @@ No overlay applies to a shell, whose next commands must find the files gone. A w
 therefore saves them in the run's directory, where they also outlast a crash.
 """
 
+import filecmp
+import itertools
 import os
 import shlex
 import shutil
@@ -14,6 +16,7 @@ from typing import Final
 
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.interception.overlay import may_be_result
+from greedw_p2p.programs.marked_lines import write_message
 
 _SAVED: Final = "removed-files"
 _MARKER: Final = "saves-removals"
@@ -48,10 +51,26 @@ def restore_removed(execution: Path) -> list[str]:
             if not os.path.lexists(path):
                 _link_or_copy(copy, path)
                 restored.append(str(path))
+            elif not _are_equal(copy, path):
+                _keep_beside(copy, path)
             copy.unlink()
         except OSError as error:
             sys.stderr.write(f"warning: {path} cannot be restored from {copy}: {error.strerror}\n")
     return restored
+
+
+def _are_equal(one: Path, other: Path) -> bool:
+    if one.is_symlink() or other.is_symlink():
+        return one.is_symlink() and other.is_symlink() and one.readlink() == other.readlink()
+    return one.samefile(other) or filecmp.cmp(one, other, shallow=False)
+
+
+def _keep_beside(copy: Path, path: Path) -> None:
+    """Keep an earlier file under another name, because the script may have the new one open."""
+    names = (Path(f"{path}.before-restart-{number}") for number in itertools.count(1))
+    target = next(itertools.filterfalse(os.path.lexists, names))
+    _link_or_copy(copy, target)
+    write_message(f"warning: the restart has written {path} again. The earlier file is {target}")
 
 
 def _save(execution: Path, words: Sequence[str]) -> None:

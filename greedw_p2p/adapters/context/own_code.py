@@ -25,6 +25,9 @@ ADDITIONS: Final = ("append", "extend")
 _ATTRIBUTE_READS: Final = frozenset({"LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM"})
 _LOOPS: Final = ("items", "values")
 _CONSUMER: Final = re.compile("POP_TOP|STORE|JUMP|RETURN|YIELD|ITER|UNPACK|COMPARE")
+_REPORTER: Final = re.compile(
+    "log|log_dict|log_metrics?|print|write|debug|info|add_scalars?|set_postfix|set_description"
+)
 _COMPILED_CALL: Final = "_TorchDynamoContext.__call__."
 
 OnIteration = Callable[[dict[Any, Any], FrameType], None]
@@ -190,7 +193,7 @@ def _instructions_of(code: CodeType) -> list[dis.Instruction]:
 
 @cache
 def is_only_reported(code: CodeType, offset: int) -> bool:
-    """Return whether an instruction's value reaches only calls without a result, as in logging."""
+    """Return whether an instruction's value reaches only statements that log or print."""
     steps = _instructions_of(code)
     starts = [max(index for index, one in enumerate(steps) if one.offset <= offset)]
     for start in starts:
@@ -198,9 +201,17 @@ def is_only_reported(code: CodeType, offset: int) -> bool:
         if end.opname == "STORE_FAST":
             loads = (n for n, one in enumerate(steps) if one.opname.startswith("LOAD_FAST"))
             starts += [n for n in loads if steps[n].argval == end.argval and n not in starts]
-        elif end.opname != "POP_TOP":
+        elif end.opname != "POP_TOP" or not _REPORTER.fullmatch(_callee(steps[: start + 1])):
             return False
     return True
+
+
+def _callee(steps: Sequence[dis.Instruction]) -> str:
+    """Return the last part of the dotted name with which the last statement begins."""
+    first = max((n for n, one in enumerate(steps) if _CONSUMER.search(one.opname)), default=0)
+    loads = [one for one in steps[first:] if one.opname.startswith("LOAD")]
+    attributes = takewhile(lambda one: one.opname in {"LOAD_ATTR", "LOAD_METHOD"}, loads[1:])
+    return str([*loads[:1], *attributes][-1].argval) if loads else ""
 
 
 def _has_constant_name(steps: Sequence[dis.Instruction]) -> bool:

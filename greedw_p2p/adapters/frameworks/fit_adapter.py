@@ -168,6 +168,7 @@ class _FitAdapter:
         self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
         self._values: Final = LightningValues(module, self._step_at)
         self._sigterm_handler: Final = signal.getsignal(signal.SIGTERM)
+        self._restore_signal: Callable[[], object] = lambda: None
         self._exception: BaseException | None = None
 
     def remove_hooks(self) -> None:
@@ -176,10 +177,14 @@ class _FitAdapter:
         trainer.callbacks = [one for one in trainer.callbacks if one is not self.callback]
         self.replacements.close()
 
+    def _leave_training(self) -> None:
+        self.remove_hooks()
+        self._restore_signal()
+
     # -- hooks ------------------------------------------------------------------------------------
 
     def _on_train_start(self, *_: object) -> None:
-        with self._session.preparing(self.remove_hooks):
+        with self._session.preparing(self._leave_training):
             self._create_recipe()
 
     def _create_recipe(self) -> None:
@@ -230,7 +235,8 @@ class _FitAdapter:
         )
         # Lightning turns SIGTERM into exit code 0, so a reboot would stop the job as if complete.
         if signal.getsignal(signal.SIGTERM) is not self._sigterm_handler:
-            signal.signal(signal.SIGTERM, self._sigterm_handler or signal.SIG_DFL)
+            own = signal.signal(signal.SIGTERM, self._sigterm_handler or signal.SIG_DFL)
+            self._restore_signal = partial(signal.signal, signal.SIGTERM, own)
         self._session.watch_optimizer(optimizer)
         methods = {"training_step": self._training_step, "__getstate__": self._state_of_module}
         self.replacements.enter_context(assigned(self._module, **methods))
@@ -252,7 +258,7 @@ class _FitAdapter:
         }
 
     def _after_train_start(self, recipe: Recipe) -> None:
-        with self._session.preparing(self.remove_hooks):
+        with self._session.preparing(self._leave_training):
             # Before the trainer's set-up, asking for a writer would create its directory.
             self._session.libraries.check_objects(*self.restarts.csv_writers())
             self._observe_loader(recipe)  # a restart skips batches after the hook that this adds
@@ -350,7 +356,7 @@ class _FitAdapter:
         if not self._has_begun:
             self._has_begun = True
             if self.remote_training is None:
-                with self._session.preparing(self.remove_hooks):
+                with self._session.preparing(self._leave_training):
                     self._check_first_batch(batch)
                     self._follow(self._recipe)
             else:

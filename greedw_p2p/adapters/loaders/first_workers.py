@@ -37,8 +37,11 @@ class FirstWorkerValues:
         owners: list[Any] = [dataset, collate]
         for owner in islice(owners, _OBJECTS_MAX):
             if is_a(owner, (list, tuple)):
-                is_searched = 0 < len(owner) <= _ITEMS_MAX and not is_a(owner[-1], _PLAIN)
-                owners += owner if is_searched else ()
+                # The methods of a subclass may read samples.
+                kind: Any = list if is_a(owner, list) else tuple
+                items = list(islice(kind.__iter__(owner), _ITEMS_MAX + 1))
+                is_searched = 0 < len(items) <= _ITEMS_MAX and not is_a(items[-1], _PLAIN)
+                owners += items if is_searched else ()
             elif not (is_a(owner, (dict, *_PLAIN)) or id(owner) in self._tables):
                 self._add(owner)
                 owners += attributes_of(owner).values()

@@ -76,6 +76,7 @@ class LoopObserver:
         self._rates = learning_rates(optimizer)
         self._profiler = sys.getprofile()
         self._events = 0
+        self._is_stopped = False
         self._pause: Final = ExitStack()
         self._pause.enter_context(paused_collection())
         sys.setprofile(self._on_event)
@@ -92,11 +93,15 @@ class LoopObserver:
 
     def stop(self) -> None:
         """Stop observing."""
+        self._is_stopped = True
         if sys.getprofile() == self._on_event:
             sys.setprofile(self._profiler if callable(self._profiler) else None)
         self._pause.close()
 
     def _on_event(self, frame: FrameType, event: str, _argument: object) -> None:
+        if self._is_stopped:  # another thread cannot remove this thread's profile function
+            self.stop()
+            return
         self._events += 1
         if self._events == _PAUSED_EVENTS_MAX:
             self._pause.close()

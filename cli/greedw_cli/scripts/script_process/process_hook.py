@@ -8,7 +8,6 @@ continues as it would without greedw.
 
 import contextlib
 import os
-import random
 import sys
 import time
 import warnings
@@ -280,10 +279,9 @@ class _CommandProcess:
         self._remove_hooks()
         if self._training is not None or self._device.claim_undistributed():
             self._execution.mark("undistributed")
-            generator_state = random.getstate()  # the import of rich draws a number
+            running.undo_import_draw()
             from greedw_cli.scripts.script_process.undistributed import report_undistributed  # noqa: PLC0415
 
-            random.setstate(generator_state)
             with self._run_stderr():
                 report_undistributed(self._execution, obstacle)
                 self._device.keep_device()
