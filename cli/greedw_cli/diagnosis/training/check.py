@@ -201,9 +201,11 @@ def _require_idle_cluster(state_dir: Path) -> None:
     busy = [job.id for job in status.jobs if not job.state.has_ended]
     busy += (run.id for run in runs if run.state is not RunState.INTERRUPTED)
     if busy:
+        run = status.run_named(busy[0])
+        remedy = ", or end it: greedw stop" if run is None or run.is_local else ": greedw jobs"
         raise DaemonError(
             f"the test needs an idle cluster, but {busy[0]} has not ended",
-            hint=f"wait for it: greedw jobs {busy[0]}",
+            hint=f"wait for it{remedy} {busy[0]}",
         )
 
 
