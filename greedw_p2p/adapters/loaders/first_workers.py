@@ -39,7 +39,7 @@ class FirstWorkerValues:
             if is_a(owner, (list, tuple)):
                 # The methods of a subclass may read samples.
                 kind: Any = list if is_a(owner, list) else tuple
-                items = list(islice(kind.__iter__(owner), _ITEMS_MAX + 1))
+                items: list[Any] = [*islice(kind.__iter__(owner), _ITEMS_MAX + 1)]
                 is_searched = 0 < len(items) <= _ITEMS_MAX and not is_a(items[-1], _PLAIN)
                 owners += items if is_searched else ()
             elif not (is_a(owner, (dict, *_PLAIN)) or id(owner) in self._tables):
