@@ -68,8 +68,9 @@ def pair(fork, user, packages):
 
 
 @pytest.fixture
-def run(pair, greedw, user, tmp_path, monkeypatch):
-    home = user / tmp_path.name
+def run(pair, greedw, user, monkeypatch):
+    # A loader worker binds a Unix socket below TMPDIR, and its path has at most 107 bytes.
+    home = user / os.urandom(4).hex()
     (home / "project").mkdir(parents=True)
     (home / "tmp").mkdir()
     monkeypatch.chdir(home / "project")
