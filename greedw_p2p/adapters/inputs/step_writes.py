@@ -1,6 +1,7 @@
 """What a training step writes besides gradients: statistics, weight averages and variables."""
 
 import io
+import itertools
 import math
 import warnings
 from collections import deque
@@ -46,6 +47,9 @@ from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, torch
 
 NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
 _TENSOR_TABLES: Final = ("_buffers", "_parameters")
+_PERMITTED_ITERATORS: Final[Any] = (io.IOBase, itertools.count)
+"""Logs and sources of ids. The repetition of a loss shows whether it depends on one."""
+
 _BANK_ITEMS_MAX: Final = 2**16
 _BACKUP_ELEMENTS_MIN: Final = 2**24
 """The smallest tensors are backed up, up to this total or twice the trained parameters."""
@@ -115,7 +119,11 @@ class ObservedCall:
         if not ("__next__" in names.methods or any("next" in n for n in names.globals.values())):
             return
         for one in self._inputs.inputs:
-            if one.is_direct and is_a(one.value, Iterator) and not is_a(one.value, io.IOBase):
+            if (
+                one.is_direct
+                and is_a(one.value, Iterator)
+                and not is_a(one.value, _PERMITTED_ITERATORS)
+            ):
                 raise ProgramError(
                     f"the step takes items from the iterator {name_of(one.path)}, but each machine "
                     "would have its own copy",
