@@ -44,8 +44,9 @@ $(PARTS): export TESTS_NEED_SYSTEM = 1
 part-quick:
 	$(PYTHON) -m pytest
 
+SCRIPT_TESTS = $(addprefix tests/,scripts adapters cli/scripts description pytorch)
 part-scripts:
-	$(PYTHON) -m pytest -m slow tests/scripts
+	$(PYTHON) -m pytest -m slow $(SCRIPT_TESTS)
 
 part-shell:
 	$(PYTHON) -m pytest -m slow tests/shell
@@ -55,7 +56,7 @@ part-core:
 	$(PYTHON) -m pytest -m slow $(CORE_TESTS)
 
 part-other:
-	$(PYTHON) -m pytest -m slow $(addprefix --ignore ,tests/scripts tests/shell $(CORE_TESTS))
+	$(PYTHON) -m pytest -m slow $(addprefix --ignore ,$(SCRIPT_TESTS) tests/shell $(CORE_TESTS))
 
 # Tests of the code that must give equal results on every node. Run it with several values of
 # PYTHONHASHSEED.
@@ -88,13 +89,13 @@ oldest:
 		--with transformers==4.57.1 --with lightning==2.4.0 --with pytorch-lightning==2.4.0 \
 		--with accelerate==1.16.0 --with peft==0.18.1 --with sentence-transformers==5.7.0 \
 		--with trl==1.20.0 --with lmdb --with setuptools \
-		python -m pytest -m "not device" tests/scripts tests/ranks
+		python -m pytest -m "not device" $(SCRIPT_TESTS) tests/ranks
 
 # The newest supported PyTorch, and the newest releases of the frameworks that .ci/run pins.
 newest:
 	$(PYTHON) -m uv run --isolated --no-project --upgrade --with-editable '.[test]' --with torch==2.14.1 \
 		$(addprefix --with ,$(shell sed -n 's/==.*//p' tests/frameworks.txt)) \
-		python -m pytest -m "slow or not slow" tests/scripts tests/ranks
+		python -m pytest -m "slow or not slow" $(SCRIPT_TESTS) tests/ranks
 
 # Half precision on the test device, with a model of 135 million parameters, which it downloads.
 pretrained:

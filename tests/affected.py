@@ -27,7 +27,7 @@ PROGRAMS = (
     "programs environments cli/diagnosis shell/test_*program*.py shell/test_pytorch_results.py"
     " shell/test_own_optimizers.py shell/test_steps_and_metrics.py"
 )
-SCRIPTS = "scripts runs slurm stored/test_stored_runs.py"
+SCRIPTS = "scripts adapters cli/scripts description pytorch runs slurm stored/test_stored_runs.py"
 RANKS = "ranks"
 SETUP = "upgrading shell/test_up*.py shell/test_ssh_setup.py"
 RESULTS = "stored runs shell/test_resume.py shell/test_*checkpoints.py shell/test_*results.py"

@@ -4,12 +4,11 @@ import json
 import subprocess
 import sys
 from fnmatch import fnmatchcase
-from pathlib import Path
 
 import pytest
 
 from greedw_p2p.adapters.user_process.local_training import LocalTrainingDetector
-from tests.scripts.conftest import WAIT_S
+from tests.scripts.conftest import SAMPLES, WAIT_S
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
@@ -82,7 +81,7 @@ REMEDIES = {
 @pytest.mark.slow
 def test_each_loop_gets_the_remedy_that_fits_it():
     pytest.importorskip("accelerate", reason="Accelerate is not installed")
-    script = Path(__file__).parent / "refusal_samples" / "refused_loops.py"
+    script = SAMPLES.parent / "refusal_samples" / "refused_loops.py"
     output = subprocess.check_output([sys.executable, script, *REMEDIES], timeout=WAIT_S)
     for (case, pattern), line in zip(REMEDIES.items(), output.splitlines(), strict=True):
         assert fnmatchcase(json.loads(line), pattern), (case, line)
