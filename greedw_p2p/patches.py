@@ -14,7 +14,7 @@ keeps its owner alive. Only one thread at a time may patch a given attribute.
 
 import inspect
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from types import ModuleType
 from typing import Any, Final, Self
 
@@ -22,6 +22,8 @@ _ABSENT: Final = object()
 
 _active: Final[dict["AttributePatch", None]] = {}
 """An ordered set, with the oldest patch first."""
+
+_observers: Final[list[Callable[["AttributePatch", int], None]]] = []
 
 
 class MissingAttributeError(AttributeError):
@@ -32,6 +34,7 @@ class AttributePatch:
     """One replaced attribute of a module, a class or an instance. ``replace`` creates it.
 
     Attributes:
+        target: the attribute's full name. An instance appears as its class with parentheses.
         original: the earlier value as it was stored, so a descriptor is not bound.
         source: the name of the module that has made the patch.
         imports: the patches that ``rebind_imports`` has added. They are restored with this one.
@@ -40,6 +43,7 @@ class AttributePatch:
     def __init__(self, owner: object, name: str, value: object, source: str) -> None:
         self.owner: Final = owner
         self.name: Final = name
+        self.target: Final = f"{_name_of(owner)}.{name}"
         self.source: Final = source
         self.imports: Final[list[AttributePatch]] = []
         self.original: Any = _stored(owner, name)
@@ -52,6 +56,7 @@ class AttributePatch:
         self._hides_inherited = not was_own and name in _variables(owner)
         self.replacement: Final[Any] = _stored(owner, name)
         _active[self] = None
+        self._notify(1)
 
     def __enter__(self) -> Self:
         """Return the patch, which applies already."""
@@ -60,16 +65,6 @@ class AttributePatch:
     def __exit__(self, *_: object) -> None:
         """Restore the attribute."""
         self.restore()
-
-    @property
-    def target(self) -> str:
-        """The attribute's full name. An instance appears as its class with parentheses."""
-        owner = self.owner
-        if isinstance(owner, ModuleType):
-            return f"{owner.__name__}.{self.name}"
-        if isinstance(owner, type) or inspect.isfunction(owner):
-            return f"{owner.__module__}.{owner.__qualname__}.{self.name}"
-        return f"{type(owner).__module__}.{type(owner).__qualname__}().{self.name}"
 
     @property
     def is_outermost(self) -> bool:
@@ -84,6 +79,7 @@ class AttributePatch:
             self.imports.pop().restore()
         later = self._next_patch()
         del _active[self]
+        self._notify(-1)
         if later is not None:
             if later.original is self.replacement:
                 later.original = self.original
@@ -93,6 +89,10 @@ class AttributePatch:
                 delattr(self.owner, self.name)
             else:
                 setattr(self.owner, self.name, self.original)
+
+    def _notify(self, change: int) -> None:
+        for observer in _observers:
+            observer(self, change)
 
     def _next_patch(self) -> "AttributePatch | None":
         """Return the oldest of the later patches of the same attribute."""
@@ -132,6 +132,21 @@ def rebind_imports(*patches: AttributePatch) -> None:
 def active() -> tuple[AttributePatch, ...]:
     """Return this process's patches that have not been restored, oldest first."""
     return tuple(_active)
+
+
+def observe(observer: Callable[[AttributePatch, int], None]) -> None:
+    """Call a function with each active or later patch and 1, and with -1 when the patch ends."""
+    for patch in active():
+        observer(patch, 1)
+    _observers.append(observer)
+
+
+def _name_of(owner: object) -> str:
+    if isinstance(owner, ModuleType):
+        return owner.__name__
+    if isinstance(owner, type) or inspect.isfunction(owner):
+        return f"{owner.__module__}.{owner.__qualname__}"
+    return f"{type(owner).__module__}.{type(owner).__qualname__}()"
 
 
 def _variables(owner: object) -> Mapping[str, object]:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.conventions.library_patches import unregistered_patches
 from tests.support.conventions.source_rules import ROOT, Finding, check, parsed
 
 FUNCTION_LINES_MAX = 100
@@ -77,6 +78,22 @@ KNOWN_EXECUTION = {
     ("own_code.py", "calls compile"),
 }
 """The uses of pickle, YAML and ``exec`` that ``docs/security.md`` describes."""
+
+UNREGISTERED = {
+    "the registry": {("patches.py", "setattr"), ("patches.py", "delattr")},
+    "greedw's own objects": {
+        ("local_cluster.py", "setattr"), ("mutant.py", "setattr"), ("tasks.py", "setattr"),
+        ("kernels.py", "LOOPS.provide"),
+    },
+    "data": {("interceptor.py", "setattr")},
+    "short-lived objects, which the registry would keep alive": {
+        ("import_hooks.py", "loader.exec_module"), ("spawning.py", "process.join"),
+    },
+}  # fmt: skip
+"""The assignments that look like patches of a library, and need no ``patches.replace``."""
+
+NOT_YET_REGISTERED = ("adapters", "analysis", "programs", "pytorch")
+"""The library's packages whose patches have not moved to the registry yet."""
 
 VAGUE_NAMES = {
     "base", "common", "helper", "helpers", "manager", "misc", "shared", "stuff", "tools", "util",
@@ -503,6 +520,15 @@ def test_only_the_system_package_makes_linux_only_calls() -> None:
 
 @pytest.mark.boundary
 @pytest.mark.slow
+def test_libraries_are_patched_only_through_the_registry() -> None:
+    exempt = python_files(*(f"greedw_p2p/{name}" for name in NOT_YET_REGISTERED))
+    files = set(python_files(*PACKAGES, "cli/greedw")).difference(exempt)
+    found = {(path.name, what) for path in files for _, what in unregistered_patches(parsed(path))}
+    assert found == set().union(*UNREGISTERED.values())
+
+
+@pytest.mark.boundary
+@pytest.mark.slow
 def test_adapters_discard_no_unknown_exception() -> None:
     assert check(python_files("greedw_p2p/adapters"), discards_exceptions) == []
 
@@ -583,6 +609,13 @@ def test_short_file_with_one_user_is_a_fragment() -> None:
     ("rule", "source"),
     [
         (executes_data, "import pickle"),
+        (unregistered_patches, "module.caching_allocator_warmup = skip"),
+        (unregistered_patches, "import time\nalias: Any = time\nalias.sleep = watched"),
+        (unregistered_patches, "from os import environ\ndel environ.encodekey"),
+        (unregistered_patches, "import_module('peft').LIMIT = 1"),
+        (unregistered_patches, "vars(module)['start'] = start"),
+        (unregistered_patches, "def log(): pass\ntrainer.log, count = log, 1"),
+        (unregistered_patches, "stack.callback(setattr, owner, name, own)"),
         (discards_exceptions, "with dry_run(), suppress(Exception): check()"),
         (discards_exceptions, "with contextlib.suppress(OSError, BaseException): check()"),
         (discards_exceptions, "try: check()\nexcept Exception: pass"),
@@ -642,6 +675,7 @@ def test_rule_violation_is_found(
         (depends_on_the_process, "entry.id()"),
         (discards_exceptions, "with suppress(OSError): remove()"),
         (discards_exceptions, "try: write()\nexcept BaseException: undo(); raise"),
+        (unregistered_patches, "import sys\nsys.argv = []\nself.report = lambda: 1\njob.step = 1"),
         (floats, "share: float = units // 2"),
         (iterates_a_set, "for node in sorted(set(nodes)): use(node)"),
         (iterates_a_set, "least = min((cost[n], n) for n in {1, 2})"),

@@ -15,6 +15,7 @@ from typer.core import TyperArgument, TyperGroup, TyperOption
 
 from greedw_cli.loading import loading
 from greedw_daemon.system.terminal_text import escape_controls
+from greedw_p2p import patches
 
 _PLACEHOLDERS: Final = {"int": "N", "float": "NUMBER", "str": "TEXT"}
 
@@ -98,7 +99,7 @@ def _escaping_usage_errors() -> Generator[None]:
         # typer.
         if format_message := getattr(error, "format_message", None):
             message = escape_controls(format_message())
-            vars(error)["format_message"] = lambda: message
+            patches.replace(error, "format_message", lambda: message)
         raise
 
 
@@ -118,7 +119,8 @@ def use_plain_labels() -> None:
         (TyperArgument, "display_type_rich", _value_label),
         (TyperArgument, "_usage_display_name", _usage_label),
     ):
-        setattr(kind, name, method)
+        if getattr(kind, name, method) is not method:
+            patches.replace(kind, name, method)
 
 
 def _value_label(parameter: Any, ctx: object) -> str:  # noqa: ANN401

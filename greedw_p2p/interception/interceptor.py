@@ -6,7 +6,6 @@ other code still holds after the removal calls the original function.
 
 import builtins
 import glob
-import inspect
 import os
 import pkgutil
 import posix
@@ -21,6 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p import patches
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.interception.commands import rewrite_command
 from greedw_p2p.interception.functions import (
@@ -38,16 +38,9 @@ from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage
 
 _FUNCTIONS: Final = {function.name: function for function in TABLE}
 
-
-class _Patch(NamedTuple):
-    function: FileFunction
-    original: object
-    wrapper: object
-
-
 _policies: Final[list[FilePolicy]] = []
-_patches: Final[dict[tuple[object, str], _Patch]] = {}
-"""The replaced attributes of modules and classes."""
+_patches: Final[dict[tuple[object, FileFunction], patches.AttributePatch]] = {}
+"""The patch of each wrapped function, by its module or class."""
 
 
 def policies() -> tuple[FilePolicy, ...]:
@@ -72,11 +65,11 @@ def add(policy: FilePolicy) -> None:
 def remove(policy: FilePolicy) -> None:
     """Remove a policy, and restore the functions that no other one needs. Idempotent."""
     _policies[:] = [one for one in _policies if one is not policy]
-    for (owner, attribute), patch in tuple(_patches.items()):
+    for (owner, function), patch in tuple(_patches.items()):
         # If other code has wrapped the wrapper, it stays in place for later policies.
-        if not _is_needed(patch.function.name) and getattr(owner, attribute) is patch.wrapper:
-            setattr(owner, attribute, patch.original)
-            del _patches[owner, attribute]
+        if not _is_needed(function.name) and patch.is_outermost:
+            patch.restore()
+            del _patches[owner, function]
     finders: list[Any] = sys.meta_path
     if not _is_needed(IMPORT) and _Finder in finders:
         finders.remove(_Finder)
@@ -137,14 +130,11 @@ def _wrap_module(name: str, module: ModuleType) -> None:
 
 
 def _wrap(function: FileFunction, owner: object, attribute: str) -> None:
-    if (owner, attribute) not in _patches:
-        original = inspect.getattr_static(owner, attribute, None) or getattr(owner, attribute)
+    if (owner, function) not in _patches:
         current: Any = getattr(owner, attribute)
         if current.__hash__ is None:  # a method of a pybind11 class
             current = current.__func__
-        wrapper = _wrapper(function, current)
-        setattr(owner, attribute, wrapper)
-        _patches[owner, attribute] = _Patch(function, original, wrapper)
+        _patches[owner, function] = patches.replace(owner, attribute, _wrapper(function, current))
 
 
 @cache
@@ -238,24 +228,19 @@ class _BuiltinWrapper:
 
 def _replace_imported() -> None:
     """Replace wrapped functions that modules have bound, as in ``from os import stat``."""
-    wrappers = {id(patch.original): patch.wrapper for patch in _patches.values()}
-    for module in tuple(sys.modules.values()):
-        if type(module) is ModuleType and "__file__" in (variables := vars(module)):
-            for name, value in tuple(variables.items()):
-                if id(value) in wrappers and _module_of(value) != variables.get("__name__"):
-                    variables[name] = wrappers[id(value)]
+    patches.rebind_imports(*_patches.values())
+    by_original = {id(patch.original): patch for patch in _patches.values()}
     globber = getattr(glob, "_StringGlobber", object)  # Python 3.13's pathlib uses it
     for name in vars(globber):
-        if id(value := getattr(globber, name, None)) in wrappers:
-            setattr(globber, name, wrappers[id(value)])
+        if patch := by_original.get(id(getattr(globber, name, None))):
+            patch.imports.append(patches.replace(globber, name, patch.replacement))
     # A named temporary file is deleted through a default argument that holds os.unlink.
-    for method in vars(getattr(tempfile, "_TemporaryFileCloser", object)).values():
-        if defaults := getattr(method, "__defaults__", None):
-            method.__defaults__ = tuple(wrappers.get(id(one), one) for one in defaults)
-
-
-def _module_of(function: object) -> object:
-    return getattr(function, "__module__", None)
+    if unlink := by_original.get(id(posix.unlink)):
+        for method in vars(getattr(tempfile, "_TemporaryFileCloser", object)).values():
+            defaults: tuple[object, ...] = getattr(method, "__defaults__", None) or ()
+            if posix.unlink in defaults:
+                wrapped = (unlink.replacement if one is posix.unlink else one for one in defaults)
+                unlink.imports.append(patches.replace(method, "__defaults__", tuple(wrapped)))
 
 
 def _call(

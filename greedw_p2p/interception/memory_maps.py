@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.interception.overlay import READ_ONLY_MAP, Overlay, RestartOverlay
 from greedw_p2p.limits import MIB
 
@@ -43,8 +44,8 @@ def wrap_memmap(active_overlay: Callable[[], Overlay | None], numpy: Any) -> Non
             raise ValueError(f"{array.filename}: {READ_ONLY_MAP}")
         assign(array, key, value)
 
-    numpy.memmap.__new__ = staticmethod(create_map)
-    numpy.memmap.__setitem__ = assign_items
+    patches.replace(numpy.memmap, "__new__", staticmethod(create_map))
+    patches.replace(numpy.memmap, "__setitem__", assign_items)
 
 
 def _large_protected_file(overlay: Overlay, filename: Any) -> str:

@@ -15,6 +15,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.interception import interceptor
 from greedw_p2p.interception.caches import cache_directories
@@ -52,17 +53,16 @@ def temporary_overlay(directory: Path, projects: Sequence[str]) -> Generator[Non
     if _active_overlay():
         yield
         return
-    private, own = tempfile.mkdtemp(prefix="greedw-"), tempfile.tempdir
+    private = tempfile.mkdtemp(prefix="greedw-")
     atexit.register(shutil.rmtree, private, ignore_errors=True)  # the script still uses it
     activate(
         Overlay(f"{private}/overlay", member_rules(projects, [private, str(directory), "/dev"]))
     )
-    tempfile.tempdir = private
     try:
-        yield
+        with patches.replace(tempfile, "tempdir", private):
+            yield
     finally:
         _deactivate()
-        tempfile.tempdir = own
 
 
 def end_restart() -> list[str]:
@@ -100,7 +100,7 @@ def _wrap_spawn(module: Any) -> None:
         inherited = [one for one in reversed(interceptor.policies()) if one.stage in stages]
         return prepare(name) | {"greedw_policies": inherited}
 
-    module.get_preparation_data = with_policies
+    patches.replace(module, "get_preparation_data", with_policies)
 
 
 class _OverlayPolicy(FilePolicy):

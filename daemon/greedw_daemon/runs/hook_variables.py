@@ -13,6 +13,7 @@ from functools import wraps
 from pathlib import Path
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.program_errors import BASE_FILE
 
 _STARTUP_DIRECTORY: Final = str(Path(__file__).absolute().with_name("startup"))
@@ -114,4 +115,4 @@ def pass_to_children(execution: Path, hook: str = _SCRIPT_HOOK) -> None:
         (os, "posix_spawn", 2),
         (os, "posix_spawnp", 2),
     ):
-        setattr(owner, name, adding_variables(getattr(owner, name), position))
+        patches.replace(owner, name, adding_variables(getattr(owner, name), position))

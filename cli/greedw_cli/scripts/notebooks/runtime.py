@@ -13,6 +13,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
+from greedw_p2p import patches
 from greedw_p2p.notebook_cells import cell_at
 
 FIELD: Final = re.compile(
@@ -37,7 +38,7 @@ def start(script: str) -> None:
                 error.add_note(f"  line {line} is in {cell}")
         show(kind, error, frames)
 
-    sys.excepthook = show_with_cells
+    patches.replace(sys, "excepthook", show_with_cells)
 
 
 def expand(text: str, values: Mapping[str, Callable[[], str]]) -> str:

@@ -23,6 +23,8 @@ from greedw_cli.scripts.execution import CommandExecution, stdin_identity
 from greedw_cli.scripts.script_input import use_attached_input
 from greedw_cli.scripts.script_process.device_sharing import DeviceSharing
 from greedw_daemon.runs.hook_variables import pass_to_children, take_execution
+from greedw_daemon.system.patch_table import publish_patches
+from greedw_p2p import patches
 from greedw_p2p.adapters import running
 from greedw_p2p.adapters.context.device_use import claim_before_first_model
 from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation, is_installed
@@ -135,6 +137,7 @@ class _CommandProcess:
     def start(self) -> None:
         """Install all hooks."""
         settings, invocation = self._settings, self._invocation
+        publish_patches()
         pass_to_children(self._execution.path)
         if self._is_first:
             self._attach_input()
@@ -296,7 +299,7 @@ class _CommandProcess:
 
     def _report_errors(self) -> None:
         """Show greedw's errors with their hints and without tracebacks, also under a framework."""
-        sys.excepthook = partial(self._on_uncaught, sys.excepthook)
+        patches.replace(sys, "excepthook", partial(self._on_uncaught, sys.excepthook))
         for module, name in running.TRAINING_CALLS.items():
             after_import(module, partial(self._wrap_training_call, name))
         after_import("hydra.core.utils", self._wrap_hydra)
@@ -316,7 +319,7 @@ class _CommandProcess:
                     raise
                 self._refuse(error)
 
-        setattr(owner, attribute, train_or_exit)
+        patches.replace(owner, attribute, train_or_exit)
 
     def _has_begun(self) -> bool:
         return self._training is not None and self._training.has_begun
@@ -334,7 +337,7 @@ class _CommandProcess:
                 raise
 
         if hasattr(result, "getter"):
-            module.JobReturn.return_value = result.getter(value_or_exit)
+            patches.replace(module.JobReturn, "return_value", result.getter(value_or_exit))
 
     def _on_uncaught(
         self,

@@ -25,6 +25,7 @@ from greedw_daemon.rank_process.distributed.group import DaemonGroup
 from greedw_daemon.rank_process.distributed.guards import TrainingGuard
 from greedw_daemon.rank_process.distributed.set_up import SET_UP_TIMEOUT_S, RankSetUp
 from greedw_daemon.rank_process.distributed.usage import UsageMeter
+from greedw_p2p import patches
 from greedw_p2p.import_hooks import after_import
 
 _NAME: Final = "greedw"
@@ -37,18 +38,23 @@ def replace_backends(channel: SumChannel, guard: TrainingGuard) -> None:
     """Make all process groups of this process use the channel."""
     backend = _Backend(channel, guard)
     _C10D.Backend.register_backend(_NAME, backend.construct, devices=["cpu"])
-    _wrap("init_process_group", backend.initialize)
-    _wrap("_new_process_group_helper", backend.create_group)
-    _wrap("destroy_process_group", backend.destroy)
+    wrapped = [
+        _wrap("init_process_group", backend.initialize),
+        _wrap("_new_process_group_helper", backend.create_group),
+        _wrap("destroy_process_group", backend.destroy),
+    ]
     if not hasattr(_C10D, "set_timeout"):  # that function of PyTorch 2.14 calls the group
-        _wrap("_set_pg_timeout", _set_timeout)
+        wrapped.append(_wrap("_set_pg_timeout", _set_timeout))
+    patches.rebind_imports(*wrapped)
     after_import("torch._dynamo", _exclude_from_compilation)  # importing it here would take seconds
     _refuse_rendezvous()
     if not _C10D.is_nccl_available():  # PyTorch logs the version with each error of such a group
-        torch.cuda.nccl.version = lambda: (0, 0, 0)
+        patches.replace(torch.cuda.nccl, "version", lambda: (0, 0, 0))
 
 
-def _wrap(name: str, wrapper: Callable[[_Function, dict[str, Any]], object]) -> None:
+def _wrap(
+    name: str, wrapper: Callable[[_Function, dict[str, Any]], object]
+) -> patches.AttributePatch:
     """Route a function's calls to a wrapper, which gets the function and its arguments by name."""
     original = getattr(_C10D, name)
 
@@ -59,9 +65,7 @@ def _wrap(name: str, wrapper: Callable[[_Function, dict[str, Any]], object]) -> 
             return original(**arguments)
         return wrapper(original, arguments)
 
-    for module in _C10D, torch.distributed, torch.distributed.device_mesh:
-        if getattr(module, name, None) is original:
-            setattr(module, name, call)
+    return patches.replace(_C10D, name, call)
 
 
 def _set_timeout(original: _Function, arguments: dict[str, Any]) -> None:
@@ -81,7 +85,7 @@ def _exclude_from_compilation(_compiler: object) -> None:
     for owner in DaemonGroup, CollectiveWork, UsageMeter:
         for name, method in tuple(vars(owner).items()):
             if inspect.isfunction(method):
-                setattr(owner, name, torch.compiler.disable(method))
+                patches.replace(owner, name, torch.compiler.disable(method))
 
 
 class _Backend:
@@ -195,4 +199,4 @@ def _refuse_rendezvous() -> None:
             raise UnsupportedCallError("a TCPStore among the ranks, or torch.distributed.rpc")
         construct(self, host_name, port, *args, **kwargs)
 
-    torch.distributed.TCPStore.__init__ = construct_other
+    patches.replace(torch.distributed.TCPStore, "__init__", construct_other)

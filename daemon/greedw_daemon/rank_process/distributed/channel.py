@@ -37,6 +37,7 @@ from greedw_daemon.ranks.connection import RankConnection, SumConnection
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.delayed_interrupt import delay_sigint
+from greedw_p2p import patches
 from greedw_p2p.errors import DaemonError, Exit, GreedwError
 from greedw_p2p.limits import KIB
 from greedw_p2p.ranks.sums import SumKind
@@ -308,7 +309,8 @@ class SumChannel:
             return add_watched
 
         future = torch._C.Future  # noqa: SLF001
-        future.then, future.add_done_callback = map(watched, (then, future.add_done_callback))
+        patches.replace(future, "then", watched(then))
+        patches.replace(future, "add_done_callback", watched(future.add_done_callback))
 
     def _serve(self) -> None:
         open_task: _Task | None = None

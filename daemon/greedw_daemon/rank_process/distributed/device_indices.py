@@ -23,6 +23,7 @@ from functools import partial, wraps
 from importlib import import_module
 from typing import Any, Final, cast
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
@@ -102,7 +103,7 @@ def _map_parameters(owner: Any, attribute: str, *names: str) -> None:
     for position, name in enumerate(inspect.signature(function).parameters):
         if name in names:
             function = _with_own_device(function, name, position)
-            setattr(owner, attribute, function)
+            patches.replace(owner, attribute, function)
 
 
 def _map_factories() -> None:
@@ -119,7 +120,7 @@ def _map_factories() -> None:
             mapped = _overridable(mapped)
         mapped.__module__, mapped.__qualname__ = "torch", name  # for pickle
         torch.jit._builtins._register_builtin(mapped, f"aten::{name}")
-        setattr(torch, name, mapped)
+        patches.replace(torch, name, mapped)
         public.append(f"torch.{name}")
     for name in _FREQUENCY_FACTORIES:
         mapped = _with_own_device(getattr(torch.fft, name), "device")
@@ -127,7 +128,7 @@ def _map_factories() -> None:
         mapped.__module__ = "torch.fft"
         mapped.__name__ = mapped.__qualname__ = name
         torch.jit._builtins._register_builtin(mapped, f"aten::fft_{name}")
-        setattr(torch.fft, name, mapped)
+        patches.replace(torch.fft, name, mapped)
         public.append(f"torch.fft.{name}")
     _map_parameters(defaults.DeviceContext, "__init__", "device")
     after_import("torch._inductor.config", partial(_allow_caching, public))
@@ -137,7 +138,11 @@ def _allow_caching(functions: list[str], config: Any) -> None:
     """Let the compiler cache graphs with the mapped factories, as it does with the native ones."""
     allowed = getattr(config, "unsafe_marked_cacheable_functions", None)
     if isinstance(allowed, dict):  # the values become a part of the cache's keys
-        config.unsafe_marked_cacheable_functions = allowed | dict.fromkeys(sorted(functions), "0")
+        patches.replace(
+            config,
+            "unsafe_marked_cacheable_functions",
+            allowed | dict.fromkeys(sorted(functions), "0"),
+        )
 
 
 def _overridable(function: Callable[..., Any]) -> Any:
@@ -154,10 +159,10 @@ def _overridable(function: Callable[..., Any]) -> Any:
 
 def _map_tensor_methods() -> None:
     for name in _FACTORY_METHODS:
-        setattr(torch.Tensor, name, _with_own_device(getattr(torch.Tensor, name), "device"))
+        patches.replace(torch.Tensor, name, _with_own_device(getattr(torch.Tensor, name), "device"))
     for name in "to", "cuda", "xpu":
         mapped = _with_own_device(getattr(torch.Tensor, name), "device", 1)
-        setattr(torch.Tensor, name, mapped)
+        patches.replace(torch.Tensor, name, mapped)
         torch.nn.parameter.UninitializedTensorMixin._allowed_methods.append(mapped)
 
 
@@ -174,7 +179,9 @@ def _map_generators() -> None:
 
     methods = {"__call__": construct, "__instancecheck__": is_instance}
     metaclass: Any = type("GeneratorType", (original.__class__,), methods)
-    torch.Generator = metaclass("Generator", (original,), {"__module__": "torch"})
+    patches.replace(
+        torch, "Generator", metaclass("Generator", (original,), {"__module__": "torch"})
+    )
 
 
 def _map_device_module(module: Any) -> None:
@@ -198,7 +205,7 @@ def _imitate_one_machine(module: Any, rank: int, world_size: int) -> None:
             caller = str(frame.f_back.f_globals.get("__name__"))
             return imitated if applies_to(caller) and count_devices() else actual
 
-        setattr(module, name, call)
+        patches.replace(module, name, call)
 
     imitate("device_count", world_size, lambda one: one.partition(".")[0] not in _WITH_TRUE_COUNT)
     for name in "current_device", "current_device_index":
@@ -225,4 +232,4 @@ def _map_pretrained_models(module: Any) -> None:
         return load(*args, **kwargs)
 
     mapped = _with_own_device(load_with_index, "device_map")
-    module.PreTrainedModel.from_pretrained = classmethod(mapped)
+    patches.replace(module.PreTrainedModel, "from_pretrained", classmethod(mapped))

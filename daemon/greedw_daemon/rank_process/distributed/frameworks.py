@@ -15,6 +15,7 @@ from typing import Any, Final, NoReturn
 from greedw_daemon.rank_process.distributed.configurations import record_configurations
 from greedw_daemon.rank_process.files.paths import original
 from greedw_daemon.ranks.protocol import RankSettings
+from greedw_p2p import patches
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.program_errors import ProgramError
@@ -41,7 +42,7 @@ def adapt_frameworks(
     if accelerate_defaults:  # for a program that calls the launcher as a library, as trl does
         after_import(
             "accelerate.commands.config.config_args",
-            lambda module: setattr(module, "default_config_file", accelerate_defaults),
+            lambda module: patches.replace(module, "default_config_file", accelerate_defaults),
         )
     for name in _CONNECTORS:
         after_import(
@@ -66,7 +67,7 @@ def _adapt_accelerate(module: Any) -> None:
             state.device = module.torch.device("cpu")  # torch.load rejects the default, cpu:0
         return backend or chosen, kind
 
-    module.PartialState._prepare_backend = prepare_distributed
+    patches.replace(module.PartialState, "_prepare_backend", prepare_distributed)
 
 
 def _adapt_lightning(
@@ -120,7 +121,7 @@ def _adapt_lightning(
             self.strategy.parallel_devices = world_size * devices[:1]
             self.strategy.num_nodes = 1
 
-    connector.__init__ = construct_as_rank
+    patches.replace(connector, "__init__", construct_as_rank)
 
 
 def _override_error(options: dict[str, Any], world_size: int) -> ProgramError | None:
@@ -155,7 +156,7 @@ def _start_one_process(module: Any) -> None:
     def process_count(*_: object) -> int:
         return 1
 
-    module._get_num_processes = process_count
+    patches.replace(module, "_get_num_processes", process_count)
 
 
 def _use_one_backend_name(module: Any) -> None:
@@ -164,4 +165,4 @@ def _use_one_backend_name(module: Any) -> None:
     def backend_for(_device: object) -> str:
         return "gloo"
 
-    module._get_default_process_group_backend_for_device = backend_for
+    patches.replace(module, "_get_default_process_group_backend_for_device", backend_for)

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from greedw_daemon.rank_process.distributed.channel import SumChannel, Tensor, torch
+from greedw_p2p import patches
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.refusals.backward_passes import (
     INITIAL_UPDATES_MAX,
@@ -145,7 +146,7 @@ class TrainingGuard:
                 text = "its DistributedSampler has rank=0, so it would repeat the samples of rank 0"
                 self._channel.refuse(text, _RANK_HINT)
 
-        torch.utils.data.DistributedSampler.__init__ = construct_checked
+        patches.replace(torch.utils.data.DistributedSampler, "__init__", construct_checked)
 
     def _watch_scalers(self) -> None:
         # Each enabled scaler calls this, whereas subclasses replace ``scale``.
@@ -156,7 +157,7 @@ class TrainingGuard:
             self._scales_loss = True
             initialize(*args)
 
-        torch.amp.GradScaler._lazy_init_scale_growth_tracker = initialize_watched
+        patches.replace(torch.amp.GradScaler, "_lazy_init_scale_growth_tracker", initialize_watched)
 
     def _watch_ddp(self, libraries: LibraryCheck) -> None:
         construct = torch.nn.parallel.DistributedDataParallel.__init__
@@ -169,7 +170,7 @@ class TrainingGuard:
             self._models.add(model)
             self._replicated_memory.update(map(_memory_of, model.parameters()))
 
-        torch.nn.parallel.DistributedDataParallel.__init__ = construct_watched
+        patches.replace(torch.nn.parallel.DistributedDataParallel, "__init__", construct_watched)
 
     def _replicated(self) -> Iterator[Tensor]:
         for model in self._models:

@@ -18,6 +18,7 @@ from greedw_daemon.rank_process.distributed.launch_commands import (
 from greedw_daemon.rank_process.distributed.variables import rank_variables
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.protocol import RankSettings
+from greedw_p2p import patches
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.errors import Exit
@@ -137,7 +138,7 @@ def _replace_agent(settings: RankSettings, parent: "LaunchingProcess | None", ap
             sys.exit(code)
         return {settings.rank: None}
 
-    api.launch_agent = run_as_rank
+    patches.replace(api, "launch_agent", run_as_rank)
 
 
 def _save_synchronously(saver: Any) -> None:
@@ -151,7 +152,7 @@ def _save_synchronously(saver: Any) -> None:
         getattr(started, "upload_completion", started).exception()
         return started
 
-    saver.async_save = save
+    patches.replace(saver, "async_save", save)
 
 
 def _notify(settings: RankSettings, text: str) -> None:

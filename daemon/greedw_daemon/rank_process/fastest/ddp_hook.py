@@ -16,6 +16,7 @@ from typing import Any, Final
 from greedw_daemon.rank_process.distributed.channel import SumChannel, then, torch
 from greedw_daemon.rank_process.distributed.collectives import Collective
 from greedw_daemon.rank_process.fastest.compression import BucketCompressor, compressed_values
+from greedw_p2p import patches
 from greedw_p2p.limits import MATRIX_RANKS
 from greedw_p2p.ranks.exchange_choice import REVIEW_PASSES, Exchange, StepCosts, choose_exchange
 
@@ -160,7 +161,8 @@ class _Fastest:
             else:
                 register(model, state, hook)
 
-        ddp.__init__, ddp.register_comm_hook = construct_with_hook, register_instead
+        patches.replace(ddp, "__init__", construct_with_hook)
+        patches.replace(ddp, "register_comm_hook", register_instead)
         import_module("torch.optim.optimizer").register_optimizer_step_post_hook(self._after_step)
 
     def _after_step(self, optimizer: Any, *_: object) -> None:

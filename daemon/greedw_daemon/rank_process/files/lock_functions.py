@@ -11,6 +11,7 @@ from typing import Any, Final
 from greedw_daemon.rank_process.files.disk_client import DiskClient
 from greedw_daemon.system import file_locks
 from greedw_daemon.system.file_locks import FLOCK_OPERATIONS, FileLock, LockMode, set_lock
+from greedw_p2p import patches
 
 # ruff: noqa: ANN401
 
@@ -42,7 +43,7 @@ class LockFunctions:
             (fcntl, "fcntl", self._fcntl),
             (os, "lockf", self._os_lockf),
         ):
-            setattr(module, name, _replacing(getattr(module, name), replacement))
+            patches.replace(module, name, _replacing(getattr(module, name), replacement))
 
     def _flock(self, original: Callable[..., Any], file: Any, operation: int) -> Any:
         mode = _mode_of(operation)

@@ -12,6 +12,7 @@ from greedw_daemon.rank_process.files.environment import HOOK_MODULE, SETTINGS_F
 from greedw_daemon.rank_process.files.lock_functions import LockFunctions
 from greedw_daemon.rank_process.files.mirror_policy import MirrorPolicy
 from greedw_daemon.runs.hook_variables import pass_to_children, take_execution
+from greedw_daemon.system.patch_table import publish_patches
 from greedw_daemon.worker.process.script_isolation import keep_own_gpu
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.interception import interceptor
@@ -31,6 +32,7 @@ def install() -> None:
 def _start(scratch: Path) -> None:
     settings = read_settings(scratch)
     disk, rank = DiskClient(scratch, settings), settings.rank.rank
+    publish_patches()
     pass_to_children(scratch, HOOK_MODULE)
     keep_own_gpu(settings.gpu_variables)
     defaults = os.fsdecode(settings.accelerate_defaults)

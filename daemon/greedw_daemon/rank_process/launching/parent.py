@@ -46,6 +46,7 @@ from greedw_daemon.rank_process.launching.transfer import (
     read_request,
 )
 from greedw_daemon.rank_process.launching.undo_recorder import UndoRecorder
+from greedw_p2p import patches
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.interception import interceptor
 from greedw_p2p.interception.policy import Use
@@ -272,8 +273,7 @@ class LaunchingProcess:
     def _watch_variables(self) -> None:
         base: Any = type(os.environ)
         sleep = WatchedSleep(self._end_polling)
-        time_module: Any = time
-        time_module.sleep = sleep
+        patches.replace(time, "sleep", sleep)
 
         def get(variables: object, key: str, default: object = None) -> Any:
             return default if self._hides(key) else base.get(variables, key, default)
@@ -303,7 +303,7 @@ class LaunchingProcess:
             "__setitem__": assign,
             "setdefault": set_default,
         }
-        os.environ.__class__ = type(base.__name__, (base,), methods)
+        patches.replace(os.environ, "__class__", type(base.__name__, (base,), methods))
 
     def _proves_rank(self, name: str) -> bool:
         """Return whether the current lookup of a variable needs the value of a launcher."""

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from greedw_daemon.rank_process.launching.orders import RANK_VARIABLES, LaunchOrder
 from greedw_daemon.rank_process.launching.parent import LaunchingProcess, LaunchRole
+from greedw_p2p import patches
 
 
 def adapt_spawn(parent: LaunchingProcess, package: Any) -> None:
@@ -51,8 +52,8 @@ def adapt_spawn(parent: LaunchingProcess, package: Any) -> None:
             pass
         return None
 
-    for module in package, sys.modules[start.__module__]:
-        vars(module)["start_processes"] = start_ranks
+    patch = patches.replace(sys.modules[start.__module__], "start_processes", start_ranks)
+    patches.rebind_imports(patch)
 
 
 def _starts_ranks(parent: LaunchingProcess, options: dict[str, Any]) -> bool:

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from greedw_p2p import patches
 from greedw_p2p.import_hooks import after_import
 
 
@@ -20,6 +21,6 @@ def report_compilations(report: Callable[[], None]) -> None:
             run_callbacks(*arguments)
 
         # torch.compiler.reset() would remove a registered callback.
-        module.callback_handler.run_start_callbacks = report_and_run
+        patches.replace(module.callback_handler, "run_start_callbacks", report_and_run)
 
     after_import("torch._dynamo.callback", wrap)

@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 
 import numpy as np
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.debugging import MEMBER_VARIABLES
 from greedw_p2p.adapters.libraries.library_imports import is_library_module
 from greedw_p2p.adapters.libraries.pytorch_variables import is_pytorch_variable
@@ -110,11 +111,8 @@ class EarlyImports:
                 names.add(name)
             return encode(name)
 
-        environ.encodekey = record
-        try:
+        with patches.replace(environ, "encodekey", record):
             yield
-        finally:
-            environ.encodekey = encode
 
     def _check_variable(self, values: Mapping[str, str | None], arguments: tuple[Any, ...]) -> None:
         """Check an assignment at once. Libraries delete all variables and then restore them."""

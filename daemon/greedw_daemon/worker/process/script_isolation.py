@@ -17,8 +17,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from greedw_daemon.system.gpus import load_cuda_module
+from greedw_daemon.system.patch_table import publish_patches
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES, limit_writes
 from greedw_daemon.worker.process.child_processes import clean_up_at_exit
+from greedw_p2p import patches
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.interception import overlay_policy
 from greedw_p2p.interception.caches import cache_directories
@@ -49,6 +51,7 @@ def isolate_script(directory: Path) -> None:
     """
     launch, overlays = LaunchSettings.read(directory), directory.with_name(_OVERLAYS)
     projects = list(map(os.path.realpath, original_projects(directory)))
+    publish_patches()
     load_cuda_module()
     keep_own_gpu()
     os.environ.update({name: os.fsdecode(value) for name, value in launch.variables.items()})
@@ -92,7 +95,9 @@ def keep_own_gpu(given: Mapping[str, str] = os.environ) -> None:
     def set_variable(variables: object, name: str, value: str) -> None:
         own.__setitem__(variables, name, value if value in {"", "-1"} else kept.get(name, value))
 
-    os.environ.__class__ = type(own.__name__, (own,), {"__setitem__": set_variable})
+    patches.replace(
+        os.environ, "__class__", type(own.__name__, (own,), {"__setitem__": set_variable})
+    )
     os.environ.update(gpu_variables(given) | gpu_variables(os.environ))  # a shell's choice
 
 
