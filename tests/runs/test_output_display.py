@@ -28,7 +28,8 @@ VIEWER = """
 import os, pathlib, sys
 from greedw_cli.scripts.command.attachment import Attachment
 from greedw_cli.scripts.command.background import start_script
-from greedw_daemon.runs.directory import RunDirectory, RunRecord
+from greedw_daemon.runs.record import RunRecord
+from greedw_daemon.runs.directory import RunDirectory
 record = RunRecord(os.getcwdb(), (b"train.py",), 1, name="run-1")
 run = RunDirectory.create(pathlib.Path.cwd(), record)
 sys.exit(Attachment(run, start_script(run), (0, 0)).follow())

@@ -11,7 +11,8 @@ import pytest
 from greedw_cli.jobs import script_waits
 from greedw_cli.jobs.local_states import LocalStates
 from greedw_cli.jobs.script_waits import JobOutage, OutageTimer
-from greedw_daemon.runs.directory import RunDirectory, RunRecord
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.recovery_states import RecoveryStates, delete_recovery_states
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_p2p import disk_limit

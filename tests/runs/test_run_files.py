@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.runs.directory import RUNS_KEPT, RunDirectory, RunRecord
+from greedw_daemon.runs.directory import RUNS_KEPT, RunDirectory
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.interception import interceptor
 

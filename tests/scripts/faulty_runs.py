@@ -15,7 +15,7 @@ import torch
 import greedw
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.script_process.training_call import RunJobs, TrainingCall
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.adapters import running
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.user_process import failures, job_follower, own_loop
@@ -83,6 +83,12 @@ class Pending(ForkedPendingJob):
 class LeftJob:
     settings = SimpleNamespace(steps=STEPS)
 
+    def follow(self, _clock, **_):
+        pass
+
+    def leave(self):
+        self.end()
+
     def end(self):
         pass
 
@@ -91,7 +97,7 @@ class Directory:
     def read(self):
         return RunRecord(b"", (), 0)
 
-    def update_when_possible(self, **_):
+    def record_when_possible(self, _event):
         pass
 
 
@@ -139,7 +145,7 @@ OPERATIONS = {
     PendingGuard: ("check", "check_hand_over"),
     ForkedJob: ("loss_of", "stored_steps"),
     LeftJob: ("end",),
-    Directory: ("update_when_possible",),
+    Directory: ("record_when_possible",),
     job_follower: ("KeptState", "warn_unless_undone"),
     job_follower.JobFollower: ("prepare_hand_over", "forget_gradients"),
 }  # fmt: skip

@@ -56,7 +56,7 @@ def test_run_ends_with_pythons_weights_after_a_failure_at_each_transition(call, 
     assert injected == all_transitions()
 
 
-@pytest.mark.parametrize("operation", ["end", "update_when_possible", "KeptState", *OPTIONAL])
+@pytest.mark.parametrize("operation", ["end", "record_when_possible", "KeptState", *OPTIONAL])
 def test_script_catches_up_despite_a_second_failure(call, operation):
     second = Fault(operation, "bug", 0)
 

@@ -17,7 +17,7 @@ import pytest
 from greedw_cli.slurm.allocation import Task
 from greedw_cli.slurm.shared_directory import SharedDirectory
 from greedw_cli.slurm.task_daemon import task_daemon
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.errors import DaemonError
 from tests.scripts.conftest import (  # noqa: F401
     WAIT_S,

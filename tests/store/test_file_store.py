@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 
 from greedw_daemon.configuration.data_limits import DataLimits
-from greedw_daemon.runs.directory import RunDirectory, RunRecord
+from greedw_daemon.runs import run_events
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.store import download, local
 from greedw_daemon.store.entries import (
     ALL_STEPS,
@@ -113,7 +115,7 @@ def test_incomplete_run_and_unreleased_results_pin_their_files(
     directory = RunDirectory.create(tmp_path, RunRecord(b"/", (b"train.py",), 0, **ids))
     store.evict(Kind)
     assert stored(store) == everything
-    directory.update(exit_code=0)
+    directory.record(run_events.ScriptExited(0, has_failed=False))
     store.evict(Kind)
     assert stored(store) == everything - {data_entry(PROGRAM)}
     store.put(RESULTS, RELEASED, str(ALL_STEPS).encode())

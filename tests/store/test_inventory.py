@@ -7,7 +7,8 @@ import pytest
 
 from greedw_daemon.cleaning.inventory import CACHES, SHARED, StorageInventory
 from greedw_daemon.cluster.state_dir import StateDir
-from greedw_daemon.runs.directory import RunDirectory, RunRecord
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.store.entries import (
     ALL_STEPS,
     RELEASED,

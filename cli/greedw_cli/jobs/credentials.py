@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import ProvideCredentials
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.errors import Cause, DaemonError, Exit
 from greedw_p2p.shipping.launch import is_secret_variable
 

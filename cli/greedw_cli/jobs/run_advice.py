@@ -5,7 +5,7 @@ import shlex
 from typing import Any, Final
 
 from greedw_daemon.jobs.replies import StepLimit
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.adapters.refusals.rank_advice import LARGER_BATCH, OWN_OPTION, RANK_ADVICE
 from greedw_p2p.program_errors import NeedsRanksError
 

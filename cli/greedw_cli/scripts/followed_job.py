@@ -8,7 +8,9 @@ the script continues without the job.
 """
 
 import contextlib
+import enum
 import math
+import os
 import re
 import time
 from collections.abc import Callable, Generator, Mapping
@@ -41,6 +43,7 @@ from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_daemon.control import calls
 from greedw_daemon.control.calls import StepResult
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.runs import run_events
 from greedw_daemon.runs.abandoned_jobs import UNUSED_JOB, abandon_job, is_job_abandoned
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.recovery_states import RecoveryStates
@@ -84,10 +87,42 @@ _RETURN_MS_MIN: Final = 20_000
 ResultT = TypeVar("ResultT")
 
 
+class FollowState(enum.Enum):
+    """The script's relation to its job, which decides whether the training's end stops the job."""
+
+    FOLLOWED = enum.auto()
+    KEPT = enum.auto()
+    """The job continues if the script ends its training early, because a restart may need it."""
+
+    FAILED = enum.auto()
+    """The job has ended before a step that the script needs."""
+
+    LEFT = enum.auto()
+    """This process has stopped the job, or has left that to the daemon."""
+
+    LEFT_AFTER_FAILURE = enum.auto()
+    """The job's failure has ended the training."""
+
+    ABANDONED = enum.auto()
+    """The script has given up waiting, although it has not failed itself. The job stays."""
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the job has failed, and the script has not continued without it."""
+        return self in {FollowState.FAILED, FollowState.LEFT_AFTER_FAILURE}
+
+    @property
+    def is_left(self) -> bool:
+        """Whether the script takes no further step from the job."""
+        return self in {FollowState.LEFT, FollowState.LEFT_AFTER_FAILURE}
+
+
 class RemoteJob:
     """Implements :class:`greedw_p2p.adapters.user_process.remote_training.ScriptJob`."""
 
-    def __init__(self, directory: RunDirectory, job: str, recipe_summary: RecipeSummary) -> None:
+    def __init__(
+        self, directory: RunDirectory, job: str, recipe_summary: RecipeSummary, program: str
+    ) -> None:
         record = directory.read()
         self.recipe_summary = recipe_summary
         self.allows_local_sgd: Final = bool(record.job_options.get("fastest"))
@@ -99,11 +134,11 @@ class RemoteJob:
         self._unsent_release: calls.ReleaseStates | None = None
         offset = recipe_summary.settings.result_offset
         self._files = ScriptFiles(directory.state_dir, self._run, offset)
-        self._program = directory.program_directory()
+        self._program = directory.program_directory(program)
         """The record names only the newest program, and a later job of the run has another."""
 
         if record.lost_after is not None and record.lost_after < offset:
-            directory.update(lost_after=None)  # an earlier job has lost these results
+            directory.record(run_events.LostResultsSuperseded())
         self._model_file: ModelFile | None = None
         self._layout = RowLayout(recipe_summary.value_names, recipe_summary.settings.accumulate)
         self._values: tuple[int, Mapping[str, float]] | None = None
@@ -120,18 +155,9 @@ class RemoteJob:
         """Whether the newest status has shown that the job computes no further step."""
 
         self._waits_for, self._missing_since_s = "", math.inf
-        self.keeps_job = False
-        """Whether the job continues when the script leaves its training early, for a restart."""
-
-        self.clock = ScriptClock()
-        self.has_failed = False
-        self._is_left = False
-        """Whether this process has stopped the job, or has left that to the daemon."""
-
-        self.is_abandoned = False
-        """Whether the script has given up waiting, although it has not failed itself."""
-
-        self.may_return = self._should_return = False
+        self._state = FollowState.FOLLOWED
+        self._clock = ScriptClock()
+        self._may_return = self._should_return = False
         """Whether the script takes the steps back if this machine would compute them alone."""
 
         self.return_step: int | None = None
@@ -141,20 +167,31 @@ class RemoteJob:
     def of_restart(directory: RunDirectory) -> "RemoteJob":
         """Return the job that a run has submitted earlier."""
         record = directory.read()
-        job = RemoteJob(directory, record.job, unpack(record.recipe_summary, RecipeSummary))
-        job.keeps_job = True
+        summary = unpack(record.recipe_summary, RecipeSummary)
+        job = RemoteJob(directory, record.job, summary, record.program)
+        job.keep()
         return job
+
+    @property
+    def state(self) -> FollowState:
+        """The script's relation to the job."""
+        return self._state
+
+    def follow(self, clock: ScriptClock, *, may_return: bool) -> None:
+        """Count the waits on the script's clock. ``may_return`` lets it take the steps back."""
+        self._clock = clock
+        self._may_return = may_return
 
     def start_after(self, step: int) -> None:
         """Note that the job has started from the script's own state after a step."""
         settings = replace(self.recipe_summary.settings, first_step=step)
         self.recipe_summary = replace(self.recipe_summary, settings=settings)
-        self._directory.update(recipe_summary=pack(self.recipe_summary))
+        self._directory.record(run_events.SummaryRevised(pack(self.recipe_summary)))
 
     @property
     def is_trained(self) -> bool:
         """Whether the script has taken its last step."""
-        return self._last_step == self.settings.steps
+        return self._last_step == self.settings.steps and not self._state.has_failed
 
     @property
     def unread_variables(self) -> tuple[str, ...] | None:
@@ -174,7 +211,7 @@ class RemoteJob:
         Raises:
             DaemonError: the job has ended before the step, or has skipped it.
         """
-        self.clock.pause()
+        self._clock.pause()
         DEVICE_TURN.admit_worker()
         self._has_weights = True
         loss = self._wait_for(StepResult.LOSS, step, lambda: self._read_loss(step))
@@ -196,7 +233,7 @@ class RemoteJob:
 
     def _stop_for_return(self, step: int) -> None:
         """Stop the job. The script continues from its last state, which is ``step`` or later."""
-        self.may_return = self._should_return = False
+        self._may_return = self._should_return = False
         DEVICE_TURN.release()  # the worker may need the whole device to finish its round
         with contextlib.suppress(DaemonError):  # the job has ended, or the daemon stops it later
             self._client.send(calls.Stop(self._job, "the script continues on its own machine"))
@@ -275,9 +312,9 @@ class RemoteJob:
 
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return the state after a kept step; raises DaemonError."""
-        self.clock.pause()
+        self._clock.pause()
         # A script that has ended its training early asks for the last state of its stopped job.
-        was_left = self._is_left
+        was_left = self._state.is_left
 
         def read() -> Snapshot | None:
             if not was_left:
@@ -287,7 +324,7 @@ class RemoteJob:
         snapshot = self._wait_for(StepResult.STATE, step, read)
         if self._model_file is None:
             self._model_file = self._wait_for(StepResult.MODEL_FILE, step, self._read_model_file)
-        self.clock.resume()
+        self._clock.resume()
         return snapshot, self._model_file
 
     def stored_steps(self) -> list[int]:
@@ -309,8 +346,9 @@ class RemoteJob:
 
     def record_resume_point(self, step: int, path: str) -> None:
         """Record the step after which a restart continues, and release the states before it."""
+        point = run_events.ResumePointReached(step, os.fsencode(path), self._files.offset)
         try:
-            self._directory.record_resume_point(step, path, self._files.offset)
+            self._directory.record_resume_point(point)
         except (OSError, StateDirError) as error:
             self._notify(f"warning: the job's earlier states stay on disk: {error}")
             return
@@ -333,11 +371,28 @@ class RemoteJob:
         del step
         return ""
 
+    def keep(self) -> None:
+        """Let the job outlast the script's training, for a restart."""
+        if self._state is FollowState.FOLLOWED:
+            self._state = FollowState.KEPT
+
+    def stop(self) -> None:
+        """Like ``end``, but also for a job that was kept for a restart."""
+        if self._state is FollowState.KEPT:
+            self._state = FollowState.FOLLOWED
+        self.end()
+
+    def leave(self) -> None:
+        """Stop the job. The script continues without it, so the job's failure is not the run's."""
+        if self._state.has_failed:
+            self._state = FollowState.LEFT if self._state.is_left else FollowState.FOLLOWED
+        self.stop()
+
     def end(self) -> None:
         """Stop the job if the script has ended its training early."""
-        self.clock.pause()
+        self._clock.pause()
         self._stop_early()
-        self.clock.resume()
+        self._clock.resume()
 
     def last_step(self) -> int:
         """Return the step at which the job has ended; 0 if it is running or unknown."""
@@ -352,10 +407,10 @@ class RemoteJob:
         return self._job, self._steps_taken - self.settings.first_step
 
     def _stop_early(self) -> None:
-        if self.is_trained or self.keeps_job or self.is_abandoned or self._is_left:
+        if self.is_trained or self._state not in {FollowState.FOLLOWED, FollowState.FAILED}:
             return
         self._last_step = self.settings.steps
-        self._is_left = True
+        self._note_left()
         with (
             DEVICE_TURN.released(),
             suppressing_failures(),  # the job has ended, or the daemon stops it later
@@ -367,12 +422,11 @@ class RemoteJob:
 
     def close(self) -> None:
         """End the job, because the script has ended."""
-        self.keeps_job = False
-        self.end()
+        self.stop()
         with contextlib.suppress(DaemonError):
             if (job := self._status()) is not None:
                 self.notices.print_warnings(job)
-                if not self._is_left:  # the script may have trained alone since then
+                if not self._state.is_left:  # the script may have trained alone since then
                     self.notices.print_mode(job)
 
     def _read_model_file(self) -> ModelFile | None:
@@ -385,8 +439,14 @@ class RemoteJob:
         self._check_not_left()
         return self._files.loss_of(step)
 
+    def _note_left(self) -> None:
+        self._state = FollowState.LEFT_AFTER_FAILURE if self._state.has_failed else FollowState.LEFT
+
+    def _abandon(self) -> None:
+        self._state = FollowState.ABANDONED
+
     def _check_not_left(self) -> None:
-        if self._is_left:
+        if self._state.is_left:
             raise JobLeftError
 
     def _open_state(self, step: int) -> Snapshot | None:
@@ -442,7 +502,7 @@ class RemoteJob:
                 if (found := read()) is not None:
                     break
                 if self._may_leave and (error := outages.observe(wait.outage)) is not None:
-                    self._leave(error)
+                    self._leave_after_outage(error)
                 self._show_wait(wait, time.monotonic() - started_s)
                 next_status_s = time.monotonic() + _STATUS_INTERVAL_S
         self._report_wait("")
@@ -462,8 +522,8 @@ class RemoteJob:
     def _may_leave(self) -> bool:
         return self._survives_failures and self._has_weights
 
-    def _leave(self, error: DaemonError) -> NoReturn:
-        self._is_left = True
+    def _leave_after_outage(self, error: DaemonError) -> NoReturn:
+        self._note_left()
         abandon_job(self._directory, self._job)
         self._report_wait("")
         raise error
@@ -481,7 +541,8 @@ class RemoteJob:
         except DaemonError as error:
             return daemon_wait(error, self._quick_client)
         if not node.has_cluster:
-            self.is_abandoned = not self._may_leave
+            if not self._may_leave:
+                self._abandon()
             raise DaemonError(
                 "this machine has left the cluster", hint="greedw up TOKEN joins it again"
             )
@@ -523,7 +584,8 @@ class RemoteJob:
                 with contextlib.suppress(OSError):  # the run then counts as interrupted
                     self._directory.set_stopped(is_stopped=True)
                 raise RunStoppedError(f"the job {job.id} {outcome}{reason}")
-            self.has_failed = True
+            if self._state is not FollowState.ABANDONED:
+                self._state = FollowState.FAILED
             text = f"the job {job.id} {outcome}{reason}"
             hint = ""
             if self._may_leave:  # the text becomes part of a sentence, so it omits a traceback
@@ -552,8 +614,9 @@ class RemoteJob:
         return Wait(response.waits_for or f"an intact copy of the {subject}", is_local=True)
 
     def _give_up(self, result: str) -> NoReturn:
-        self.is_abandoned, step = True, self._directory.read().resume_step
-        self._directory.update(job=self._job, lost_after=self._files.offset + step)
+        self._abandon()
+        step = self._directory.read().resume_step
+        self._directory.record(run_events.ResultsLost(self._job, self._files.offset))
         raise DaemonError(
             f"no machine has {result}",
             hint=f"If a machine that is switched off has it, start that machine and attach again. "
@@ -601,9 +664,9 @@ class RemoteJob:
         if job is not None and mode is not None:
             # A job also trains alone for a trial. States of local SGD lack the optimizer's.
             is_alone = mode.solo_trainer == known.name and mode.active_ms >= mode.solo_ms
-            is_alone &= 1e3 * self.clock.step_s <= _RETURN_FACTOR * mode.solo_ms
+            is_alone &= 1e3 * self._clock.step_s <= _RETURN_FACTOR * mode.solo_ms
             has_time = (self.settings.steps - job.steps_done) * mode.solo_ms > _RETURN_MS_MIN
-            self._should_return = self.may_return and is_alone and has_time and not job.local_steps
+            self._should_return = self._may_return and is_alone and has_time and not job.local_steps
         return job
 
     def _report_wait(self, waits_for: str) -> None:

@@ -8,6 +8,7 @@ from typing import Final
 from greedw_cli.console import print_stderr
 from greedw_daemon.control import job_calls
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.errors import DaemonError
@@ -33,13 +34,11 @@ def choose_resume_point(directory: RunDirectory) -> None:
     step = _first_step_of(client, JobId(job))
     points = {record.resume_step: record.resume_path} | dict(record.own_points)
     if step is None or step not in points:
-        directory.update(own_job="", own_points=())
+        directory.record(run_events.RestartedAlone())
         with contextlib.suppress(DaemonError):  # the members then train in vain
             client.send(job_calls.WithdrawPendingJob(JobId(job)))
         return
-    path = points[step]  # empty for the start of the training, which the set-up repeats
-    fields = {"job": job, "own_job": None, "own_points": (), "own_steps": None}
-    directory.update(resume_step=step if path else 0, resume_path=path, **fields)
+    directory.record(run_events.MembersContinued(job, step, points[step]))
     print_stderr(f"The other machines have continued the training after step {step:,}.")
 
 
@@ -55,7 +54,7 @@ def restart_alone(directory: RunDirectory) -> bool:
     if (lock := directory.lock()) is None:
         return False
     try:
-        directory.update(own_job="", own_points=())
+        directory.record(run_events.RestartedAlone())
     finally:
         os.close(lock)
     return True

@@ -11,7 +11,7 @@ from typing import Final, Self
 
 from greedw_cli.console import print_stderr
 from greedw_cli.scripts.notebooks.script_file import write_script
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
 

@@ -19,7 +19,8 @@ import msgspec
 from greedw_cli.console import print_stderr
 from greedw_cli.slurm.allocation import Task
 from greedw_daemon.checkpoints.export import atomic_write
-from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory, RunRecord
+from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.errors import DaemonError, MalformedMessageError
 
 _PREFIX: Final = ".greedw-slurm-"

@@ -26,8 +26,8 @@ from greedw_daemon.runs.directory import (
     PREEMPTED_FILE,
     PREEMPTION_SIGNALS,
     RunDirectory,
-    RunRecord,
 )
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.errors import DaemonError, Exit, GreedwError
 from greedw_p2p.node.status import NodeStatus
 

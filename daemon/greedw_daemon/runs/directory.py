@@ -7,29 +7,25 @@ the holder of that lock and its script write the record.
 
 import contextlib
 import fcntl
-import json
 import os
 import secrets
-import shlex
 import shutil
 import signal
 import tempfile
 import threading
 import time
+from functools import reduce
 from pathlib import Path
-from typing import Any, Final, Self
-
-import msgspec
+from typing import Final, Self
 
 from greedw_daemon.cluster.state_files import write_file
+from greedw_daemon.runs.record import RunRecord
+from greedw_daemon.runs.run_events import RunEvent, SavedPoint, WaitReported, record_after
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.store.entries import ALL_STEPS, Kind, list_entries, program_entry
 from greedw_p2p.errors import DaemonError, Exit, MalformedMessageError, StateDirError
-from greedw_p2p.ids import JobId
-from greedw_p2p.limits import TEXT_CHARS_MAX
-from greedw_p2p.log.history import OwnSteps, RankStatus, RunState
-from greedw_p2p.ranks.records import RankOptions
-from greedw_p2p.record import Record, pack, unpack
+from greedw_p2p.log.history import RunState
+from greedw_p2p.record import pack, unpack
 
 DIRECTORY: Final = "runs"
 RUNS_KEPT: Final = 20
@@ -44,9 +40,6 @@ PREEMPTED_EXIT: Final = 128 + signal.SIGTERM
 
 CHECKPOINT_PREFIX: Final = "greedw-step-"
 """Start of the names of the checkpoints that greedw writes to a run's shared directory."""
-
-_NEUTRAL_OPTIONS: Final = frozenset({"fastest", "without"})
-"""The options that leave it to greedw where a step is computed."""
 
 _RESTART_PREFIX: Final = "restart-"
 _LOCK_WAIT_S: Final = 0.5
@@ -67,113 +60,6 @@ _UPDATING: Final = threading.Lock()
 """A script's process also updates its record in a thread."""
 
 
-class RunRecord(Record, frozen=True):
-    """A command line and its progress. Paths and arguments are bytes, as they need not be UTF-8.
-
-    ``environment`` has the variables that the script reads, for a restart from another shell.
-    ``recipe_summary`` is the packed ``RecipeSummary`` that was submitted. ``resume_step`` and
-    ``resume_path`` are the script's newest ``ResumePoint``. ``exit_code`` is None until the script
-    has ended. ``shared`` is the directory that outlasts the cluster of a Slurm job, and otherwise
-    empty.
-
-    ``job`` is the job that the script last followed. ``request`` is its submission as JSON, and
-    ``program`` the digest of the submitted files. A script that ``has_failed`` has ended with an
-    error, and can be resumed. ``waits_for`` and ``lost_after`` are as in ``RunSummary``.
-
-    ``python_arguments`` is ``command`` as arguments of the interpreter, and is empty for another
-    program. Version 0.3 ran only files, and recorded none. ``search_paths`` has ``PATH`` and
-    ``PYTHONPATH``. ``entry`` names the script or module that has made the training call.
-
-    ``results_end`` is the ``result_offset`` for a further job. A script that ``has_trained_again``
-    has made a second training call, and a restart repeats it from its beginning.
-    """
-
-    directory: bytes
-    command: tuple[bytes, ...]
-    seed: int
-    extra: tuple[bytes, ...] = ()
-    variables: tuple[bytes, ...] = ()
-    keep_every: int = 0
-    micro_batch: int | None = None
-    together: bool = False
-    without: tuple[str, ...] = ()
-    environment: dict[bytes, bytes] = msgspec.field(default_factory=dict[bytes, bytes])
-    job: str = ""
-    recipe_summary: bytes = b""
-    resume_step: int = 0
-    resume_path: bytes = b""
-    exit_code: int | None = None
-    shared: bytes = b""
-    fastest: bool = False
-    local_steps: int | None = None
-    name: str = ""
-    started_s: int = 0
-    interpreter: bytes = b""
-    request: bytes = b""
-    program: str = ""
-    has_failed: bool = False
-    waits_for: str = ""
-    lost_after: int | None = None
-    python_arguments: tuple[bytes, ...] | None = None
-    search_paths: dict[bytes, bytes] = msgspec.field(default_factory=dict[bytes, bytes])
-    entry: bytes = b""
-    options: bytes = b""
-    results_end: int = 0
-    has_trained_again: bool = False
-    credentials: tuple[str, ...] = ()
-    """The names of the script's secret variables. A restart takes their values from its shell."""
-
-    ignores_checks: bool = False
-    ranks: RankOptions | None = None
-    rank_status: RankStatus | None = None
-    """The options of a run with ranks, and its status from the daemon's acceptance on."""
-
-    own_steps: OwnSteps | None = None
-    own_job: str | None = None
-    """These two are as in ``RunSummary``."""
-
-    own_points: tuple[tuple[int, bytes], ...] = ()
-    """The steps after which members could start ``own_job``, with their restart checkpoints."""
-
-    @property
-    def job_options(self) -> dict[str, Any]:
-        """The given fields of ``JobOptions``. Version 0.3 stored each in a field of this record."""
-        names = "micro_batch", "together", "without", "fastest", "local_steps"
-        return json.loads(self.options) if self.options else {n: getattr(self, n) for n in names}
-
-    @property
-    def prefers_own_steps(self) -> bool:
-        """Whether the script computes its own steps unless a job is faster."""
-        given = {name for name, value in self.job_options.items() if value}
-        return given <= _NEUTRAL_OPTIONS and not self.shared
-
-    @property
-    def survives_failures(self) -> bool:
-        """Whether the script continues alone after a failure of greedw."""
-        options = self.job_options
-        is_placed = options.get("together") or options.get("without")
-        return not (is_placed or self.shared) and self.ranks is None
-
-    def needs_early_worker(self, processors: int) -> bool:
-        """Return whether this machine's worker imports its libraries during the script's set-up.
-
-        That helps a script that waits for its job. With ``--fastest``, only the set-up shows
-        whether it will, so the imports must not compete with the script and the daemon.
-        """
-        is_fastest = bool(self.job_options.get("fastest"))
-        return not self.prefers_own_steps or (is_fastest and processors > 2)
-
-    @property
-    def id(self) -> JobId:
-        """The run's id. A record of version 0.3.0 has no ``name``, and no id without a job."""
-        return JobId(self.name or self.job)
-
-    @property
-    def command_line(self) -> str:
-        """The script and its arguments, for display."""
-        return shlex.join(word.decode(errors="backslashreplace") for word in self.command)
-
-
 class RunDirectory:
     """The files of one run."""
 
@@ -182,7 +68,7 @@ class RunDirectory:
         self.state_dir: Final = path.parent.parent
         self.outputs: Final = path / "stdout", path / "stderr"
         self._stopped, self._process = path / "stopped", path / "process"
-        self._staged: dict[str, object] = {}
+        self._staged: tuple[RunEvent, ...] = ()
 
     @classmethod
     def create(cls, state_dir: Path, record: RunRecord) -> Self:
@@ -249,50 +135,47 @@ class RunDirectory:
         return [(run, record) for _, run, record in sorted(found, key=lambda one: -one[0])]
 
     def read(self) -> RunRecord:
-        """Return the record, with this object's staged fields."""
+        """Return the record after this object's staged events."""
         staged = self._staged  # another thread may write them meanwhile
         record = unpack((self.path / "record").read_bytes(), RunRecord)
-        return msgspec.structs.replace(record, **staged)
+        return reduce(record_after, staged, record)
 
     def write(self, record: RunRecord) -> None:
         """Replace the record durably; raises StateDirError."""
         write_file(self.path / "record", pack(record))
-        self._staged = {}
+        self._staged = ()
 
-    def stage(self, **fields: object) -> None:
-        """Change fields without waiting for the disk. The next successful update stores them."""
+    def stage(self, event: RunEvent) -> None:
+        """Apply an event without waiting for the disk. The next successful write stores it."""
         with _UPDATING:
-            self._staged = self._staged | fields
+            self._staged = *self._staged, event
 
-    def update_when_possible(self, **fields: object) -> None:
-        """Like ``update``, but the fields stay staged if the disk is full."""
-        self.stage(**fields)
+    def record_when_possible(self, event: RunEvent) -> None:
+        """Like ``record``, but the event stays staged if the disk is full."""
+        self.stage(event)
         with contextlib.suppress(StateDirError):
-            self.update()
+            self.record()
 
-    def update(self, **fields: object) -> None:
-        """Change fields of the record. This needs the lock."""
+    def record(self, *events: RunEvent) -> None:
+        """Apply events in one durable write. This needs the lock; raises StateDirError."""
         with _UPDATING:
-            self.write(msgspec.structs.replace(self.read(), **fields))
+            before = self.read()
+            after = reduce(record_after, events, before)
+            if self._staged or after is not before:
+                self.write(after)
 
-    def record_program(self, job: str, program: str) -> None:
-        """Record a pending job's files, if a restart would use that job."""
-        with _UPDATING:
-            if (record := self.read()).own_job == job:
-                self.write(msgspec.structs.replace(record, program=program))
-
-    def program_directory(self) -> Path | None:
-        """Return the store's directory of the submitted program; None if it is unknown."""
+    def program_directory(self, program: str = "") -> Path | None:
+        """Return the store's directory of a program, or of the recorded one; None if unknown."""
         record = self.read()
-        if record.program:
-            return self.state_dir / program_entry(bytes.fromhex(record.program))
+        if digest := program or record.program:
+            return self.state_dir / program_entry(bytes.fromhex(digest))
         models = (self.state_dir / entry for entry in list_entries(self.state_dir, Kind.MODEL))
         return next((path.parents[1] for path in models if path.name == record.id), None)
 
     def report_wait(self, waits_for: str) -> None:
         """Record what the script waits for, if the disk allows it."""
         with contextlib.suppress(StateDirError):
-            self.update(waits_for=waits_for[:TEXT_CHARS_MAX])
+            self.record(WaitReported(waits_for))
 
     def state(self) -> RunState:
         """Return the state of the script, as in ``RunSummary``."""
@@ -317,23 +200,16 @@ class RunDirectory:
         """Return an unused path for a file or directory from which the script can restart."""
         return self.path / f"{_RESTART_PREFIX}{step}-{secrets.token_hex(4)}"
 
-    def record_resume_point(
-        self, step: int, path: str, result_offset: int = 0, /, **fields: object
-    ) -> None:
+    def record_resume_point(self, point: SavedPoint) -> None:
         """Record durably from where a restart continues; raises OSError and StateDirError."""
-        file = Path(path)
+        file = Path(os.fsdecode(point.path))
         for written in (file, *file.rglob("*")) if file.is_relative_to(self.path) else ():
             descriptor = os.open(written, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
-        lost_after = self.read().lost_after
-        if lost_after is not None and result_offset + step > lost_after:
-            lost_after = None  # a member that had the results is back
-        self.update(
-            resume_step=step, resume_path=os.fsencode(path), lost_after=lost_after, **fields
-        )
+        self.record(point)
         self.remove_restart_files(keep=file)
 
     def remove_restart_files(self, keep: Path | None = None) -> None:

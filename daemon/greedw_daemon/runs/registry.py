@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_daemon.runs import run_events
 from greedw_daemon.runs.abandoned_jobs import StopJob, stop_abandoned_jobs
 from greedw_daemon.runs.directory import DIRECTORY, RunDirectory
 from greedw_daemon.runs.disk_waits import evict_for_waits
@@ -238,6 +239,6 @@ def _record_stop(directory: RunDirectory, job: JobState) -> None:
             if 0 <= fraction * (time.time() - record.started_s) < RETRAINING_S_MAX:
                 lost_after = script.result_offset + unread[-2]
         with contextlib.suppress(StateDirError):  # the run then keeps all its states
-            directory.update(name=record.id, job=spec.id, lost_after=lost_after)
+            directory.record(run_events.ScriptStopped(spec.id, lost_after))
     finally:
         os.close(lock)

@@ -19,7 +19,7 @@ from greedw_cli.jobs.sample_shares import mean_step_samples, samples_of
 from greedw_cli.jobs.script_waits import is_routine_wait
 from greedw_cli.jobs.time_text import machines_text
 from greedw_daemon.jobs.submissions import _notable_speedup
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.status import RankDetails
 from greedw_p2p.adapters.refusals.rank_advice import RankAdvice
 from greedw_p2p.description.program_settings import ScriptSettings

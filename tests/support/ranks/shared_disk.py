@@ -19,7 +19,7 @@ from greedw_cli.scripts.supervisor.rank_program import pack_command, rank_0_envi
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.rank_process.files.server import OriginServer, _outputs_of
 from greedw_daemon.ranks import protocol
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.disk_limit import publish_limit
 from greedw_p2p.shipping import bundle
 

@@ -23,7 +23,9 @@ from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_cli.setup.user_session import outliving_logout
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.runs.directory import RunDirectory, RunRecord
+from greedw_daemon.runs import run_events
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.system.gpus import GPUS_VARIABLE, installed_gpus, isolate_gpu, visible_gpus
 from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
 from greedw_p2p.errors import DaemonError
@@ -50,15 +52,7 @@ def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[byt
         record = directory.read()
         interpreter = _interpreter(directory, record)
         command = [interpreter, "-P", "-m", _MODULE, str(directory.path)]
-        directory.update(
-            name=record.id,
-            job=job,
-            interpreter=os.fsencode(interpreter),
-            exit_code=None,
-            has_failed=False,
-            waits_for="",
-            lost_after=record.lost_after if job == record.job else None,
-        )
+        directory.record(run_events.ScriptLaunched(job, os.fsencode(interpreter)))
         directory.set_stopped(is_stopped=False)
         with directory.outputs[0].open("ab") as stdout, directory.outputs[1].open("ab") as stderr:
             messages = stdout if os.path.sameopenfile(1, 2) else stderr

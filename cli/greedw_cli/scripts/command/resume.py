@@ -42,6 +42,7 @@ from greedw_daemon.control.job_calls import SubmitResume, SubmitTraining
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.jobs.resumption import ResumeRequest
+from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.runs.status import RunStatus
@@ -254,7 +255,7 @@ def _continues_alone(directory: RunDirectory, known: NodeDetails, error: DaemonE
     record = directory.read()
     if not (record.survives_failures and record.recipe_summary):
         return False
-    fields: dict[str, object] = {"own_job": "", "own_points": ()}
+    events: list[run_events.RunEvent] = [run_events.RestartedAlone()]
     if _has_local_state(directory):
         if known.hears_quorum and error.exit_code != Exit.UNREACHABLE:
             return False
@@ -266,12 +267,12 @@ def _continues_alone(directory: RunDirectory, known: NodeDetails, error: DaemonE
     ):
         return False
     else:
-        fields |= {"resume_step": 0, "resume_path": b""}
+        events.append(run_events.ResumePointDiscarded())
         outcome = "the script starts from the beginning"
     if (lock := directory.lock()) is None:
         return False
     try:
-        directory.update(**fields)
+        directory.record(*events)
     finally:
         os.close(lock)
     print_stderr(f"warning: {outcome}, because its job cannot be resumed: {error}")

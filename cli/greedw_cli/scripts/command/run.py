@@ -33,7 +33,8 @@ from greedw_cli.status_details import unavailable_members
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.resumption import new_job_id
-from greedw_daemon.runs.directory import RunDirectory, RunRecord
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.log.history import RunState
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX

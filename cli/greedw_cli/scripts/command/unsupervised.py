@@ -8,7 +8,7 @@ from typing import Final, NoReturn
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.program_environment import interpreter_for
 from greedw_cli.scripts.user_command import UserCommand, start_error
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.errors import StateDirError, with_hint
 from greedw_p2p.limits import KIB
 

@@ -31,6 +31,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.job_request import JobRequest, given_fields
 from greedw_daemon.jobs.pending.records import PendingStatus, PendingUpdate, SavedState
 from greedw_daemon.jobs.replies import SubmissionReply
+from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.system.proc_files import anonymous_rss_bytes, peak_rss_bytes
 from greedw_daemon.worker.shared_memory import available_bytes
@@ -359,7 +360,7 @@ class RemotePendingJob:
     def _upload(self, packed: PackedJob) -> None:
         self._call()  # without a daemon, the data would be read in vain
         request = packed.upload(self._client)
-        self._directory.record_program(self.id, request.program)
+        self._directory.record(run_events.ProgramUploaded(self.id, request.program))
         self.program = request.program
         self._request = request
 
@@ -384,7 +385,8 @@ class RemotePendingJob:
             self._next_progress_s = time.monotonic() + _PROGRESS_INTERVAL_S
             with self._calling, contextlib.suppress(StateDirError):
                 if not self._ended.is_set():
-                    self._directory.update(own_steps=OwnSteps(self._progress[0], self._steps))
+                    steps = OwnSteps(self._progress[0], self._steps)
+                    self._directory.record(run_events.OwnStepsCounted(steps))
 
     def _call(self) -> None:
         (steps_done, step_us), state = self._progress, self._state

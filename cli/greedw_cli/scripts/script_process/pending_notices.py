@@ -14,7 +14,7 @@ from greedw_cli.jobs.member_notices import print_submission_warning
 from greedw_cli.jobs.run_advice import command_with, step_limit_reason
 from greedw_daemon.jobs.pending.records import Forecast, PendingStatus
 from greedw_daemon.jobs.replies import SubmissionReply
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.adapters.user_process.alone_reasons import NOT_FASTER, TOO_SHORT
 
 _NO_QUORUM: Final = (

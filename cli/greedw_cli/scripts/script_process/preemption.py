@@ -42,10 +42,15 @@ class PreemptibleJob(RemoteJob):
     """A job whose script can continue on another cluster."""
 
     def __init__(
-        self, directory: RunDirectory, job: str, recipe_summary: RecipeSummary, recipe: Recipe
+        self,
+        directory: RunDirectory,
+        job: str,
+        recipe_summary: RecipeSummary,
+        program: str,
+        recipe: Recipe,
     ) -> None:
         """Ignore the preemption signals, on which Python or Lightning would exit too early."""
-        super().__init__(directory, job, recipe_summary)
+        super().__init__(directory, job, recipe_summary, program)
         self._recipe = recipe
         self.changed_parameters: Callable[[], set[int]] = set
         """Returns the ids of the parameters that a checkpoint needs even if they are frozen."""
@@ -100,7 +105,7 @@ class PreemptibleJob(RemoteJob):
         if self._exit_step is None and (self._directory.path / PREEMPTED_FILE).exists():
             self._exit_step = self._stop(step)
         if self._exit_step is not None and step > self._exit_step:
-            self.is_abandoned = True  # a launcher may ignore the exit code
+            self._abandon()  # a launcher may ignore the exit code
             raise SystemExit(PREEMPTED_EXIT)
         return super()._read_loss(step)
 

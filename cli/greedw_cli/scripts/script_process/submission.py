@@ -27,6 +27,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import SubmitTraining
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.replies import SubmissionReply
+from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.adapters.context.invocation import Invocation
 from greedw_p2p.adapters.context.own_code import is_own_module
@@ -177,15 +178,17 @@ class ScriptSubmission:
         with closing(self.draft(recipe, recipe_summary, changes)) as draft:
             request = self._upload(draft)
         call = SubmitTraining(request)
-        # The record names the submission first, in case this process dies before the response.
-        self._directory.update(request=json.dumps(call.arguments()).encode())
+        contents = None
         if not request.is_repeated:
-            self._directory.update(recipe_summary=pack(recipe_summary), program=request.program)
+            contents = run_events.JobContents(pack(recipe_summary), request.program)
+        arguments = json.dumps(call.arguments()).encode()
+        # The record names the submission first, in case this process dies before the response.
+        self._directory.record(run_events.SubmissionSent(arguments, contents))
         with DEVICE_TURN.released():
             with closing(WaitLine()) as wait:
                 response = self._send(call, wait)
             self._clock.note_start()  # the worker may now keep the device for a whole round
-        self._directory.update(job=response.job, waits_for="")
+        self._directory.record(run_events.SubmissionAccepted(response.job))
         print_choice_note(response)
         steps = recipe_summary.settings.steps
         print_stderr(f"Job {response.job}: {steps:,} steps of {request.batch:,} samples.")
@@ -265,7 +268,7 @@ class ScriptSubmission:
         values = {name: os.environ[name] for name in names}
         secret = tuple(name for name, value in values.items() if is_secret_variable(name, value))
         public = {os.fsencode(n): os.fsencode(v) for n, v in values.items() if n not in secret}
-        self._directory.stage(environment=public, credentials=secret)
+        self._directory.stage(run_events.VariablesRead(public, secret))
 
     @interruptible
     def _upload(self, draft: JobDraft) -> JobRequest:
@@ -280,7 +283,7 @@ class ScriptSubmission:
             except DaemonError as error:
                 if error.cause is not Cause.QUEUE_FULL:
                     if error.exit_code not in {Exit.NOT_RUNNING, Exit.UNREACHABLE}:
-                        self._directory.update(request=self._record.request)  # no job has started
+                        self._directory.record(run_events.SubmissionRejected(self._record.request))
                     if error.exit_code == Exit.INCOMPATIBLE:
                         raise JobRefusedError(
                             str(error), hint=error.hint, exit_code=error.exit_code

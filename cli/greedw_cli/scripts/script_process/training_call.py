@@ -35,6 +35,7 @@ from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.jobs.pending.records import PendingUpdate, SavedState
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.jobs.resumption import new_job_id
+from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
@@ -130,12 +131,13 @@ class TrainingCall:
         self._program = run.directory.read().program if is_restartable else ""
         """The files of the newest job that is known to be stored."""
 
-        self._restart_fields: dict[str, object] = {}
-        """The record's fields that describe the newest job, once it has a resume point."""
+        self._further_contents: run_events.JobContents | None = None
+        """The contents of a further job, which are recorded with its first resume point."""
 
     def adopt(self, job: RemoteJob) -> None:
         """Follow a job."""
-        self._job, job.clock, job.may_return = job, self._run.clock, self.prefers_own_steps
+        self._job = job
+        job.follow(self._run.clock, may_return=self.prefers_own_steps)
         self._is_announced = True
         if len(self._run.jobs) == len(self._run.replaced):
             self._run.clock.note_first_job()
@@ -173,23 +175,23 @@ class TrainingCall:
             limit = reply.step_limit
             self._notices.print_step_limit(reply)
         self._program = program
-        fields = {"recipe_summary": pack(summary), "program": program}
-        own_job = before.own_job if self._is_restartable else None
-        directory.update_when_possible(job=name, own_steps=None, own_job=own_job, **fields)
+        contents = restart_contents = run_events.JobContents(pack(summary), program)
+        if is_further:  # a restart still needs the results of the job with the resume point
+            restart_contents = run_events.JobContents(before.recipe_summary, before.program)
+        followed = run_events.SubmissionFollowed(name, restart_contents, self._is_restartable)
+        directory.record_when_possible(followed)
         is_preemptible = before.shared and self._is_restartable
         self.adopt(
-            job := PreemptibleJob(directory, name, summary, recipe)
+            job := PreemptibleJob(directory, name, summary, program, recipe)
             if is_preemptible
-            else RemoteJob(directory, name, summary)
+            else RemoteJob(directory, name, summary, program)
         )
         job.notices.step_limit = limit
         if isinstance(job, PreemptibleJob):
             job.changed_parameters = self._changed_parameters
-        if is_further:  # a restart still needs the results of the job with the resume point
-            directory.update(recipe_summary=before.recipe_summary, program=before.program)
-            if self._is_restartable and not before.shared:
-                write_file(changes_path(directory, settings.result_offset), changes)
-                self._restart_fields = {**fields, "own_job": None, "own_points": ()}
+        if is_further and self._is_restartable and not before.shared:
+            write_file(changes_path(directory, settings.result_offset), changes)
+            self._further_contents = contents
         if self._submitted and settings.first_step:
             print_stderr(f"The job continues the training after step {settings.first_step:,}.")
         self._submitted += 1
@@ -227,7 +229,7 @@ class TrainingCall:
             self._run.replaced.add(name)
             self._run.clock.queued_s += time.monotonic() - queued_s
             if self._is_restartable:
-                self._directory.update_when_possible(own_job="", own_points=(), request=b"")
+                self._directory.record_when_possible(run_events.SubmissionWithdrawn())
             unless_replaced.pop_all()
         self._is_announced = False
         return pending
@@ -246,8 +248,9 @@ class TrainingCall:
         summary = self._numbered(recipe, summary)
         directory, settings = self._directory, summary.settings
         if not self._is_further:
-            fields = {"job": pending.id, "own_job": pending.id, "recipe_summary": pack(summary)}
-            directory.stage(own_points=((settings.first_step, b""),), **fields)
+            directory.stage(
+                run_events.FirstJobOffered(pending.id, pack(summary), settings.first_step)
+            )
         elif self._is_restartable:
             write_file(changes_path(directory, settings.result_offset), changes)
         measured_us = next((job.pace.step_us for job in reversed(self._run.jobs)), 0)
@@ -278,7 +281,7 @@ class TrainingCall:
             return
         self._stage_run_without_job(recipe, summary)
         if self._is_restartable:
-            self._directory.stage(own_job="", own_points=(), request=b"")
+            self._directory.stage(run_events.SubmissionWithdrawn())
         self._begin_own_steps(recipe)
 
     def complete_offer(self, pending: PendingJob, summary: RecipeSummary) -> bool:
@@ -288,7 +291,7 @@ class TrainingCall:
         if len(summary.reference()) > REFERENCE_BYTES_MAX:
             return False
         if self._directory.read().own_job == pending.id:  # members may start the job from now on
-            self._directory.update(recipe_summary=pack(summary))
+            self._directory.record(run_events.SummaryRevised(pack(summary)))
         pending.complete(summary, self._submission().recorded_use())
         return True
 
@@ -359,14 +362,14 @@ class TrainingCall:
         if not self._is_restartable:
             self._job.release_states(step)
             return
-        if self._restart_fields:
+        if (contents := self._further_contents) is not None:
+            event = run_events.FurtherJobBecameResumable(step, os.fsencode(path), contents)
             try:
-                point = {"resume_step": step, "resume_path": os.fsencode(path)}
-                self._directory.update(**self._restart_fields, **point)
+                self._directory.record(event)
             except StateDirError:  # the next resume point includes this one
                 return
             self._remove_changes(keep=self._job.settings.result_offset)
-            self._restart_fields = {}
+            self._further_contents = None
         self._job.record_resume_point(step, path)
 
     def own_restart_path(self, step: int) -> str:
@@ -385,25 +388,18 @@ class TrainingCall:
         if not self._is_restartable:
             self._directory.remove_restart_files(keep=Path(path))
             return
-        fields: dict[str, object] = {"own_job": "", "own_points": ()}
         assert isinstance(pending, RemotePendingJob | None)
+        point: run_events.SavedPoint = run_events.OwnStateSaved(step, os.fsencode(path))
         if pending is not None and pending.summary is not None:
-            before = self._directory.read()
-            points = before.own_points if before.own_job == pending.id else ()
-            if is_published:
-                points = (*points[-1:], (step, os.fsencode(path)))
-            fields = {"own_job": pending.id, "own_points": points, "job": pending.id}
-            fields |= {
-                "recipe_summary": pack(pending.summary),
-                "program": pending.program or before.program,
-            }
-        if (own := self._directory.read().own_steps) is not None:
-            fields["own_steps"] = OwnSteps(step, own.total)
+            contents = run_events.JobContents(pack(pending.summary), pending.program)
+            point = run_events.PendingStateSaved(
+                step, point.path, pending.id, contents, is_published
+            )
         try:
-            self._directory.record_resume_point(step, path, **fields)
+            self._directory.record_resume_point(point)
         except OSError as error:
             raise StateDirError(f"{path} cannot be written: {error.strerror}") from error
-        self._restart_fields = {}
+        self._further_contents = None
         if (
             pending is not None
             and pending.summary is not None
@@ -443,19 +439,20 @@ class TrainingCall:
                 self._job.end()
         if own_steps is not None and self.prefers_own_steps:
             self._run.is_trained_alone = own_steps == total
-            self._directory.update_when_possible(own_steps=OwnSteps(own_steps, total))
+            self._directory.record_when_possible(
+                run_events.OwnStepsCounted(OwnSteps(own_steps, total))
+            )
 
     @contextmanager
     def leaving_job(self, step: int) -> Generator[None]:
         """Stop the job, and count the context's time as greedw's."""
         if (job := self._job) is not None and not self._run.is_terminated:
-            job.keeps_job = job.has_failed = False
             with warning_on_failure(JOB_MAY_STAY):
-                job.end()
+                job.leave()
             with warning_on_failure("the run's status may be outdated"):
                 if self.prefers_own_steps:
                     own_steps = OwnSteps(step, job.settings.steps)
-                    self._directory.update_when_possible(own_steps=own_steps)
+                    self._directory.record_when_possible(run_events.OwnStepsCounted(own_steps))
                 else:
                     self._directory.report_wait("the steps that the script computes itself")
             for number in PREEMPTION_SIGNALS if isinstance(job, PreemptibleJob) else ():
@@ -488,19 +485,19 @@ class TrainingCall:
         before = self._directory.read()
         settings = with_kept_steps(summary.settings, before.keep_every)
         offset = before.results_end if self._is_further else 0
-        self._directory.stage(results_end=offset + settings.steps + 1)
+        self._directory.stage(run_events.ResultsNumbered(offset, settings.steps))
         settings = msgspec.structs.replace(settings, result_offset=offset)
         return msgspec.structs.replace(summary, settings=settings)
 
     def _stage_run_without_job(self, recipe: Recipe, summary: RecipeSummary) -> None:
         if not self._is_further:
             packed = pack(self._numbered(recipe, summary))
-            self._directory.stage(job=self._directory.read().id, own_job="", recipe_summary=packed)
+            self._directory.stage(run_events.BeganWithoutJob(packed))
 
     def _begin_own_steps(self, recipe: Recipe) -> None:
-        """Write the record with its staged fields, so that the run can be resumed from now on."""
+        """Write the record with its staged events, so that the run can be resumed from now on."""
         own_steps = OwnSteps(recipe.settings.first_step, recipe.settings.steps)
-        self._directory.update_when_possible(own_steps=own_steps, waits_for="")
+        self._directory.record_when_possible(run_events.OwnStepsBegan(own_steps))
         self._run.has_had_job = True
         self._run.is_trained_alone = False
 
@@ -530,17 +527,15 @@ class TrainingCall:
     ) -> RemoteJob:
         """Follow a pending job that has taken over after a step, or else at its own start."""
         self._run.clock.note_start()
-        directory, before = self._directory, self._directory.read()
         if step is not None:
             settings = msgspec.structs.replace(summary.settings, first_step=step)
             summary = msgspec.structs.replace(summary, settings=settings)
-        fields = {"recipe_summary": pack(summary), "program": pending.program}
-        directory.update(
-            job=pending.id, own_steps=None, own_job=None, own_points=(), request=b"", **fields
-        )
-        self.adopt(job := RemoteJob(directory, pending.id, summary))
-        if not self._is_restartable:
-            directory.update(recipe_summary=before.recipe_summary, program=before.program)
+        contents = None
+        if self._is_restartable:
+            contents = run_events.JobContents(pack(summary), pending.program)
+        self._directory.record(run_events.HandedOver(pending.id, contents))
+        job = RemoteJob(self._directory, pending.id, summary, pending.program)
+        self.adopt(job)
         self._forecast_us = 0 if (known := pending.status.forecast) is None else known.step_us
         job.notices.step_limit = reply.step_limit
         self._notices.print_reply(reply)

@@ -18,7 +18,7 @@ from greedw_cli.daemon import CALL_TIMEOUT_S, read_status
 from greedw_cli.jobs.run_advice import WHOLE_BATCH_EFFECT, command_with
 from greedw_cli.jobs.sample_shares import samples_of, shares_text
 from greedw_cli.scripts.execution import CommandExecution, TrainingOutcome, stdin_identity
-from greedw_cli.scripts.followed_job import RemoteJob
+from greedw_cli.scripts.followed_job import FollowState, RemoteJob
 from greedw_cli.scripts.interrupts import delay_interrupts
 from greedw_cli.scripts.script_clock import ScriptClock, write_alone_reason, write_shares
 from greedw_cli.scripts.script_process import forced_restart
@@ -30,6 +30,7 @@ from greedw_cli.status_details import unavailable_members
 from greedw_daemon.checkpoints.own_weights import OwnWeightFiles
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import WithdrawPendingJob
+from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_daemon.runs.run_times import write_times
 from greedw_p2p.adapters.context.invocation import Invocation
@@ -157,7 +158,8 @@ class TrainingProcess:
                 print_stderr(f"note: {note}")
 
     def _start(self, training: RemoteTraining) -> None:
-        self._directory.stage(seed=self._seed, entry=os.fsencode(self._invocation.name))
+        entry = os.fsencode(self._invocation.name)
+        self._directory.stage(run_events.TrainingCalled(self._seed, entry))
         variables = filterfalse(is_pytorch_variable, portable_variables(self._invocation.variables))
         if not self.has_begun and (names := ", ".join(sorted(variables))):
             print_stderr(
@@ -167,23 +169,19 @@ class TrainingProcess:
 
     def _start_later_training(self, training: RemoteTraining) -> None:
         """Start a training that has no resume points. It stays alone if its job is refused."""
-        self._directory.update_when_possible(
-            has_trained_again=True, resume_step=0, resume_path=b"", own_points=()
-        )
+        self._directory.record_when_possible(run_events.LaterTrainingBegan())
         self._directory.remove_restart_files()
         if self._record.shared:
+            shared = RunDirectory(Path(os.fsdecode(self._record.shared)))
             with contextlib.suppress(StateDirError):
-                RunDirectory(Path(os.fsdecode(self._record.shared))).update(
-                    resume_step=0, resume_path=b""
-                )
+                shared.record(run_events.ResumePointDiscarded())
         earlier = self._run.jobs[-1:] or (
             [RemoteJob.of_restart(self._directory)]
             if self._record.job and self._record.own_job is None
             else []
         )
         for job in earlier:
-            job.keeps_job = False
-            job.end()
+            job.stop()
         try:
             if self._run.submission is None:
                 raise ProgramError(self._no_job_reason)
@@ -205,7 +203,7 @@ class TrainingProcess:
         self._check_restart(job.recipe_summary, recipe)
         self._recorder.stop()
         if not self._record.results_end:  # version 0.3
-            self._directory.update(results_end=job.settings.steps + 1)
+            self._directory.record(run_events.ResultsNumbered(0, job.settings.steps))
         call.adopt(job)
         return job
 
@@ -286,7 +284,7 @@ class TrainingProcess:
             return
         self._run.is_terminated = True
         for job in self._run.jobs[-1:]:
-            job.keeps_job = True
+            job.keep()
         raise SystemExit(128 + number)
 
     def _die_with_supervisor(self) -> None:
@@ -300,10 +298,10 @@ class TrainingProcess:
             outcome |= TrainingOutcome.ALONE
         if is_trained_alone or (is_trained_alone is None and job is not None and job.is_trained):
             outcome |= TrainingOutcome.TRAINED
-        if job is not None and (job.is_trained or job.has_failed or not job.keeps_job):
+        if job is not None and (job.is_trained or job.state is not FollowState.KEPT):
             with warning_on_failure(JOB_MAY_STAY):
                 job.close()
-        if job is not None and job.has_failed:
+        if job is not None and job.state.has_failed:
             return outcome | TrainingOutcome.JOB_FAILED
         is_alone = is_trained_alone is not None or self._run.alone_reason
         if is_alone and not self._execution.is_marked("undistributed"):  # that has its own reason
@@ -352,7 +350,8 @@ class TrainingProcess:
             TrainingOutcome.EXITED,
         )
         is_ended = self._run.is_terminated or self._execution.is_marked("terminated")
-        if is_ended or self._directory.is_stopped or (job is not None and job.is_abandoned):
+        is_abandoned = job is not None and job.state is FollowState.ABANDONED
+        if is_ended or self._directory.is_stopped or is_abandoned:
             outcome |= TrainingOutcome.INTERRUPTED
         elif job is not None or self._run.is_trained_alone is not None or self._run.alone_reason:
             outcome |= self._end_training(job)

@@ -14,6 +14,7 @@ from greedw_cli.jobs.run_advice import refusal_hint
 from greedw_cli.scripts.execution import CommandExecution
 from greedw_cli.scripts.script_clock import write_alone_reason
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.adapters.user_process.failures import describe
 from greedw_p2p.errors import DaemonError, GreedwError, with_hint
@@ -34,7 +35,7 @@ def report_undistributed(execution: CommandExecution, obstacle: Exception) -> No
     print_stderr(f"warning: the script continues on this machine only, because {reason}")
     write_alone_reason(execution.path, reason)
     if not (record.job or execution.has_ended()):
-        directory.update_when_possible(own_steps=UNCOUNTED_STEPS)
+        directory.record_when_possible(run_events.OwnStepsCounted(UNCOUNTED_STEPS))
 
 
 def wait_for_jobs(execution: CommandExecution) -> None:

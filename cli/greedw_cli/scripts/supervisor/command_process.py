@@ -12,8 +12,9 @@ from typing import Final
 from greedw_cli.scripts.supervisor.output_recorder import OutputRecorder
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.runs import emergency_space
-from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory, RunRecord
+from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.runs.disk_waits import clear_waits
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.disk_limit import SUBJECTS, release_spares, set_aside
 

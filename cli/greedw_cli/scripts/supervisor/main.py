@@ -38,6 +38,7 @@ from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import WithdrawPendingJob
+from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
 from greedw_daemon.store.entries import PACKED
@@ -145,7 +146,7 @@ class _Supervisor:
                 self._stop_job()
         elif code == 0 and not (has_job or self._record.resume_step or self._is_undistributed()):
             print_stderr(f"warning: {self._command.name} has ended without starting a job")
-        self._directory.update_when_possible(exit_code=code, has_failed=has_failed)
+        self._directory.record_when_possible(run_events.ScriptExited(code, has_failed))
         if not has_failed:
             self._directory.remove_restart_files()
             if is_trained or not self._child.is_interrupted:
@@ -277,15 +278,15 @@ def _supervise(directory: RunDirectory, *, is_forced: bool = False) -> int:
     except OSError as error:
         report_error(str(start_error("command", error)))
         if not record.job:
-            directory.update(exit_code=int(Exit.FAILED), has_failed=True)
+            directory.record(run_events.ScriptExited(int(Exit.FAILED), has_failed=True))
         return Exit.FAILED
     code = supervisor.run()
     if not supervisor.needs_restart:
         return code
     if is_forced:  # the resume point cannot be loaded either
-        directory.stage(resume_step=0, resume_path=b"")
+        directory.stage(run_events.ResumePointDiscarded())
     try:
-        directory.update(own_job="", own_points=())
+        directory.record(run_events.RestartedAlone())
     except GreedwError as error:
         report_error(f"the script cannot be restarted: {error}")
         return Exit.FAILED

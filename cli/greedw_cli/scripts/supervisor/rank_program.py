@@ -20,7 +20,7 @@ from greedw_daemon.rank_process.files.start_records import HookSettings, RankCom
 from greedw_daemon.rank_process.launching.launch_search import find_launches
 from greedw_daemon.rank_process.launching.orders import LAUNCHER_MARK
 from greedw_daemon.ranks.protocol import RankSettings
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.adapters.libraries.pytorch_variables import PYTORCH_SWITCHES
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.program_errors import ProgramError, format_names

@@ -44,7 +44,9 @@ from greedw_daemon.rank_process.launching.undo import undo_changes
 from greedw_daemon.rank_process.launching.undo_log import UndoError
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
-from greedw_daemon.runs.directory import PREEMPTED_EXIT, RANK_EXIT_S, RunDirectory, RunRecord
+from greedw_daemon.runs import run_events
+from greedw_daemon.runs.directory import PREEMPTED_EXIT, RANK_EXIT_S, RunDirectory
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.status import RankDetails
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
 from greedw_p2p.log.history import RankStatus, RunState
@@ -275,7 +277,7 @@ class _RankSupervisor:
             for rank in status.lost:
                 self._rank.files.on_rank_lost(rank)
         with contextlib.suppress(StateDirError):  # only the status is then outdated
-            self._directory.update(rank_status=status)
+            self._directory.record(run_events.RanksReported(status))
         # The advice of the last status is in the summary.
         is_training = self._rank is not None and not self._rank.files.has_rank_0_exited
         advice = recommendation(RankDetails.of(status))
@@ -350,5 +352,5 @@ def supervise_ranks(directory: RunDirectory) -> int:
     except (GreedwError, OSError) as error:
         report_error(str(error), getattr(error, "hint", ""))
         code = exit_code_of(supervisor.rank_status) or int(Exit.FAILED)
-    directory.update(exit_code=code, has_failed=code != 0)
+    directory.record(run_events.ScriptExited(code, has_failed=code != 0))
     return code

@@ -12,7 +12,7 @@ import torch
 from greedw_cli.scripts.script_process import pending_job
 from greedw_cli.scripts.script_process.pending_notices import PendingNotices
 from greedw_daemon.jobs.pending.records import Forecast, PendingStatus, PendingUpdate
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.system.proc_files import anonymous_rss_bytes
 from greedw_p2p.adapters.member.admission import platform_of
 from greedw_p2p.limits import MIB

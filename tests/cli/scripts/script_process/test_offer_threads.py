@@ -13,7 +13,7 @@ from greedw_cli.scripts.script_process import pending_job
 from greedw_cli.scripts.script_process.pending_notices import PendingNotices
 from greedw_cli.scripts.script_process.submission import JobDraft
 from greedw_daemon.jobs.pending.records import PendingUpdate
-from greedw_daemon.runs.directory import RunRecord
+from greedw_daemon.runs.record import RunRecord
 
 WAIT_S = 60
 
