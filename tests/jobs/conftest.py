@@ -185,11 +185,11 @@ class JobHarness:
 
     @property
     def active_job(self) -> Any:
-        return self.jobs._jobs[self.spec.id]  # pyright: ignore[reportPrivateUsage]
+        return self.jobs._loaders[self.spec.id].job  # pyright: ignore[reportPrivateUsage]
 
     @property
     def memory(self) -> Any:
-        return self.active_job._memory
+        return self.active_job.worker.memory
 
     @property
     def own_sum(self) -> Any:
@@ -197,7 +197,7 @@ class JobHarness:
 
     @property
     def pid(self) -> int:
-        return int(self.active_job._worker.pid)
+        return int(self.active_job.worker.process.pid)
 
     async def until_answered(self) -> None:
         """Wait until the worker has answered all requests."""

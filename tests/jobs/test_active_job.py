@@ -255,7 +255,7 @@ def test_job_reloaded_while_its_worker_stops_is_loaded_once_that_worker_has_exit
             harness.jobs.unload(spec.id)
             await harness.jobs.discard(spec.id)
             assert harness.jobs.progress > 0
-            assert not harness.jobs._jobs  # pyright: ignore[reportPrivateUsage]
+            assert not harness.jobs._loaders  # pyright: ignore[reportPrivateUsage]
 
     run(test())
 

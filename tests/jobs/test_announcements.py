@@ -27,9 +27,9 @@ async def announced(spec):
     node = FakeNode()
     try:
         node.jobs.on_announcement(JobExpected(spec.id, spec.kind), HOLDER)
-        active_job = node.jobs._announced._job
-        await until(lambda: active_job._worker)
-        worker = active_job._worker
+        active_job = node.jobs._announced._loader.job
+        await until(lambda: active_job.worker.process)
+        worker = active_job.worker.process
         yield node, worker
     finally:
         await node.jobs.close()

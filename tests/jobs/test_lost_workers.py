@@ -46,7 +46,7 @@ def kill(harness: JobHarness) -> None:
 
 async def kill_replacement(harness: JobHarness, dead: int) -> None:
     """Kill the worker that replaces the process ``dead``."""
-    while harness.active_job._worker is None or harness.pid == dead:  # noqa: ASYNC110 - there is no event to wait for
+    while harness.active_job.worker.process is None or harness.pid == dead:  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(0)
     kill(harness)
 

@@ -92,7 +92,7 @@ def test_remote_program_is_not_fetched_or_run_without_permission(tmp_path: Path)
             assert not (tmp_path / "ran").exists()
 
             other.has_permission = False  # a replacement worker needs the permission again
-            os.kill(other.jobs._jobs[spec.id]._worker.pid, signal.SIGKILL)
+            os.kill(other.jobs._loaders[spec.id].job.worker.process.pid, signal.SIGKILL)
             assert COMMAND in (await other.next(WorkerFailed)).reason
         finally:
             await asyncio.gather(submitter.close(), other.close())

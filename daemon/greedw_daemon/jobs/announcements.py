@@ -2,15 +2,15 @@
 
 A job is listed in the queue only when its spec is complete, which takes one load. Until then, its
 machine announces what it knows: the kind, a script's libraries, and finally the program. An idle
-member takes these steps of its load at once (``ActiveJob.load_announced``), and the others when the
-leader asks for the job. A member that has missed the announcement takes all steps then.
+member takes these steps of its load at once (``ActiveJobLoader.load_announced``), and the others
+when the leader asks for the job. A member that has missed the announcement takes all steps then.
 """
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final
 
-from greedw_daemon.jobs.active_job import ActiveJob
+from greedw_daemon.jobs.job_loader import ActiveJobLoader
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.wire.messages import JobExpected
@@ -82,39 +82,40 @@ class Announcer:
 class AnnouncedJob:
     """The one announced job that this node is loading. A sweep announces many at a time."""
 
-    def __init__(self, create_job: Callable[[JobId], ActiveJob]) -> None:
+    def __init__(self, create_job: Callable[[JobId], ActiveJobLoader]) -> None:
         self._create_job = create_job
-        self._job: ActiveJob | None = None
+        self._loader: ActiveJobLoader | None = None
         self._age_us = 0
         self._tasks = TaskSet()
 
     def load(self, message: JobExpected, holder: NodeId) -> None:
         """Load a job as far as it is known, unless another one is as close to its start."""
-        known = None if self._job is None else self._job.announcement
+        known = None if self._loader is None else self._loader.announcement
         if known is not None and not _continues(known, message):
             if known.job != message.job and (message.imports or known.program):
                 return
             self._drop()
-        self._job, self._age_us = self._job or self._create_job(message.job), 0
-        self._job.load_announced(message, holder)
+        self._loader, self._age_us = self._loader or self._create_job(message.job), 0
+        self._loader.load_announced(message, holder)
 
-    def take(self, wanted: JobExpected) -> ActiveJob:
+    def take(self, wanted: JobExpected) -> ActiveJobLoader:
         """Return the announced job if it is the wanted one. Otherwise replace it by a new job."""
-        known = None if self._job is None else self._job.announcement
+        known = None if self._loader is None else self._loader.announcement
         if known is not None and not _continues(known, wanted):
             self._drop()
-        found, self._job = self._job, None
+        found, self._loader = self._loader, None
         return found or self._create_job(wanted.job)
 
     def discard(self, job: JobId) -> None:
         """Stop the worker of a job that will not start now."""
-        if self._job is not None and self._job.id == job:
+        if self._loader is not None and self._loader.job.id == job:
             self._drop()
 
     def tick(self, elapsed_us: int) -> None:
         """Report the job's loading, and stop the worker if its announcement has expired."""
-        if self._job is not None:
-            self._job.loading.tick(elapsed_us, is_loading=self._job.is_loading_announced)
+        if self._loader is not None:
+            reporter = self._loader.job.worker.reporter
+            reporter.tick(elapsed_us, is_loading=self._loader.is_loading_announced)
         self._age_us += elapsed_us
         if self._age_us >= LIFETIME_US:
             self._drop()
@@ -125,9 +126,9 @@ class AnnouncedJob:
         await self._tasks.finish()
 
     def _drop(self) -> None:
-        dropped, self._job = self._job, None
+        dropped, self._loader = self._loader, None
         if dropped is not None:
-            self._tasks.start(dropped.stop(), f"discard {dropped.id}")
+            self._tasks.start(dropped.stop(), f"discard {dropped.job.id}")
 
 
 def _continues(known: JobExpected, later: JobExpected) -> bool:

@@ -15,6 +15,7 @@ from greedw_daemon.history.job_timer import JobStart
 from greedw_daemon.jobs.active_job import ActiveJob, refusal_reason
 from greedw_daemon.jobs.announcements import AnnouncedJob, Announcer
 from greedw_daemon.jobs.context import JobContext
+from greedw_daemon.jobs.job_loader import ActiveJobLoader, LoadPhase
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
 from greedw_daemon.jobs.queue_store import QueueStore
 from greedw_daemon.jobs.resumption import new_job_id
@@ -102,11 +103,10 @@ class JobTable:
 
     def __init__(self, context: JobContext) -> None:
         self._context = context
-        self._jobs: dict[JobId, ActiveJob] = {}
+        self._loaders: dict[JobId, ActiveJobLoader] = {}
         self._kinds: dict[JobId, str] = {}
         self._load_tasks: dict[JobId, asyncio.Task[None]] = {}
         self._preparations: dict[JobId, _Preparation] = {}
-        self._ending_jobs: set[JobId] = set()
         self._recheck_tasks: dict[JobId, asyncio.Task[None]] = {}
         """Recheck tasks of running jobs that this node refused because the program, or the
         permission to run it or to install its packages, was missing. These can still arrive."""
@@ -152,7 +152,7 @@ class JobTable:
                 self._announcer.withdraw(request.run)
             job, run = (job, request.run) if request.is_repeated else (request.run, None)
         excluded_nodes = request.without if isinstance(request, JobRequest) else ()
-        async with self._registered(job, request.kind, excluded_nodes) as active_job:
+        async with self._registered(job, request.kind, excluded_nodes) as loader:
             if isinstance(request, JobRequest) and request.program:
                 programs, me = self._context.programs, self._context.me.node
                 request, data_dir = await programs.prepare_uploaded(request, job, me)
@@ -160,35 +160,34 @@ class JobTable:
                 assert isinstance(options, ProgramOptions), "the job has a program"
                 message = JobExpected(job, PROGRAM, None, digest, request.program_bytes, options)
                 self._announcer.announce(message, excluded_nodes)
-            data_info = await active_job.probe_data(request.kind, data_dir, request.data_use())
+            data_info = await loader.probe_data(request.kind, data_dir, request.data_use())
             spec = msgspec.structs.replace(request.spec(job, data_info), continued_run=run)
-            return spec, await active_job.initialise(spec), data_info.lines
+            return spec, await loader.initialise(spec), data_info.lines
 
     async def add_pending(self, job: JobId) -> None:
         """Register a pending job, once its earlier worker has exited; raises DaemonError."""
-        while job in self._ending_jobs:  # noqa: ASYNC110 - several tasks may be discarding it
+        while self._phase_of(job) is LoadPhase.ENDING:  # noqa: ASYNC110 - several tasks may be discarding it
             await asyncio.sleep(_EXIT_POLL_S)
-        if job not in self._jobs:
-            self._add(job, PROGRAM).is_pending = True
+        if job not in self._loaders:
+            self._add(job, PROGRAM).note_pending()
 
     @contextlib.asynccontextmanager
-    async def loading_pending(self, job: JobId) -> AsyncGenerator[ActiveJob]:
+    async def loading_pending(self, job: JobId) -> AsyncGenerator[ActiveJobLoader]:
         """Return a context for one stage of a pending job. The node may claim it between stages.
 
         Raises:
             DaemonError: the stage has failed; the job has been discarded.
         """
-        if (active_job := self.pending(job)) is None:
+        if (loader := self.pending(job)) is None:
             raise DaemonError(f"the worker of job {job} has ended")
-        async with self._preparing(active_job):
-            yield active_job
+        async with self._preparing(loader):
+            yield loader
         if (deferred := self._deferred_loads.pop(job, None)) is not None:
             self.load(deferred)
 
-    def pending(self, job: JobId) -> ActiveJob | None:
+    def pending(self, job: JobId) -> ActiveJobLoader | None:
         """Return a pending job, until the node asks for it."""
-        active_job = None if job in self._ending_jobs else self._jobs.get(job)
-        return active_job if active_job is not None and active_job.is_pending else None
+        return self._loaders[job] if self._phase_of(job) is LoadPhase.PENDING else None
 
     def discard_pending(self, job: JobId) -> None:
         """Stop the worker of a pending job, or the one that has only imported its libraries."""
@@ -200,11 +199,11 @@ class JobTable:
         self, spec: JobSpec, script_state: Path | None, script_time: StepTime | None
     ) -> StateDigest:
         """Prepare a pending job for its submission; raises DaemonError, and then discards it."""
-        if (active_job := self.pending(spec.id)) is None:
+        if (loader := self.pending(spec.id)) is None:
             raise DaemonError(f"the worker of job {spec.id} has ended")
         self._first_seen_us[spec.id] = monotonic_us()  # the script has trained until now
         try:
-            return await active_job.take_over(spec, script_state, script_time)
+            return await loader.take_over(spec, script_state, script_time)
         except BaseException as error:
             await self.discard(spec.id)
             if isinstance(error, DataSetError | WorkerError):
@@ -224,9 +223,9 @@ class JobTable:
             DaemonError: preparation failed; the job has been discarded.
         """
         spec = request.spec(new_job_id(ALLREDUCE), units)
-        async with self._registered(spec.id, spec.kind) as active_job:
-            await active_job.start(spec.kind)
-            return spec, await active_job.initialise(spec)
+        async with self._registered(spec.id, spec.kind) as loader:
+            await loader.start(spec.kind)
+            return spec, await loader.initialise(spec)
 
     async def resume(self, spec: JobSpec, snapshot: Snapshot) -> JobSpec:
         """Prepare a job that resumes from a checkpoint: its worker, data and code.
@@ -238,7 +237,7 @@ class JobTable:
         Raises:
             DaemonError: preparation failed; the job has been discarded.
         """
-        async with self._registered(spec.id, spec.kind, spec.excluded_nodes) as active_job:
+        async with self._registered(spec.id, spec.kind, spec.excluded_nodes) as loader:
             text = spec.text
             if spec.kind == PROGRAM:
                 await self._context.programs.ensure_stored(spec, self._context.me.node)
@@ -246,17 +245,17 @@ class JobTable:
                 await self._context.programs.credentials.obtain(spec.program.digest)
                 self._announcer.announce(_announcement_of(spec), spec.excluded_nodes)
             if text is None:
-                await active_job.start(spec.kind)
+                await loader.start(spec.kind)
             else:
                 is_static = text.touched == 0
                 use = TextUse(spec.epochs, spec.batch, spec.seed, is_static=is_static)
-                worker, me = await active_job.start(spec.kind), self._context.me.node
+                worker, me = await loader.start(spec.kind), self._context.me.node
                 probe = partial(worker.probe_data, spec.kind, use=use)
                 probed_text = (await self._context.data_sets.probe_data(spec, me, probe)).text
                 touched = 0 if probed_text is None else probed_text.touched
                 text = msgspec.structs.replace(text, touched=touched)
                 spec = with_sizes(spec.with_task(text=text))
-            await active_job.restore(spec, snapshot)
+            await loader.restore(spec, snapshot)
             return spec
 
     async def stop_preparing(self, job: JobId, cause: str) -> bool:
@@ -291,7 +290,7 @@ class JobTable:
         is_local: bool,
     ) -> None:
         """Have the workers import a run's libraries, and wait for its job while it ``is_alive``."""
-        if run not in self._jobs:
+        if run not in self._loaders:
             message = JobExpected(run, PROGRAM, imports)
             is_local |= self._context.me.node in without  # the script then waits for its job
             self._announcer.announce(message, without, is_alive, is_local=is_local)
@@ -306,46 +305,37 @@ class JobTable:
         """Start loading an announced job if this node is idle, or discard a withdrawn one."""
         if not message.kind:
             self._announced.discard(message.job)
-        elif self._jobs.keys() <= self._ending_jobs and message.job not in self._jobs:
+        elif not self._live_count() and message.job not in self._loaders:
             self._announced.load(message, sender)
 
     def ask_worker(self, request: EndSegment | TimeWorker) -> None:
         """Pass a request to a job's worker, if this node has the job."""
-        if request.job in self._jobs:
-            self._jobs[request.job].dispatch(request)
+        if request.job in self._loaders:
+            self._loaders[request.job].job.dispatch(request)
 
     def load(self, request: LoadJob) -> None:
         """Load a job, or change its mode. A job that needs neither reports its readiness again."""
         job = request.spec.id
         self._cancel_recheck(job)
-        known, is_pending = self._jobs.get(job), self.pending(job) is not None
-        if job in self._ending_jobs or (is_pending and job in self._preparations):
+        phase = self._phase_of(job)
+        if phase is LoadPhase.ENDING or (phase is LoadPhase.PENDING and job in self._preparations):
             self._deferred_loads[job] = request  # the node would not repeat it for a long time
             return
-        if is_pending:
+        if phase is LoadPhase.PENDING:
             self._first_seen_us[job] = monotonic_us()
-        if known is not None:
-            known.request_load(request)
-            is_unopened = is_pending and known.spec is None
-            if is_unopened:
-                known.is_pending = False
-            has_other_spec = known.spec not in {None, request.spec}
-            if job not in self._load_tasks and (is_unopened or has_other_spec):
-                self._load_tasks[job] = self._tasks.start(
-                    self._load(known, request), f"reopen {job}"
-                )
-            return
-        if len(self._jobs.keys() - self._ending_jobs) >= ACTIVE_JOBS_MAX:
-            self._context.post(JobRefused(job, "too many jobs are starting or ending here"))
-            return
-        active_job = self._jobs[job] = self._announced.take(_announcement_of(request.spec))
-        active_job.request_load(request)
-        self._load_tasks[job] = self._tasks.start(self._load(active_job, request), f"load {job}")
+        elif phase is None:
+            if self._live_count() >= ACTIVE_JOBS_MAX:
+                self._context.post(JobRefused(job, "too many jobs are starting or ending here"))
+                return
+            self._loaders[job] = self._announced.take(_announcement_of(request.spec))
+        loader = self._loaders[job]
+        if loader.request_load(request):
+            self._load_tasks[job] = self._tasks.start(self._load(loader, request), f"load {job}")
 
     def store(self, request: StoreJob) -> None:
         """Store a queued job, with the help of its worker if it was submitted on this node."""
         self._announced.discard(request.job.spec.id)
-        self.queue.store(request, self._jobs.get(request.job.spec.id))
+        self.queue.store(request, self._active_job(request.job.spec.id))
 
     def set_running(self, job: JobId) -> None:
         """Record the job that runs in the log; jobs that are being queued have workers too."""
@@ -357,51 +347,50 @@ class JobTable:
         if self._final_state_fetch is not None and self._final_state_fetch[0] == job:
             self._final_state_fetch[1].cancel()
         self._cancel_recheck(job)
-        if job in self._jobs and job not in self._ending_jobs:
-            self._ending_jobs.add(job)
+        if self._phase_of(job) not in {None, LoadPhase.ENDING}:
+            self._loaders[job].note_ending()
             self._tasks.start(self.discard(job), f"unload {job}")
 
     async def discard(self, job: JobId) -> None:
         """Stop a job's worker and wait until it has exited."""
-        self._ending_jobs.add(job)
+        if (loader := self._loaders.get(job)) is not None:
+            loader.note_ending()
         loading = self._load_tasks.pop(job, None)
         if loading is not None:
             loading.cancel()
             await asyncio.wait((loading,))
-        active_job = self._jobs.get(job)
-        if active_job is not None:
+        if loader is not None:
             if (baseline := self.baseline_of(job)) is not None:
                 self.baselines[job] = baseline
-            await active_job.stop()
-        if active_job is not None and self._jobs.get(job) is active_job:
-            del self._jobs[job]
-            self._past_progress += active_job.progress
+            await loader.stop()
+        if loader is not None and self._loaders.get(job) is loader:
+            del self._loaders[job]
+            self._past_progress += loader.job.progress
         if self._kinds.pop(job, None) is not None:
             self._announcer.withdraw(job)
-        self._ending_jobs.discard(job)
         deferred = self._deferred_loads.pop(job, None)
         if deferred is not None:
             self.load(deferred)
 
     async def finish_snapshots(self) -> None:
         """Wait, with a timeout, until the workers have written the requested snapshots."""
-        await asyncio.gather(*(active_job.finish_snapshots() for active_job in self._jobs.values()))
+        await asyncio.gather(*(active_job.finish_snapshots() for active_job in self._active_jobs()))
 
     async def close(self) -> None:
         """Stop all workers."""
         await self._tasks.close()
         await self.queue.close()
         await self._announced.close()
-        await asyncio.gather(*(active_job.stop() for active_job in self._jobs.values()))
-        self._jobs.clear()
+        await asyncio.gather(*(loader.stop() for loader in self._loaders.values()))
+        self._loaders.clear()
         await self._cache.close()
 
     def tick(self, elapsed_us: int) -> None:
         """Advance the timers that replace hung workers and expire unused snapshots."""
-        for active_job in self._jobs.values():
-            active_job.dispatch(TimePassed(elapsed_us))
-            is_loading = active_job.id in self._load_tasks or active_job.id in self._preparations
-            active_job.loading.tick(elapsed_us, is_loading=is_loading)
+        for job, loader in self._loaders.items():
+            loader.job.dispatch(TimePassed(elapsed_us))
+            is_loading = loader.phase.is_loading or job in self._preparations
+            loader.job.worker.reporter.tick(elapsed_us, is_loading=is_loading)
         self._cache.expire()
         self._announcer.tick(elapsed_us)
         self._announced.tick(elapsed_us)
@@ -412,7 +401,7 @@ class JobTable:
     @property
     def progress(self) -> int:
         """Monotonic counter that increases while this node's workers make progress."""
-        return self._past_progress + sum(active_job.progress for active_job in self._jobs.values())
+        return self._past_progress + sum(active_job.progress for active_job in self._active_jobs())
 
     # -- attempts ----------------------------------------------------------------------------------
 
@@ -424,12 +413,12 @@ class JobTable:
 
     def handle_stealing_message(self, sender: MemberId, message: StealingMessage) -> None:
         """Handle a work-stealing message from another participant of the running round."""
-        for active_job in self._jobs.values():
+        for active_job in self._active_jobs():
             active_job.handle_stealing_message(sender, message)
 
     def fetch_result(self, request: FetchResult) -> None:
         """Fetch the bytes of a result for the running job."""
-        mapped = [active_job for active_job in self._jobs.values() if active_job.is_mapped]
+        mapped = [active_job for active_job in self._active_jobs() if active_job.is_mapped]
         active_job = next(
             (active_job for active_job in mapped if active_job.id == self._running_job_id), None
         )
@@ -449,12 +438,12 @@ class JobTable:
 
     def commit_result(self, entry_id: EntryId) -> None:
         """Apply the result of an entry that has been committed."""
-        for active_job in self._jobs.values():
+        for active_job in self._active_jobs():
             active_job.dispatch(CommitResult(entry_id))
 
     def on_attempt_finished(self, finished: AttemptFinished) -> None:
         """Record that an attempt's result is complete."""
-        for active_job in self._jobs.values():
+        for active_job in self._active_jobs():
             active_job.on_attempt_finished(finished)
 
     # -- states and content ------------------------------------------------------------------------
@@ -469,7 +458,7 @@ class JobTable:
             )
             self._final_state_fetch = request.spec.id, task
             return
-        active_job = self._jobs.get(request.spec.id)
+        active_job = self._active_job(request.spec.id)
         if active_job is None or not active_job.is_mapped:
             fields = (request.spec.id, request.state, request.holder)
             self._context.post(StateNotInstalled(*fields, "the job is not loaded here"))
@@ -502,34 +491,36 @@ class JobTable:
         cached = self._cache.find(digest)
         if cached is not None:
             return cached
-        candidates = (active_job.content(digest) for active_job in self._jobs.values())
+        candidates = (active_job.content(digest) for active_job in self._active_jobs())
         return next((content for content in candidates if content is not None), None)
 
     # -- status -----------------------------------------------------------------------------------
 
     def solo_progress_of(self, job: JobId) -> tuple[int, float] | None:
         """Return a job's ``ActiveJob.solo_progress``, or None if it has no worker."""
-        active_job = self._jobs.get(job)
+        active_job = self._active_job(job)
         return None if active_job is None else active_job.solo_progress
 
     def device_of(self, job: JobId) -> str:
         """Return a job's ``ActiveJob.device``; empty if it has no worker."""
-        active_job = self._jobs.get(job)
+        active_job = self._active_job(job)
         return "" if active_job is None else active_job.device
 
     def environment_warning_of(self, job: JobId) -> str:
         """Return a job's ``JobEnvironment.warning``; empty if it has no worker."""
-        active_job = self._jobs.get(job)
-        return "" if active_job is None else active_job.environment.warning
+        active_job = self._active_job(job)
+        return "" if active_job is None else active_job.worker.environment.warning
 
     def other_interpreters(self) -> dict[JobId, str]:
         """Return the base interpreters of the loaded programs, except the daemon's own."""
-        programs = (job for job in self._jobs.values() if job.spec and job.spec.kind == PROGRAM)
-        return {job.id: job.environment.base for job in programs if job.environment.base}
+        programs = (job for job in self._active_jobs() if job.spec and job.spec.kind == PROGRAM)
+        return {
+            job.id: job.worker.environment.base for job in programs if job.worker.environment.base
+        }
 
     def rounding_signature_of(self, job: JobId) -> int:
         """Return a job's ``ActiveJob.rounding_signature``; 0 if it has no worker."""
-        active_job = self._jobs.get(job)
+        active_job = self._active_job(job)
         return 0 if active_job is None else active_job.rounding_signature
 
     def baseline_of(self, job: JobId) -> MajorityBaseline | None:
@@ -543,7 +534,7 @@ class JobTable:
 
     def output_after(self, job: JobId, after: int) -> dict[str, Any]:
         """Return a program's local output after line ``after``, and whether its job ended."""
-        return self._output.lines_after(job, after) | {"ended": job not in self._jobs}
+        return self._output.lines_after(job, after) | {"ended": job not in self._loaders}
 
     def preparing_entries(
         self, listed: Container[str], describe_loading: Callable[[JobId], str]
@@ -553,42 +544,58 @@ class JobTable:
             _preparing_status(
                 active_job, self._kinds[active_job.id], describe_loading(active_job.id)
             )
-            for active_job in self._jobs.values()
+            for active_job in self._active_jobs()
             if active_job.id not in listed and active_job.id in self._kinds
         ]
 
     # -- internals --------------------------------------------------------------------------------
 
-    def _add(self, job: JobId, kind: str) -> ActiveJob:
-        if len(self._jobs.keys() - self._ending_jobs) >= ACTIVE_JOBS_MAX:
+    def _phase_of(self, job: JobId) -> LoadPhase | None:
+        loader = self._loaders.get(job)
+        return None if loader is None else loader.phase
+
+    def _active_job(self, job: JobId) -> ActiveJob | None:
+        loader = self._loaders.get(job)
+        return None if loader is None else loader.job
+
+    def _active_jobs(self) -> list[ActiveJob]:
+        return [loader.job for loader in self._loaders.values()]
+
+    def _live_count(self) -> int:
+        return sum(loader.phase is not LoadPhase.ENDING for loader in self._loaders.values())
+
+    def _add(self, job: JobId, kind: str) -> ActiveJobLoader:
+        if self._live_count() >= ACTIVE_JOBS_MAX:
             raise DaemonError(
                 "too many jobs are starting or ending on this node",
                 hint="try again in a few seconds; greedw jobs lists them",
                 exit_code=Exit.REFUSED,
             )
-        active_job = self._jobs[job] = self._announced.take(JobExpected(job, kind))
-        return active_job
+        loader = self._loaders[job] = self._announced.take(JobExpected(job, kind))
+        return loader
 
     def _registered(
         self, job: JobId, kind: str, excluded_nodes: Collection[str] = ()
-    ) -> contextlib.AbstractAsyncContextManager[ActiveJob]:
+    ) -> contextlib.AbstractAsyncContextManager[ActiveJobLoader]:
         """Register and announce a job, and return the context in which a command prepares it."""
-        active_job = self._add(job, kind)
+        loader = self._add(job, kind)
+        loader.note_submitted()
         self._kinds[job] = kind
         self.submitted.append(job)
         self._announcer.announce(JobExpected(job, kind), excluded_nodes)
-        return self._preparing(active_job)
+        return self._preparing(loader)
 
     @contextlib.asynccontextmanager
-    async def _preparing(self, active_job: ActiveJob) -> AsyncGenerator[ActiveJob]:
+    async def _preparing(self, loader: ActiveJobLoader) -> AsyncGenerator[ActiveJobLoader]:
         """Let ``stop_preparing`` cancel the context, and discard the job on failure."""
-        job = active_job.id
+        job = loader.job.id
+        is_pending = loader.phase is LoadPhase.PENDING
         preparation = _Preparation(asyncio.timeout(None), asyncio.Event())
         try:
             async with preparation.timeout:
                 self._preparations[job] = preparation
                 try:
-                    yield active_job
+                    yield loader
                 finally:
                     del self._preparations[job]
                 if preparation.stop_reason:
@@ -598,10 +605,10 @@ class JobTable:
             if isinstance(error, TimeoutError) and preparation.stop_reason:
                 raise DaemonError(preparation.stop_reason) from None
             if isinstance(error, DataSetError):
-                explained = active_job.environment.explain(error)
+                explained = loader.job.worker.environment.explain(error)
                 message = f"{explained}{self._output_tail(job)}"
                 is_unsuitable = explained.cause is Cause.UNSUITABLE_DEVICE
-                advice = _SUBMIT_ELSEWHERE if is_unsuitable and not active_job.is_pending else ""
+                advice = _SUBMIT_ELSEWHERE if is_unsuitable and not is_pending else ""
                 raise DaemonError(
                     message,
                     hint=f"{explained.hint}\n{advice}".strip(),
@@ -627,31 +634,34 @@ class JobTable:
         return "\n".join(["\nIt had printed:", *lines]) if lines else ""
 
     def _memory_of(self, job: JobId) -> JobMemory | None:
-        active_job = self._jobs.get(job)
-        return None if active_job is None else active_job.memory
+        active_job = self._active_job(job)
+        return None if active_job is None else active_job.worker.memory
 
-    def _create_job(self, job: JobId) -> ActiveJob:
+    def _create_job(self, job: JobId) -> ActiveJobLoader:
         self._first_seen_us.setdefault(job, monotonic_us())
         if len(self._first_seen_us) > JOB_HISTORY_MAX:
             del self._first_seen_us[next(iter(self._first_seen_us))]
-        return ActiveJob(job, self._context, self._cache, self._output)
+        active_job = ActiveJob(job, self._context, self._cache, self._output)
+        return ActiveJobLoader(active_job, self._context, self._cache)
 
     async def _load_state(self, digest: StateDigest) -> Snapshot | None:
         return self.queue.initial_state(digest) or await self._context.load_state(digest)
 
-    async def _load(self, active_job: ActiveJob, request: LoadJob) -> None:
-        await self.queue.finish_storing(active_job.id)
-        refusal = await active_job.load()
-        self._load_tasks.pop(active_job.id, None)
-        if not refusal:
+    async def _load(self, loader: ActiveJobLoader, request: LoadJob) -> None:
+        job = loader.job.id
+        await self.queue.finish_storing(job)
+        refusal = await loader.load()
+        self._load_tasks.pop(job, None)
+        if refusal is None:
             return
-        self._jobs.pop(active_job.id, None)
-        needs_packages = active_job.environment.awaits_permission
-        if active_job.lacks_program or needs_packages:
+        if loader.phase is not LoadPhase.ENDING:  # otherwise a new request must wait for discard
+            self._loaders.pop(job, None)
+        needs_packages = loader.job.worker.environment.awaits_permission
+        if refusal.lacks_program or needs_packages:
             work = self._recheck(request, needs_packages=needs_packages)
-            self._recheck_tasks[active_job.id] = self._tasks.start(work, f"recheck {active_job.id}")
+            self._recheck_tasks[job] = self._tasks.start(work, f"recheck {job}")
         # The node unloads the job unless it is running.
-        self._context.post(JobRefused(active_job.id, refusal, active_job.refusal_diagnosis))
+        self._context.post(JobRefused(job, refusal.reason, refusal.diagnosis))
 
     async def _fetch_final_state(self, request: InstallState) -> None:
         """Fetch the final state of a job that has no local worker, and report the outcome."""
@@ -685,7 +695,7 @@ class JobTable:
 
     def _holder_of(self, digest: StateDigest) -> ActiveJob | None:
         """Return the job whose committed state has this digest, if any."""
-        holders = (active_job for active_job in self._jobs.values() if active_job.is_mapped)
+        holders = (active_job for active_job in self._active_jobs() if active_job.is_mapped)
         return next((active_job for active_job in holders if active_job.state == digest), None)
 
     def _select_running_job(self, job: JobId) -> ActiveJob | None:
@@ -693,7 +703,7 @@ class JobTable:
 
         If the job has no worker on this node, report a worker failure and return None.
         """
-        active_job = self._jobs.get(job)
+        active_job = self._active_job(job)
         if active_job is None:
             # For example, a user canceled the job just as it entered the log. The node must be
             # notified, or all members would wait for this node's share.
@@ -726,5 +736,5 @@ def _preparing_status(active_job: ActiveJob, kind: str, activities: str) -> JobS
         accuracy=None,
         accuracy_round=0,
         digests={},
-        reason=activities or active_job.loading.describe(),
+        reason=activities or active_job.worker.reporter.describe(),
     )

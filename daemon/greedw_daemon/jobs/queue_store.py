@@ -14,6 +14,7 @@ from pathlib import Path
 from greedw_daemon.checkpoints.store import STATE
 from greedw_daemon.jobs.active_job import ActiveJob, refusal_reason
 from greedw_daemon.jobs.context import JobContext
+from greedw_daemon.jobs.job_loader import ActiveJobLoader
 from greedw_daemon.store.entries import (
     Kind,
     data_entry,
@@ -38,7 +39,7 @@ from greedw_p2p.snapshot import Snapshot
 class QueueStore:
     """Stores and pins the files of queued jobs."""
 
-    def __init__(self, context: JobContext, create_job: Callable[[JobId], ActiveJob]) -> None:
+    def __init__(self, context: JobContext, create_job: Callable[[JobId], ActiveJobLoader]) -> None:
         self._context = context
         self._create_job = create_job
         self._kept: tuple[JobId, ...] = ()

@@ -46,20 +46,20 @@ class PendingLoader:
         request, options = self._read(assignment)
         if not self._main:
             await self._services.jobs.add_pending(self._job)
-        async with self._services.jobs.loading_pending(self._job) as active_job:
+        async with self._services.jobs.loading_pending(self._job) as loader:
             if not self._main:
                 digest = assignment.offer.program
                 message = JobExpected(self._job, PROGRAM, None, digest, request.program_bytes)
                 programs = self._services.context.programs
                 self._main = await programs.prepare_announced(message, assignment.origin)
-            await active_job.load_program(self._main, options)
+            await loader.load_program(self._main, options)
         return ev.SetUpFinished()
 
     async def _probe(self, probe: fx.ProbeJob) -> ev.Probed:
         request, options = self._read(probe.assignment)
         options = replace(options, analysis=probe.findings)
-        async with self._services.jobs.loading_pending(self._job) as active_job:
-            info = await active_job.probe_data(PROGRAM, self._main, options)
+        async with self._services.jobs.loading_pending(self._job) as loader:
+            info = await loader.probe_data(PROGRAM, self._main, options)
             if info.findings is None or info.findings.script is None:
                 raise DaemonError("the job's program is not a script")
             run = None if self._job == request.run else request.run
@@ -68,15 +68,15 @@ class PendingLoader:
 
     async def _time(self, request: fx.OpenPendingJob | fx.TimePendingJob) -> ev.WorkerOpened:
         assert self._spec is not None, "the job has been probed"
-        async with self._services.jobs.loading_pending(self._job) as active_job:
+        async with self._services.jobs.loading_pending(self._job) as loader:
             if isinstance(request, fx.OpenPendingJob):
-                await active_job.initialise(self._spec)
+                await loader.initialise(self._spec)
             else:
-                await active_job.time_again()
+                await loader.time_again()
         step_time = self._services.jobs.step_time_of(self._job)
-        warning = active_job.machine_warning[:TEXT_CHARS_MAX]
+        warning = loader.job.worker.machine_warning[:TEXT_CHARS_MAX]
         return ev.WorkerOpened(
-            LoadedJob(self._spec, step_time, active_job.rounding_signature, warning)
+            LoadedJob(self._spec, step_time, loader.job.rounding_signature, warning)
         )
 
     def _read(self, assignment: fx.Assignment) -> tuple[JobRequest, ProgramOptions]:
