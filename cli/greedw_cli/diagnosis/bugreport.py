@@ -4,10 +4,12 @@ import os
 import time
 import zipfile
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any, BinaryIO, Final
 
+import psutil
 import typer
 
 from greedw_cli.console import json_text, print_line, print_stderr
@@ -22,6 +24,8 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.call import Call
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.diagnostic_calls import ExplainPlan
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.system.patch_table import patches_of
 from greedw_p2p.errors import ConfigError, DaemonError
 
 SCHEMA: Final = 1
@@ -81,6 +85,7 @@ def collect(state_dir: Path) -> dict[str, str]:
         **responses,
         "doctor.json": findings_json(list(run_checks(state_dir))),
         "daemon.json": launch_info(pid),
+        "patches.json": active_patches(state_dir, pid),
         "settings.json": _local_settings()
         if pid is None
         else _try_call(client, calls.GetSettings()),
@@ -89,6 +94,18 @@ def collect(state_dir: Path) -> dict[str, str]:
     texts["daemon.log"] = log_of(pid)
     redact: Callable[[str], str] = Redactor.of(state_dir)
     return {name: redact(text) for name, text in texts.items()}
+
+
+def active_patches(state_dir: Path, daemon: int | None) -> dict[str, Any]:
+    """Return the replaced library attributes in the processes of the runs and of the daemon."""
+    parents = {record.id: run.running_process() for run, record in RunDirectory.all(state_dir)}
+    processes: list[dict[str, Any]] = []
+    for name, parent in (parents | {"greedwd": daemon}).items():
+        with suppress(psutil.Error):  # it has ended
+            for child in psutil.Process(parent).children(recursive=True) if parent else ():
+                if found := patches_of(child.pid):
+                    processes.append({"started_by": name, "pid": child.pid, "patches": found})  # noqa: PERF401
+    return {"processes": processes}
 
 
 def _try_call(client: ControlClient, call: Call[Any]) -> dict[str, Any]:

@@ -240,6 +240,13 @@ class RunDirectory:
             os.close(descriptor)
         return descriptor is None
 
+    def running_process(self) -> int | None:
+        """Return the process that holds the lock, unless it is just starting or exiting."""
+        try:
+            return int(self._process.readlink().name) if self.is_running() else None
+        except (OSError, ValueError):
+            return None
+
     def record_process(self, process: int) -> None:
         """Record the process that holds the lock, for ``stop``."""
         self._process.unlink(missing_ok=True)

@@ -1,6 +1,8 @@
 """Contents of a bug report, and the redaction of secrets."""
 
 import os
+import subprocess
+import sys
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
@@ -11,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greedw_cli.dashboard_address import secret_of
+from greedw_cli.diagnosis.bugreport import active_patches
 from greedw_cli.diagnosis.redaction import REMOVED, Redactor
 from greedw_daemon.cluster.invites import InviteStore
 from greedw_daemon.cluster.setup import found_cluster
@@ -78,3 +81,29 @@ def test_report_is_written_without_a_daemon_and_never_overwrites_a_file(
     again = greedw("bugreport", "-o", output, "--state-dir", tmp_path / "none")
     assert again.code == Exit.WRONG_USAGE
     assert "exists" in again.err
+
+
+PATCHING = """
+import os, time
+from greedw_daemon.system.patch_table import publish_patches
+from greedw_p2p import patches
+earlier = patches.replace(time, "sleep", None)
+publish_patches()
+patches.replace(time, "sleep", None).restore()
+patches.replace(time, "ctime", None).restore()
+patches.replace(os, "nice", None)
+if not os.fork():
+    earlier.restore()
+    os._exit(0)
+print(os.wait(), flush=True)
+os.read(0, 1)
+"""
+
+
+def test_report_lists_only_the_active_patches_of_a_process(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", PATCHING]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        child.stdout.readline()
+        processes = active_patches(tmp_path, os.getpid())["processes"]
+    found = [one["patches"] for one in processes if one["pid"] == child.pid]
+    assert found == [["os.nice, by __main__", "time.sleep, by __main__"]]
