@@ -21,11 +21,12 @@ from contextlib import suppress
 from enum import Enum, auto
 from os.path import dirname, join
 from pathlib import Path
-from typing import Final
+from typing import Final, Self
 
 from greedw_p2p.disk_limit import growth_bytes, require_room
 
 _LINKS_MAX: Final = 40
+_COMPARED_BYTES: Final = 2**20
 _END: Final = 8
 _UNCHANGED: Final = bytes(_END)
 _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -69,7 +70,10 @@ class Overlay:
         self._rules[self._directory] = RealChanges.ALL
         _make_directories(self._files)
         _make_directories(self._markers)
-        with io.FileIO(f"{self._directory}/state", "a+") as file:
+        self.state_file: Final = f"{self._directory}/state"
+        """Each process of the view has this file open."""
+
+        with io.FileIO(self.state_file, "a+") as file:
             file.truncate(_END + 1)
             self._shared = mmap.mmap(file.fileno(), _END + 1)
             """A random version that each change replaces, and a byte that marks the end."""
@@ -360,6 +364,20 @@ class RestartOverlay(Overlay):
         super().__init__(directory, {os.sep: RealChanges.ADDITIONS, **rules})
         self._descriptors: dict[int, str] = {}
 
+    @classmethod
+    def of_execution(cls, execution: Path) -> Self:
+        """Return the view of a command's execution, whose parent is the run's directory."""
+        return cls(str(execution / "overlay"), {str(execution.parent): RealChanges.ALL})
+
+    def is_foreign(self, path: str) -> bool:
+        """Return whether a real entry belongs neither to the run nor to the view's processes."""
+        return self._rule_of(path) is not RealChanges.ALL and not self._is_added(path)
+
+    def apply_replacement(self, path: str) -> None:
+        """Give a real file that needs no protection its private content, if it has any."""
+        if stat.S_ISREG(_mode(private := self.private_path(path))):
+            shutil.copyfile(private, path)
+
     def to_open(self, given: str, flags: int) -> str:
         """Return the path that ``open`` must use with some flags."""
         if flags & _WRITING:
@@ -382,7 +400,8 @@ class RestartOverlay(Overlay):
                 changed.add(os.fsdecode(file.read()))
         for private in _walk(self._files):
             if _mode(path := private.removeprefix(self._files)):
-                changed.add(path)
+                if not starts_with(private, path) or not starts_with(path, private):
+                    changed.add(path)
             elif _is_directory(dirname(path)):
                 _copy(private, path)
         self._shared[_END] = 1
@@ -429,6 +448,18 @@ def may_be_result(path: str) -> bool:
             bool(posix.listdir(path)) if kind == stat.S_IFDIR else status.st_size > _LOCK_BYTES_MAX
         )
     return kind in {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}
+
+
+def starts_with(path: str, beginning: str) -> bool:
+    """Return whether two entries are regular files, and the first begins with all of the second."""
+    if not (stat.S_ISREG(_mode(path)) and stat.S_ISREG(_mode(beginning))):
+        return False
+    with suppress(PermissionError), io.FileIO(path) as whole, io.FileIO(beginning) as part:
+        while block := part.read(_COMPARED_BYTES):
+            if whole.read(len(block)) != block:
+                return False
+        return True
+    return False
 
 
 def _with_parents(path: str) -> Iterator[str]:

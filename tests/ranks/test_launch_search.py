@@ -13,6 +13,7 @@ from greedw_daemon.rank_process.launching.launch_search import (
 )
 from greedw_p2p.shipping.command_imports import CommandImports
 
+COUNTING = "device_count = int\nif RANK is None:\n count = device_count()\n"
 IMPORTS = "import os, subprocess, torch.multiprocessing as mp\n"
 
 
@@ -157,6 +158,10 @@ def test_shell_script_with_stages_can_still_spawn(search_shell):
         ("if RANK is None: print('RANK is not set'); sys.exit()", True),
         ("if RANK: pass\nelif len('a') > 1: pass\nelse: raise OSError('use torchrun')", True),
         ("assert RANK is not None", True),
+        (f"{COUNTING} if count < 2: sys.exit('use torchrun')", True),
+        (f"{COUNTING} assert count > 1, 'use torchrun'", True),
+        (f"{COUNTING} assert count > 1, 'DDP needs two GPUs'", False),
+        (f"{COUNTING} assert count > 1, 'use torchrun'\n assert not os.path.exists('.')", False),
         ("rank = int(RANK)", True),
         ("if RANK is None and os.path.exists('.'): sys.exit('not starting torchrun')", False),
         ("if RANK is None:\n if sys.argv: sys.exit('not starting torchrun')", False),

@@ -66,6 +66,15 @@ def project():
         "for _ in range(2): write('new'); os.replace('new', 'b')",
         "os.mkdir('x'); shutil.move('b', 'x'); shutil.rmtree('x')",
         "os.rename('b', 'b')",
+        "os.system('mv b x'); write('b')",
+        "os.system('mv b old/a')",
+        "os.system('mv b old/')",
+        "os.system('false && mv b x; mv missing y')",
+        "os.system('mv old x && mkdir old'); write('old/a'); write('x/a')",
+        "os.system('rm -r old; mv b old')",
+        "os.system('mkdir x; mv old/* x')",
+        "os.system('echo 1 > x; mv x b')",
+        "write('c'); subprocess.run(['mv', 'c', 'b'])",
         "os.system('rm -rf old && mkdir old'); write('old/c')",
         "os.mkdir('x'); os.system('cp -r old x/code; cp b x')",
         "shutil.copytree('old', 'x'); Path('x/a').touch(); open('x/b', 'a').close()",
@@ -114,7 +123,29 @@ def assert_undo_is_refused(files, source, reason):
 
 @pytest.mark.parametrize(
     "change",
-    ["shutil.copy('b', 'x'); os.remove('b')", "open('b', 'a').close()", "os.system('mv b x')"],
+    [
+        "shutil.copy('b', 'x'); os.remove('b')",
+        "Path('b').read_text(); write('b')",
+        "Path('b').read_text(); os.system('false && rm b')",
+        "with open('b', 'a') as file: file.write('more')",
+        "open('b', 'r+b').close()",
+        "os.system('mv b x')",
+    ],
+)
+def test_large_input_is_restored(files, monkeypatch, change):
+    monkeypatch.setattr(undo_recorder, "_COPIED_BYTES_MAX", 0)
+    before = project()
+    run_and_undo(files, change)
+    assert project() == before
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "file = open('b', 'r+'); file.write('new'); file.close()",
+        "os.system('mv b y; rm y')",
+        "os.system('mv b y'); other('echo 1 >> y')",
+    ],
 )
 def test_nothing_is_undone_if_a_change_cannot_be_recorded(files, monkeypatch, change):
     monkeypatch.setattr(undo_recorder, "_COPIED_BYTES_MAX", 0)

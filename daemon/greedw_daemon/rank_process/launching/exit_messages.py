@@ -19,6 +19,7 @@ SEVERAL: Final = re.compile(r"\S+ (> 1|>= 2)")
 
 _FILE_TEST: Final = re.compile(r"\b(l?exists|is_?(dir|file)|(list|iter|scan)dir|[ir]?glob|stat)\b")
 _LAUNCHER: Final = re.compile(r"RANK|WORLD_SIZE|(?i:torchrun|launch|distributed|\bddp\b)")
+_DEVICE_COUNT: Final = re.compile(r"\bdevice_count\b")
 _REPORT: Final = re.compile(
     r"print\w*|write|format|warning|critical|_?exit|\w*([Ee]rror|Exit|Exception)"
 )
@@ -39,6 +40,8 @@ def launcher_requests(tree: SourceTree, text_behind: Callable[[ast.AST], str]) -
             messages = list(_launcher_messages(*block))
             if messages and tests_rank(_deciding_test(tree, branch)):
                 yield from messages
+        if tests_rank(branch.test) and not _FILE_TEST.search(ast.unparse(branch)):
+            yield from _device_count_requests(branch, text_behind)
     for check in tree.find(ast.Assert):
         if not isinstance(check.test, ast.BoolOp) and tests_rank(check.test):
             yield _traceback_end(tree, check, "AssertionError")
@@ -62,6 +65,19 @@ def _only_exits(block: list[ast.stmt]) -> bool:
     last = ast.unparse(block[-1])
     leaves = bool(EXIT.match(last)) or last.startswith(("raise ", "parser.error("))
     return leaves and all(_REPORT.fullmatch(last_name(call.func)) for call in calls)
+
+
+def _device_count_requests(guard: ast.If, text_behind: Callable[[ast.AST], str]) -> Iterator[str]:
+    """Yield the messages with which a parent refers to torchrun, for lack of devices to launch."""
+    for check in (*guard.body, *guard.orelse):
+        if isinstance(check, ast.Assert):
+            messages = _launcher_messages(check)
+        elif isinstance(check, ast.If) and _only_exits(check.body):
+            messages = _launcher_messages(*check.body)
+        else:
+            continue
+        if not isinstance(check.test, ast.BoolOp) and _DEVICE_COUNT.search(text_behind(check.test)):
+            yield from (message for message in messages if "torchrun" in message)
 
 
 def _deciding_test(tree: SourceTree, branch: ast.If) -> ast.expr:

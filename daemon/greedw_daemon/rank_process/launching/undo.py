@@ -64,6 +64,8 @@ def _undo(entry: UndoEntry, kept: Path) -> None:
     name = os.path.relpath(path, kept.parent)
     name = path.lstrip(os.sep) if name.startswith(os.pardir) else name
     is_same_file = all(map(is_file, (path, other))) and posix.lstat(path).st_ino == inode
+    if is_same_file and os.path.samefile(path, other):
+        return  # the removal has not happened, and a hard link stands in for the copy
     if change is LoggedChange.SAVED and is_same_file and os.access(path, os.W_OK):
         copy_entry(path, _unused(kept, name))  # the file keeps its links and its open descriptors
     else:

@@ -13,12 +13,14 @@ import os
 import posix
 import shutil
 import stat
+from collections.abc import Iterator
 from contextlib import suppress
 from enum import StrEnum, auto
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from greedw_p2p.interception.libraries import SHARED_MEMORY_FILES
+from greedw_p2p.interception.overlay import starts_with
 from greedw_p2p.shipping.file_layout import is_within
 
 _MISSING_SIZE: Final = -1
@@ -36,15 +38,21 @@ class LoggedChange(StrEnum):
 
     CREATED = auto()
     SAVED = auto()
-    """``other`` is the copy of the earlier file, which had this ``inode``."""
+    """``other`` is the copy of the earlier file, which had this ``inode``. A hard link in place of
+    a copy must still have this time."""
 
     RENAMED = auto()
     """``other`` is the new name of an entry with this version."""
+
+    MOVING = auto()
+    """A program may move the entry with this ``inode`` and version to or into ``other``."""
 
     DISCARDED = auto()
     """A file with this time is about to be removed or overwritten, and has no copy."""
 
     UNRECORDED = auto()
+    """A file with this version may change, and has no copy."""
+
     BEGUN = auto()
     """A change begins at this version."""
 
@@ -103,12 +111,31 @@ def read_checked(log: Path) -> list[UndoEntry]:
     """
     lines = log.read_bytes().split(b"\n")[:-1] if log.exists() else []
     entries = [UndoEntry(LoggedChange(kind), *rest) for kind, *rest in map(json.loads, lines)]
+    entries = list(_with_actual_moves(entries))
     expected = _ExpectedFiles()
     for entry in entries:
         expected.apply(entry)
     expected.compare_with_disk()
     undone = LoggedChange.CREATED, LoggedChange.SAVED, LoggedChange.DISCARDED, LoggedChange.RENAMED
     return [entry for entry in entries if entry.change in undone]
+
+
+def _with_actual_moves(entries: list[UndoEntry]) -> Iterator[UndoEntry]:
+    """Replace each announced move by its result, or omit it if it has not happened."""
+    for entry in entries:
+        if entry.change is not LoggedChange.MOVING:
+            yield entry
+        elif not _is_at(entry, entry.path):
+            places = entry.other, os.path.join(entry.other, os.path.basename(entry.path))
+            place = next((one for one in places if _is_at(entry, one)), None)
+            if place is None:
+                raise UndoError(f"greedw has no copy of the earlier {entry.path}")
+            yield entry._replace(change=LoggedChange.RENAMED, other=place)
+
+
+def _is_at(entry: UndoEntry, path: str) -> bool:
+    is_unchanged = PathVersion.of(path) == (entry.size, entry.time_ns)
+    return is_unchanged and posix.lstat(path).st_ino == entry.inode
 
 
 class _ExpectedFiles:
@@ -124,7 +151,13 @@ class _ExpectedFiles:
         path = entry.path
         version = PathVersion(entry.size, entry.time_ns)
         match entry.change:
-            case LoggedChange.UNRECORDED:
+            case LoggedChange.UNRECORDED | LoggedChange.MOVING:
+                if not _is_at(entry, path):
+                    raise UndoError(f"greedw has no copy of the earlier {path}")
+            case LoggedChange.SAVED if entry.time_ns not in {
+                0,
+                PathVersion.of(entry.other).time_ns,
+            }:
                 raise UndoError(f"greedw has no copy of the earlier {path}")
             case LoggedChange.CREATED | LoggedChange.SAVED | LoggedChange.DISCARDED:
                 self._changed[path] = entry.change
@@ -184,9 +217,7 @@ class _ExpectedFiles:
 def _extends(path: str, copy: str) -> bool:
     if not (is_file(path) and is_file(copy)) or os.path.getsize(path) <= os.path.getsize(copy):
         return False
-    earlier = Path(copy).read_bytes()
-    with open(path, "rb") as file:
-        return file.read(len(earlier)) == earlier
+    return starts_with(path, copy)
 
 
 def copy_entry(source: str, target: str) -> None:

@@ -1,7 +1,8 @@
 """Records the changes to files by a Python process of a command, until the command's first order.
 
-Unknown programs and native libraries are not observed. A file that is too large for a copy prevents
-a second start, unless the process removes or overwrites it unread: a second start does that too.
+Unknown programs and native libraries are not observed. A large file needs no copy if the process
+removes or overwrites it unread, because a second start does that too. One that is opened for an
+update gets none either, because most memory maps only read. Its change prevents a second start.
 """
 
 # ruff: noqa: ANN401
@@ -41,7 +42,7 @@ from greedw_p2p.shipping.file_access import is_library_path
 from greedw_p2p.shipping.file_layout import is_below
 
 _COPIED_BYTES_MAX: Final = 256 * MIB
-"""Per process. Most commands launch their ranks, and never need the copies."""
+"""Per process, for the copies that may be unnecessary. Most commands never start again."""
 
 _FILE_WRAPPERS: Final = (
     __name__,
@@ -120,7 +121,11 @@ class UndoRecorder(FilePolicy):
         if operand.is_fragment:
             return
         given = os.path.join(operand.directory, operand.word)
-        for name in glob.glob(given) if operand.is_pattern else [given]:
+        if operand.use is Use.MOVE and not mode_of(given) and not glob.has_magic(given):
+            # An earlier part of the command may create the source.
+            self.locate_operand(Operand(operand.target, Use.REPLACE, ""))
+        is_pattern = operand.is_pattern or (operand.use is Use.MOVE and not mode_of(given))
+        for name in glob.glob(given) if is_pattern else [given]:
             path = _resolved(name, None, follows=operand.use >= Use.UPDATE)
             if operand.use < Use.REMOVE:
                 self._read_names.add(os.path.basename(path))
@@ -128,13 +133,28 @@ class UndoRecorder(FilePolicy):
                     self._add_version(LoggedChange.BEGUN, path)
                 continue
             self._note_cached_result(path)
-            if self._concerns(path):
+            if operand.use is Use.MOVE:
+                self._before_move(path, _resolved(operand.target, None, follows=False))
+            elif self._concerns(path):
                 self._before_program(path, operand.use)
 
-    def _before_program(self, path: str, use: Use) -> None:
-        if use is Use.MOVE:
-            self._add(LoggedChange.UNRECORDED, path)
+    def _before_move(self, path: str, target: str) -> None:
+        """Record a move by ``mv``. An earlier part of its command may yet change the target."""
+        replaced = target
+        if os.path.isdir(target):
+            target = _resolved(target, None, follows=True)
+            replaced = os.path.join(target, os.path.basename(path))
+        if not mode_of(path) or not (self._concerns(path) or self._concerns(replaced)):
             return
+        self._add_version(LoggedChange.BEGUN, path)
+        if mode_of(replaced):
+            self._before_program(replaced, Use.REPLACE)
+        numbers = PathVersion.of(path)._asdict()
+        self._add(LoggedChange.MOVING, path, target, inode=posix.lstat(path).st_ino, **numbers)
+        self._read_names.update(map(os.path.basename, (path, target)))
+        self._recorded.clear()
+
+    def _before_program(self, path: str, use: Use) -> None:
         if use is Use.APPEND and path not in self._recorded:
             return  # the program's lines stay, because they look like those of any other process
         if use is Use.REMOVE and is_directory(path):
@@ -217,18 +237,29 @@ class UndoRecorder(FilePolicy):
     def _save(self, path: str, status: os.stat_result, use: Use) -> None:
         nbytes = status.st_size + 4 * KIB
         copy = f"{self._files.undo_log}-{os.urandom(8).hex()}"
-        if nbytes <= self._free_bytes:
+        is_unread = self._read_names.isdisjoint(path.split(os.sep))
+        is_discarded = is_unread and use in {Use.REMOVE, Use.REPLACE}
+        is_small = nbytes <= self._free_bytes
+        if is_small:
             self._free_bytes -= nbytes
+        elif use is Use.REMOVE and not is_discarded:
+            with suppress(OSError):  # another file system
+                posix.link(path, copy, follow_symlinks=False)
+                self._add(
+                    LoggedChange.SAVED, path, copy, inode=status.st_ino, time_ns=status.st_mtime_ns
+                )
+                return
+        if is_small or not (is_discarded or use is Use.UPDATE):
             with suppress(OSError):
                 require_room(self._files.undo_log.parent, nbytes)
                 copy_entry(path, copy)
                 self._add(LoggedChange.SAVED, path, copy, inode=status.st_ino)
                 return
-        is_unread = self._read_names.isdisjoint(path.split(os.sep))
-        is_discarded = is_unread and use in {Use.REMOVE, Use.REPLACE}
         self._add(
             LoggedChange.DISCARDED if is_discarded else LoggedChange.UNRECORDED,
             path,
+            inode=status.st_ino,
+            size=status.st_size,
             time_ns=status.st_mtime_ns,
         )
 
