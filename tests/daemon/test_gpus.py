@@ -9,10 +9,11 @@ import signal
 import psutil
 import pytest
 
-from greedw_cli.scripts.command.background import with_one_gpu
+from greedw_cli.scripts.command.background import with_gpus, with_one_gpu
 from greedw_daemon.cluster.state_dir import secondary_directory
 from greedw_daemon.configuration.secondary_role import SINGLE_NODE
 from greedw_daemon.harness.process import RawClient
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.system.gpus import GPUS_VARIABLE, isolate_gpu, visible_gpus
 from tests.support.daemon.gpu_host import WAIT_S, call, greedw, has_members, start_greedw
 from tests.support.daemon.gpu_host import _four_gpus as _four_gpus
@@ -158,3 +159,28 @@ def test_every_selected_gpu_trains_the_owners_script_after_up(tmp_path, monkeypa
     (project / "copy").rename(secondary_directory(desk, 2))
     greedw(desk, "clean", "--yes", job)  # only a secondary node has the job
     assert not list(desk.rglob("*.safetensors"))
+
+
+@pytest.mark.parametrize(
+    ("source", "argument", "seen"),
+    [
+        ("model.to('cuda:1')", "", "2,3"),
+        ("model.to(options.device)", "--device=cuda:1", "2,3"),
+        ("model.to(f'cuda:{index}')", "", "2,3"),
+        ("nn.DataParallel(model)", "", "2,3"),
+        ("load(device_map='auto')", "", "2,3"),
+        ("model.cuda(); batch.to('cuda:0')", "", "2"),
+        ("import greedw\nteacher.cuda(1)", "", "2,3"),
+        ("import lightning\nTrainer(devices=2)", "", "2,3"),
+        ("import lightning\nTrainer(devices=1)  # not cuda:1", "", "2"),
+        ("TrainingArguments(); load(device_map={'a': 0, 'b': 1})", "", "2,3"),
+        ("TrainingArguments(); load(device_map='auto'); device_count()", "", "2"),
+    ],
+)
+def test_script_keeps_the_gpus_that_it_needs_without_a_job(tmp_path, source, argument, seen):
+    (tmp_path / "train.py").write_text("import network_parts")
+    (tmp_path / "network_parts.py").write_text(source)
+    fields = {"command": (b"train.py", argument.encode()), "directory": bytes(tmp_path), "seed": 0}
+    for options, expected in (b"{}", seen), (b'{"together": true}', "2"):
+        record = RunRecord(**fields, options=options)
+        assert with_gpus({GPUS_VARIABLE: "2,3"}, tmp_path, record) == {GPUS_VARIABLE: expected}

@@ -63,9 +63,7 @@ def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[byt
             process = subprocess.Popen(  # noqa: S603 - interpreter from the local settings
                 outliving_logout(command),
                 cwd=record.directory,
-                env=with_one_gpu(
-                    _environment(record), directory.state_dir, is_rank=record.ranks is not None
-                ),
+                env=with_gpus(_environment(record), directory.state_dir, record),
                 stdout=stdout,
                 stderr=messages,
                 pass_fds=(lock,),
@@ -109,6 +107,21 @@ def _environment(record: RunRecord) -> dict[str, str]:
     return environment
 
 
+def with_gpus(environment: Mapping[str, str], state_dir: Path, record: RunRecord) -> dict[str, str]:
+    """Give a run one GPU, unless it needs several and may finish without a job."""
+    may_stay_alone = record.survives_failures and record.prefers_own_steps
+    if may_stay_alone and (count := len(visible_gpus(environment))) > 1:
+        from greedw_cli.scripts.command.several_gpus import use_of_several_gpus  # noqa: PLC0415 - slow
+
+        if place := use_of_several_gpus(record):
+            print_stderr(
+                f"note: the script sees all {count} GPUs, as under python, because of {place}. "
+                f"Other runs may use them too. To give it one: {GPUS_VARIABLE}=0 greedw run ..."
+            )
+            return dict(environment)
+    return with_one_gpu(environment, state_dir, is_rank=record.ranks is not None)
+
+
 def with_one_gpu(
     environment: Mapping[str, str], state_dir: Path, *, is_rank: bool = False
 ) -> dict[str, str]:
@@ -134,7 +147,8 @@ def with_one_gpu(
     print_stderr(
         f"note: the script sees one of {len(gpus)} GPUs ({GPUS_VARIABLE}={gpu}), and the cluster "
         f"shares each of its batches. Under python, a batch size per device would count "
-        f"{len(gpus)} times."
+        f"{len(gpus)} times. If it needs them all: greedw run env "
+        f"{GPUS_VARIABLE}={','.join(gpus)} python SCRIPT"
     )
     return {**environment, GPUS_VARIABLE: gpu}
 
