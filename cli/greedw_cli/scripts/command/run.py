@@ -24,7 +24,11 @@ from greedw_cli.observation.status import health_of
 from greedw_cli.scripts.command.attachment import Attachment
 from greedw_cli.scripts.command.background import POLL_S, start_script
 from greedw_cli.scripts.command.rank_options import MaxRestarts, MinRanks, Ranks, rank_launch
-from greedw_cli.scripts.command.unsupervised import require_room_for_run, run_unsupervised
+from greedw_cli.scripts.command.unsupervised import (
+    require_room_for_run,
+    require_separate_project,
+    run_unsupervised,
+)
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.setup.local_daemon import is_running
 from greedw_cli.slurm.allocation import JOB_VARIABLE, Task, run_with_srun
@@ -163,6 +167,8 @@ run.context_settings = {"allow_interspersed_args": False}  # type: ignore[attr-d
 
 def _start(state_dir: Path, record: RunRecord) -> Attachment:
     try:
+        if record.ranks is None:
+            require_separate_project(state_dir, record)
         if record.survives_failures:
             require_room_for_run(state_dir)
         created = RunDirectory.create(state_dir, record)

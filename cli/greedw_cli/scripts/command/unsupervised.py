@@ -11,6 +11,7 @@ from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.errors import StateDirError, with_hint
 from greedw_p2p.limits import KIB
+from greedw_p2p.shipping.project_files import marked_project
 
 _RUN_BYTES: Final = 160 * KIB
 """The space for a run's record, its emergency space, and the files that its processes share."""
@@ -22,6 +23,17 @@ def require_room_for_run(state_dir: Path) -> None:
         raise StateDirError(
             f"the disk of {state_dir} is full",
             hint="Free some space; greedw clean lists what is stored",
+        )
+
+
+def require_separate_project(state_dir: Path, record: RunRecord) -> None:
+    """Raise StateDirError if the script and greedw would share names such as ``runs``."""
+    working = Path(os.fsdecode(record.directory)).resolve()
+    if state_dir.expanduser().resolve() in {working, marked_project(working)}:
+        raise StateDirError(
+            f"the project {state_dir} is also the state directory, where greedw cannot protect "
+            "your files from its workers",
+            hint="Move the project to a directory of its own",
         )
 
 
