@@ -20,7 +20,12 @@ from greedw_daemon.process.kernels import planner_loops
 from greedw_p2p.plan.compiled_loops import LOOPS
 from tests.support.forked_process import SCRIPTS_VARIABLE, ForkedPopen, ForkServer, fork_server
 
-pytest_plugins = ["pytester", "tests.support.file_times", "tests.support.skipped_before"]
+pytest_plugins = [
+    "pytester",
+    "tests.support.file_times",
+    "tests.support.shared_clusters",
+    "tests.support.skipped_before",
+]
 for package in Path(__file__).parent.glob("support/*/__init__.py"):
     pytest.register_assert_rewrite(f"tests.support.{package.parent.name}")
 

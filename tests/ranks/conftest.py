@@ -1,18 +1,11 @@
 """Fixtures for greedw run --ranks on real daemons."""
 
-import pytest
-
-from greedw_daemon.harness.cluster import LocalCluster
-from tests.scripts.conftest import ENVIRONMENT
+from tests.scripts.conftest import script_cluster
 from tests.shell.conftest import closing, form, greedw, networked, prepare, start_greedw  # noqa: F401
-from tests.support.forked_process import ForkedPopen
+from tests.support.shared_clusters import per_test
 
 
-@pytest.fixture(scope="module")
-def trio(fork):
+@per_test
+def trio(fork, shared_clusters):
     """Yield the daemons a, b and c, which a module's tests share."""
-    cluster = LocalCluster(["a", "b", "c"], popen=ForkedPopen, environment=ENVIRONMENT)
-    with closing(cluster):
-        cluster.start()
-        cluster.form()
-        yield cluster
+    yield from shared_clusters.lend(script_cluster, "a", "b", "c")

@@ -7,7 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
@@ -17,7 +17,8 @@ import pytest
 from greedw_daemon.harness.cluster import LocalCluster
 from tests.shell.conftest import closing, form, greedw, prepare, start_greedw  # noqa: F401
 from tests.support.forked_process import ForkedPopen
-from tests.support.hand_over import run_with_hand_over
+from tests.support.hand_over import run_with_measured_hand_over
+from tests.support.shared_clusters import per_test
 
 SAMPLES = Path(__file__).parent / "samples"
 WAIT_S = 180.0
@@ -46,14 +47,19 @@ def _fork(fork_pytorch):
     """The fork server of ``pair``. A module overrides it to preload its framework."""
 
 
-@pytest.fixture(scope="module")
-def pair(_fork):
-    """Yield two daemons that a module's tests share."""
-    cluster = LocalCluster(["a", "b"], popen=ForkedPopen, environment=ENVIRONMENT)
-    with closing(cluster):
+@contextmanager
+def script_cluster(*names):
+    """Yield a running cluster whose members accept scripts."""
+    with closing(LocalCluster(names, popen=ForkedPopen, environment=ENVIRONMENT)) as cluster:
         cluster.start()
         cluster.form()
         yield cluster
+
+
+@per_test
+def pair(_fork, shared_clusters):
+    """Yield two daemons that a module's tests share."""
+    yield from shared_clusters.lend(script_cluster, "a", "b")
 
 
 @pytest.fixture(scope="module")
@@ -153,7 +159,7 @@ def assert_job_takes_over(start_command, cluster, framework, *features):
     changed_step = 110
     arguments = framework, *features, "long", f"ignored-label:{changed_step}:{changed_step}:112"
     reference = Reference.start("composed.py", "alone", *arguments)
-    own_steps, output = run_with_hand_over(
+    own_steps, output = run_with_measured_hand_over(
         start_command, cluster, "composed.py", "out", *arguments, limit_s=WAIT_S
     )
 

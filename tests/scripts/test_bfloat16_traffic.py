@@ -16,15 +16,18 @@ from tests.scripts.conftest import (
 )
 from tests.scripts.device_cluster import assert_bfloat16_rounds
 from tests.support.forked_process import ForkedPopen
-from tests.support.hand_over import run_with_hand_over
+from tests.support.hand_over import OWN_STEPS, run_with_hand_over
 
 pytest.importorskip("torch")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_pytorch", "fork_scripts", "project")]
 
 STEPS, BFLOAT16_PARAMETERS = 100, 9 * 384 + 385 * 384
 SCRIPT = """
-import os, time, greedw, torch
+import os, greedw, torch
+from fixed_measurements import fix_hand_over, fix_speeds, work
 from torch import nn
+fix_speeds()
+fix_hand_over(step_s=1.5)
 torch.manual_seed(0)
 points = torch.randn(3200, 8).bfloat16()
 labels = (points[:, 0] + torch.randn(3200) > 0).long()
@@ -39,13 +42,10 @@ def rounded_step(self):
 if os.environ.get("UNLIKE"):
     torch.optim.SGD.step = rounded_step
 def loss(model, batch):
-    time.sleep(0.005 * len(batch[1]))  # every machine helps, even on a busy host
+    work(0.005 * len(batch[1]))  # every machine helps, even on a busy host
     return nn.functional.cross_entropy(model[1](model[0](batch[0]).float()), batch[1])
 initial = body[2].weight.detach().float()
 for step in greedw.train(model, loader, optimizer, loss, epochs=1, keep_every=50):
-    for _ in range(20 + step.number):
-        if os.path.exists(os.environ.get("PACE_FILE", "")):
-            time.sleep(0.05)
     if step.number % 50 == 0:
         print(loss(model, (points[3000:], labels[3000:])).item())
 print((body[2].weight - initial).norm().item())
@@ -126,7 +126,7 @@ def test_job_that_takes_over_without_options_sends_bfloat16(cluster, reference, 
     cluster.form()
     own_steps, output = run_with_hand_over(start_greedw, cluster, "halves.py", limit_s=WAIT_S)
 
-    assert 0 < own_steps < STEPS
+    assert own_steps == OWN_STEPS
     assert "continues on this machine" not in output
     assert_like_python(output, reference)
     assert newest_job(cluster.first)["compression"] > 1.8

@@ -9,15 +9,15 @@ import pytest
 from greedw_p2p.programs.weight_file import USERS_FILE
 from tests.scripts.conftest import WAIT_S, newest_job, waiting_options
 from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
+from tests.support.shared_clusters import per_test
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = [pytest.mark.slow, pytest.mark.device]
 
 
-@pytest.fixture(scope="module")
-def machines(fork_lightning, greedw):
-    with device_cluster(greedw, "gpu") as found:
-        yield found
+@per_test
+def machines(fork_lightning, greedw, shared_clusters):
+    yield from shared_clusters.lend(device_cluster, greedw, "gpu")
 
 
 @pytest.fixture

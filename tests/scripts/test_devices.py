@@ -12,6 +12,7 @@ from greedw_daemon.harness.cluster import alive_members
 from tests.scripts.conftest import WAIT_S, waiting_options
 from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
 from tests.support.device_runs import peak_bytes
+from tests.support.shared_clusters import per_test
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = [
@@ -31,10 +32,9 @@ def _fork(fork_transformers):
     """Use the framework's fork server."""
 
 
-@pytest.fixture(scope="module")
-def machines(greedw):
-    with device_cluster(greedw, "gpu", "cpu", "other-gpu", "other-cpu") as found:
-        yield found
+@per_test
+def machines(greedw, shared_clusters):
+    yield from shared_clusters.lend(device_cluster, greedw, "gpu", "cpu", "other-gpu", "other-cpu")
 
 
 @pytest.fixture

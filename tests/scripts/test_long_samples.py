@@ -11,6 +11,7 @@ import pytest
 
 from tests.scripts.conftest import WAIT_S, assert_same_values, assert_stays_on_cluster
 from tests.scripts.device_cluster import assert_same_log, device_cluster, with_device
+from tests.support.shared_clusters import per_test
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = [
@@ -25,11 +26,10 @@ needs_qlora = pytest.mark.skipif(
 )
 
 
-@pytest.fixture(scope="module")
-def machines(_fork, greedw):
+@per_test
+def machines(_fork, greedw, shared_clusters):
     """The smaller machine is the tie-breaker, so every quorum needs it."""
-    with device_cluster(greedw, "gpu-small", "gpu") as found:
-        yield found
+    yield from shared_clusters.lend(device_cluster, greedw, "gpu-small", "gpu")
 
 
 @pytest.fixture

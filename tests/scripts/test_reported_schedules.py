@@ -13,9 +13,11 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_pytorch", "fork_scripts", "project")]
 
 SCRIPT = """
-import argparse, decimal, json, math, os, sys, time
+import argparse, decimal, json, math, os, sys
 import numpy, torch
+from fixed_measurements import fix_hand_over
 
+fix_hand_over()
 output, framework, *options = sys.argv[1:]
 torch.manual_seed(0)
 model = torch.nn.Linear(2, 1)
@@ -38,8 +40,6 @@ def after_step(number):
     if number == 27 and os.path.exists("crash"):
         os.remove("crash")
         os.kill(os.getpid(), 9)
-    if os.path.exists(os.environ.get("PACE_FILE", "")):
-        time.sleep(1)
 
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, shape)
 if framework == "greedw":

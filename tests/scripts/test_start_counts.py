@@ -9,7 +9,8 @@ import pytest
 
 from tests.scripts.conftest import WAIT_S, Reference, assert_same_values
 from tests.scripts.device_cluster import device_cluster, with_device
-from tests.support.hand_over import run_with_hand_over
+from tests.support.hand_over import OWN_STEPS, run_with_hand_over
+from tests.support.shared_clusters import per_test
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytest.importorskip("accelerate", reason="pip install -r tests/frameworks.txt")
@@ -60,10 +61,9 @@ def events():
         thread.join(WAIT_S)
 
 
-@pytest.fixture(scope="module")
-def gpus(_fork, greedw):
-    with device_cluster(greedw, "gpu", "gpu-small") as found:
-        yield found
+@per_test
+def gpus(_fork, greedw, shared_clusters):
+    yield from shared_clusters.lend(device_cluster, greedw, "gpu", "gpu-small")
 
 
 @pytest.mark.boundary
@@ -73,6 +73,7 @@ def test_start_keeps_to_its_budget_of_passes_and_searches(pair, events, start_gr
     own, output = run_with_hand_over(start_greedw, pair, *words, limit_s=WAIT_S)
 
     assert "warning" not in output
+    assert own == OWN_STEPS
     assert events.count_until(events.end_of(1), "script pass") == 1
     in_script = events.count_until(events.first_share(own, "b"), "script pass") - own
     assert in_script + events.count_until(events.end_of(own), "a pass") <= 14, events

@@ -10,7 +10,7 @@ from tests.scripts.conftest import ENVIRONMENT, WAIT_S, Reference, assert_same_v
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project", "fork_pytorch")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project", "fork_pytorch", "fork_scripts")]
 
 NAMES = ("laptop", "left", "right")
 FAST, SLOW, SLOW_OPTIMIZER = (0.05, 0), (0.45, 0), (0.05, 1.0)

@@ -40,7 +40,7 @@ def test_thread_run_queue_wait_excludes_sleep_time(
     schedstat: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = SimpleNamespace(perf_counter_ns=lambda: 5000)
-    monkeypatch.setattr(run_queue, "time", clock)
+    monkeypatch.setattr("greedw_daemon.system.measurements.time", clock)
     schedstat.write_text("100 700 1\n")
     waits, uncounted = RunQueueWait(), RunQueueWait(is_counted=False)
     started_ns = waits.begin()

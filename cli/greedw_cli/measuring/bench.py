@@ -22,7 +22,8 @@ from greedw_daemon.control.call import Call, ReplyT
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import CALL_TIMEOUT_S as CALL_S
-from greedw_daemon.worker.shared_memory import Regions, available_bytes
+from greedw_daemon.system.measurements import available_bytes
+from greedw_daemon.worker.shared_memory import Regions
 from greedw_p2p import sizes
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError, Exit

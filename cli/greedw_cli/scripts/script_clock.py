@@ -25,6 +25,7 @@ from greedw_cli.console import print_stderr
 from greedw_cli.jobs.time_text import comparison_text
 from greedw_daemon.history.time_budget import fitted
 from greedw_daemon.runs.run_times import read_times, write_times
+from greedw_daemon.system.measurements import work_ns
 from greedw_daemon.worker.run_queue import ProgramRunQueueWait
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.history import RunTimes, TimeParts
@@ -222,9 +223,9 @@ class ScriptClock:
     def _now_ns(self) -> int:
         # A preemption between the reads of the time and the waits would make the clock jump.
         waits_ns = self._waits_ns()
-        now_ns = time.monotonic_ns()
+        now_ns = work_ns()
         if (later_ns := self._waits_ns()) != waits_ns:
-            return time.monotonic_ns() - later_ns
+            return work_ns() - later_ns
         return now_ns - waits_ns
 
     def _waits_ns(self) -> int:

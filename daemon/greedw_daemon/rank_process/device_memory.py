@@ -4,7 +4,8 @@
 
 from typing import Any, Final
 
-from greedw_daemon.system import cgroup_limits, proc_files
+from greedw_daemon.system import proc_files
+from greedw_daemon.system.measurements import available_bytes
 from greedw_p2p.limits import MIB
 
 _CONTEXT_BYTES: Final = 512 * MIB
@@ -18,9 +19,7 @@ def peak_and_free_bytes(gpu_module: Any, earlier_peak_bytes: int = 0) -> tuple[i
     reset PyTorch's peak, so the caller keeps the earlier one.
     """
     if gpu_module is None:
-        limits = proc_files.available_memory_bytes(), cgroup_limits.free_bytes()
-        free_bytes = min((one for one in limits if one is not None), default=0)
-        return proc_files.peak_rss_bytes(), free_bytes
+        return proc_files.peak_rss_bytes(), available_bytes(if_unknown=0)
     try:
         held_bytes = _CONTEXT_BYTES + gpu_module.memory_reserved()
         allocated_bytes = _CONTEXT_BYTES + gpu_module.max_memory_allocated()

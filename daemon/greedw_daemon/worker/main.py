@@ -30,6 +30,7 @@ from typing import Final, NoReturn
 import msgspec
 
 from greedw_daemon.system import proc_files, system_calls
+from greedw_daemon.system.measurements import available_bytes
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.worker.messages import (
     Adopt,
@@ -74,7 +75,6 @@ from greedw_daemon.worker.process.share_computer import ShareComputer, share_rep
 from greedw_daemon.worker.process.share_timer import time_share
 from greedw_daemon.worker.process.solo_trainer import SoloTrainer
 from greedw_daemon.worker.resources import WorkerResources
-from greedw_daemon.worker.shared_memory import available_bytes
 from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import CheckpointError, DataSetError, GreedwError
 from greedw_p2p.ids import NO_STATE

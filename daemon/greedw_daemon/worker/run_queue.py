@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 
+from greedw_daemon.system.measurements import is_clock_fixed, work_ns
 from greedw_daemon.system.proc_files import schedstat_path
 
 
@@ -37,17 +38,17 @@ class RunQueueWait:
                 weakref.finalize(self, os.close, self._schedstat).atexit = False
 
     def begin(self) -> int:
-        """Mark the start of some work, and return the time from ``time.perf_counter_ns``."""
+        """Mark the start of some work, and return the time from ``work_ns``."""
         # The thread may be preempted between the two reads. Reading the clock first at the start
         # and last at the end ensures that the measured wait lies within the elapsed time.
-        started_ns = time.perf_counter_ns()
+        started_ns = work_ns()
         self._total_at_begin_ns = self.total_ns()
         return started_ns
 
     def worked_ns(self, started_ns: int) -> int:
         """Return the time since ``started_ns``, excluding the run-queue wait."""
         run_queue_ns = self.wait_since_begin_ns()
-        return time.perf_counter_ns() - started_ns - run_queue_ns
+        return work_ns() - started_ns - run_queue_ns
 
     def wait_since_begin_ns(self) -> int:
         """Return the run-queue wait since the last ``begin``."""
@@ -57,6 +58,8 @@ class RunQueueWait:
         """Return the thread's total run-queue wait, or 0 if the kernel does not report it."""
         if self._schedstat < 0:
             return 0
+        if is_clock_fixed():
+            return self._total_at_begin_ns
         # Reusing the open file takes 1 µs per read, compared with 2 ms for a round.
         _, run_queue_ns, _ = os.pread(self._schedstat, 100, 0).split()
         return (int(run_queue_ns) + sum(self._pool_waits_ns)) // len(self._pool_waits_ns)

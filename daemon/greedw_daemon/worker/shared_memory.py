@@ -23,7 +23,6 @@ for the regions that it uses.
 import errno
 import mmap
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -33,8 +32,8 @@ from typing import Final, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_daemon.system import proc_files, system_calls
-from greedw_daemon.system.cgroup_limits import free_bytes
+from greedw_daemon.system import system_calls
+from greedw_daemon.system.measurements import available_bytes
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, JobLayout
 from greedw_p2p.limits import MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
@@ -176,12 +175,6 @@ def read_model_labels(descriptor: int, layout: JobLayout) -> str:
     return os.pread(
         descriptor, os.fstat(descriptor).st_size - labels_offset, labels_offset
     ).decode()
-
-
-def available_bytes() -> int:
-    """Return how much can be allocated without swapping, as the kernel estimates it."""
-    limits = (free_bytes(), proc_files.available_memory_bytes())
-    return min((limit for limit in limits if limit is not None), default=sys.maxsize)
 
 
 def _page_starts(sizes: tuple[int, ...]) -> Iterator[int]:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.system import system_calls
-from greedw_daemon.worker.shared_memory import available_bytes
+from greedw_daemon.system.measurements import available_bytes
 from greedw_p2p.disk_limit import missing_bytes, require_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import StateDigest

@@ -31,6 +31,7 @@ def test_own_work_counts_on_both_sides_and_the_start_up_only_for_greedw(
     spent_s = [10]  # the script loads
     now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
     monkeypatch.setattr(script_clock, "time", now)
+    monkeypatch.setattr(script_clock, "work_ns", now.monotonic_ns)
     monkeypatch.setattr(script_clock.ProgramRunQueueWait, "total_ns", lambda _: 0)
     clock = script_clock.ScriptClock()
     for waited_s in (30, 10, 50):  # the queue, the start-up and the steps
@@ -86,6 +87,7 @@ def test_budget_of_a_run_adds_up_to_its_time(
     spent_s = [1_000, 10]  # the command starts, and the script loads
     now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
     monkeypatch.setattr(script_clock, "time", now)
+    monkeypatch.setattr(script_clock, "work_ns", now.monotonic_ns)
     monkeypatch.setattr(script_clock.ProgramRunQueueWait, "total_ns", lambda _: 0)
     clock = script_clock.ScriptClock()
     with clock.excluding():
@@ -124,6 +126,7 @@ def test_start_up_counts_once_if_the_script_leaves_its_job(monkeypatch, tmp_path
     spent_s = [25]  # the set-up, and the job's start of 10 s
     now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
     monkeypatch.setattr(script_clock, "time", now)
+    monkeypatch.setattr(script_clock, "work_ns", now.monotonic_ns)
     clock = script_clock.ScriptClock()
     clock.note_start()
     clock.note_first_job()
@@ -143,6 +146,7 @@ def test_estimate_omits_greedws_start_and_the_waits_for_a_core_and_a_gpu(monkeyp
     spent_s = [10, 4, 1]  # the script loads, it waits for a core, and greedw is imported
     now = SimpleNamespace(monotonic=lambda: sum(spent_s), monotonic_ns=lambda: sum(spent_s) * 10**9)
     monkeypatch.setattr(script_clock, "time", now)
+    monkeypatch.setattr(script_clock, "work_ns", now.monotonic_ns)
     monkeypatch.setattr(RunQueueWait, "total_ns", lambda _: 4 * 10**9)
     clock = script_clock.ScriptClock()
     clock.machine, clock.queued_s = "desk", 30

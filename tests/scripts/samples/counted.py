@@ -1,24 +1,24 @@
 """counted.py DIRECTORY FRAMEWORK [OPTION...]: reports each pass, search and move of its weights.
 
-It sends these events to the abstract socket EVENTS. A sleep per sample stands for a GPU, and the
-script's own steps pause while PACE_FILE exists. On the test device, ``small-member`` gives the
-machine ``gpu-small`` too little memory for a batch, and ``full`` leaves no room for a worker. With
-``late-file``, the loss is the first to read a file.
+It sends these events to the abstract socket EVENTS. A fixed time per sample stands for a GPU. On
+the test device, ``small-member`` gives the machine ``gpu-small`` too little memory for a batch, and
+``full`` leaves no room for a worker. With ``late-file``, the loss is the first to read a file.
 """
 
 import os
 import socket
 import sys
-import time
 from pathlib import Path
 
 import torch
+from fixed_measurements import fix_hand_over, fix_speeds, work
 from torch import nn
 
 import greedw
 
 OUT, FRAMEWORK, OPTIONS = Path(sys.argv[1]), sys.argv[2], sys.argv[3:]
-EVENTS, PACE_FILE = os.environ.get("EVENTS"), os.environ.get("PACE_FILE", "")
+EVENTS = os.environ.get("EVENTS")
+OWN_STEPS = int(os.environ.get("OWN_STEPS", "0"))
 DEVICE = "strict:0" if hasattr(torch, "strict") else "cpu"
 MIB = 2**20
 
@@ -48,7 +48,7 @@ class Model(nn.Module):
 
     def forward(self, x, labels):
         report(f"pass {len(x)}")
-        time.sleep(0.02 * len(x) * bool(EVENTS))
+        work(0.02 * len(x) * bool(EVENTS))
         if DEVICE != "cpu":
             torch.empty(len(x) * MIB // 2, dtype=torch.uint8, device=DEVICE)  # activations
         factor = float(Path("factor" + ".bin").read_text()) if "late-file" in OPTIONS else 1
@@ -56,10 +56,9 @@ class Model(nn.Module):
 
 
 def is_done(number):
-    """End the training at the first kept step after the pauses, or at the given step."""
+    """End the training at the first kept step after the hand-over, or at the given step."""
     report("step")
-    if os.path.exists(PACE_FILE):
-        time.sleep(0.5)
+    if number <= OWN_STEPS:
         return False
     return str(number) in OPTIONS or (bool(EVENTS) and number % 4 == 0)
 
@@ -87,6 +86,8 @@ def train_in_loop():
             break
 
 
+fix_speeds()
+fix_hand_over(step_s=0.5)
 PARTS = Path.cwd().parts
 PROCESS = PARTS[PARTS.index("programs") - 1] if "GREEDW_MEMBER" in os.environ else "script"
 count_calls("adapters.inputs.input_search", "InputSearch", "__init__", "search")

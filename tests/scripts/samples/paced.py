@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 import torch
+from fixed_measurements import fix_memory
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -103,6 +104,7 @@ def train_with_lightning():
 
 while IS_MEMBER and any(map(is_set, Path.cwd().parts[1:])):
     time.sleep(0.1)
+fix_memory()
 torch.manual_seed(IS_MEMBER and is_set("other"))
 model = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 2))
 inputs = torch.randn(8 * EPOCH_STEPS, 8, generator=torch.Generator().manual_seed(1))

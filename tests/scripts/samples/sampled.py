@@ -8,7 +8,6 @@ import multiprocessing
 import os
 import random
 import sys
-import time
 from pathlib import Path
 
 import numpy as np
@@ -31,6 +30,11 @@ rng = np.random.default_rng(0)
 generator = torch.Generator() if SAMPLER == "generator" else None
 seen = []
 openings = []
+
+if "OWN_STEPS" in os.environ:
+    from fixed_measurements import fix_hand_over
+
+    fix_hand_over()
 
 
 class Custom(Sampler):
@@ -92,9 +96,6 @@ def after_step(step):
         sampler.weights[1:] = 0
     if "evaluation" in OPTIONS and step % 8 == 0:
         list(loader)
-    for _ in range(20 + step):
-        if os.path.exists(os.environ.get("PACE_FILE", "")):
-            time.sleep(0.05)
 
 
 def plain_loop(optimizer, scheduler):

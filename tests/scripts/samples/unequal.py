@@ -1,10 +1,10 @@
 """Each machine's ~/.pace has its seconds per sample, and per optimizer step."""
 
 import sys
-import time
 from pathlib import Path
 
 import torch
+from fixed_measurements import fix_speeds, work
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -12,7 +12,7 @@ import greedw
 
 
 def pause(column, count=1):
-    time.sleep(count * float((Path.home() / ".pace").read_text().split()[column]))
+    work(count * float((Path.home() / ".pace").read_text().split()[column]))
 
 
 def loss(model, batch):
@@ -26,6 +26,7 @@ class Optimizer(torch.optim.SGD):
         return super().step()
 
 
+fix_speeds()
 torch.manual_seed(0)
 inputs = torch.randn(1200, 4)
 loader = DataLoader(TensorDataset(inputs, inputs.sin()), 12)

@@ -33,8 +33,8 @@ from greedw_daemon.jobs.pending.records import PendingStatus, PendingUpdate, Sav
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.system.measurements import available_bytes
 from greedw_daemon.system.proc_files import anonymous_rss_bytes, peak_rss_bytes
-from greedw_daemon.worker.shared_memory import available_bytes
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.refusals.rank_advice import RANK_ADVICE
 from greedw_p2p.adapters.user_process.failures import (

@@ -20,6 +20,7 @@ import threadpoolctl
 from greedw_daemon.emulation.conditions import current_lab_node, job_hash
 from greedw_daemon.emulation.slow_job import with_slowdown
 from greedw_daemon.system.cgroup_limits import cpu_quota
+from greedw_daemon.system.measurements import available_bytes, cpu_ns, work_ns
 from greedw_daemon.system.shared_file import open_shared_file
 from greedw_daemon.system.system_calls import trim_heap
 from greedw_daemon.worker.calibration import (
@@ -50,7 +51,7 @@ from greedw_daemon.worker.process.micro_batches.program_memory import (
 )
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.run_queue import ProgramRunQueueWait, RunQueueWait
-from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes, read_model_labels
+from greedw_daemon.worker.shared_memory import SharedMemory, read_model_labels
 from greedw_p2p.description import kinds
 from greedw_p2p.description.optimizer_settings import OptimizerSettings
 from greedw_p2p.description.program_settings import SCRIPT_FILE, ProgramOptions
@@ -380,10 +381,10 @@ def _calibrate(
     calibrate = partial(calibrate_job, is_finite=is_finite, lacks_step=lacks_step)
     lab_node = current_lab_node()
     if lab_node is None:
-        clocks, quota = (time.perf_counter_ns, _run_queue_wait(spec).total_ns), cpu_quota()
+        clocks, quota = (work_ns, _run_queue_wait(spec).total_ns), cpu_quota()
 
         def quota_ns() -> int:
-            return int(time.process_time_ns() / quota)
+            return int(cpu_ns() / quota)
 
         return calibrate(replica, gradient, spec, *clocks, quota_ns)
     with lab_node.conditions.measurement_lock():

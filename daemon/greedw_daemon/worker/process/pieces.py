@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
+from greedw_daemon.system.measurements import work_ns
 from greedw_daemon.worker.messages import ShareBlocks
 from greedw_daemon.worker.shared_memory import (
     CONTROL_BYTES,
@@ -85,9 +86,9 @@ class WorkerShare:
             if piece is not None:
                 yield piece
             elif not self._control[ControlField.IS_CLOSED]:
-                started = time.monotonic_ns()
+                started = work_ns()
                 time.sleep(HELD_SLEEP_S)
-                self.idle_ns += time.monotonic_ns() - started
+                self.idle_ns += work_ns() - started
 
     def _next(self) -> Piece | None:
         """Start the next block. Return None if there is none; ``IS_CLOSED`` makes that final."""

@@ -1,13 +1,13 @@
 """Computation of a worker's share of a round, piece by piece, and the resulting report."""
 
 import math
-import time
 from collections.abc import Callable, Sequence
 from functools import reduce
 from typing import Final
 
 import msgspec
 
+from greedw_daemon.system.measurements import work_ns
 from greedw_daemon.worker.duty_cycle import ShareAbortedError, WorkerThrottle
 from greedw_daemon.worker.messages import BucketReady, Compute, Computed, Evaluate, Report
 from greedw_daemon.worker.process.fault import WorkerFault
@@ -85,7 +85,7 @@ class ShareComputer:
             finite = [self._finish_bucket(request, bucket) for bucket in buckets]
             partials[-1] = _mark_non_finite(partials[-1], is_finite=all(finite))
         started_ns += self._throttle.slept_ns + (share.idle_ns if share else 0)
-        self._throttle.end(time.perf_counter_ns() - started_ns + apply_ns)
+        self._throttle.end(work_ns() - started_ns + apply_ns)
         return share_report(opened, request, partials, started_ns, apply_ns)
 
     def _finish_bucket(self, request: Compute, bucket: int) -> bool:
@@ -134,7 +134,7 @@ def share_report(
 ) -> Computed:
     """Return the report for a share that started at ``started_ns``, summing its partial metrics."""
     waited_us = opened.run_queue.wait_since_begin_ns() // 1000
-    compute_us = (time.perf_counter_ns() - started_ns) // 1000
+    compute_us = (work_ns() - started_ns) // 1000
     # Sum from left to right, so that floats are added in a fixed order.
     total = reduce(MetricSums.plus, partials, MetricSums(0, 0.0, 0)).with_truncated_fault()
     return Computed(request.index, request.ballot, total, compute_us, apply_ns // 1000, waited_us)

@@ -7,6 +7,7 @@ nothing to the shared memory, from which the daemon may be sending.
 import random
 import time
 
+from greedw_daemon.system.measurements import work_ns
 from greedw_daemon.worker.messages import ShareTimed
 from greedw_daemon.worker.process.job_loading import OpenedJob
 from greedw_p2p.kernels.arrays import aligned_floats
@@ -49,7 +50,7 @@ def _time_units(opened: OpenedJob, round_number: int, units: int) -> ShareTimed:
     started_ns = opened.run_queue.begin()
     metrics = opened.guard.compute(round_number, samples, scratch, lambda _bucket: None)
     run_queue_us = opened.run_queue.wait_since_begin_ns() // 1_000
-    compute_us = max((time.perf_counter_ns() - started_ns) // 1_000, 1)
+    compute_us = max((work_ns() - started_ns) // 1_000, 1)
     if opened.guard.loss is None:
         replica.begin_share(0, lambda: None, extends=False)
     if metrics.skipped or not metrics.is_usable:

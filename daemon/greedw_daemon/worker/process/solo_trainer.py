@@ -30,6 +30,7 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
+from greedw_daemon.system.measurements import work_ns
 from greedw_daemon.worker.duty_cycle import KEEPALIVE_US, DutyCycle
 from greedw_daemon.worker.messages import (
     KeptStepReached,
@@ -209,14 +210,14 @@ class SoloTrainer:
             self._must_pause = True
             self._unapplied = metrics
         self._run_queue_ns += opened.run_queue.wait_since_begin_ns()
-        self._compute_ns += time.perf_counter_ns() - started_ns
+        self._compute_ns += work_ns() - started_ns
         if self._is_paused or len(self._step_values) * len(metrics.step_values) > _STEP_VALUE_BYTES:
             self._report_values()
         if self._round > number and spec.is_evaluated_after(self._round):
             self._evaluate()
         now_ns = time.perf_counter_ns()
         self._duty_cycle.record_work(
-            now_ns // 1000, (now_ns - started_ns) // 1000, self._allowed_percent
+            now_ns // 1000, (work_ns() - started_ns) // 1000, self._allowed_percent
         )
         if opened.guard.loss is not None:
             # Trained rounds are lost with the device, so only an empty segment can be delivered.

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import Final
 
 from greedw_daemon.system import proc_files
+from greedw_daemon.system.measurements import available_bytes
 from greedw_daemon.system.system_calls import trim_heap
 from greedw_daemon.worker.footprint import footprint_bytes
-from greedw_daemon.worker.shared_memory import available_bytes
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.replica import Replica
