@@ -20,6 +20,7 @@ from tests.scripts.conftest import (
 )
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen
+from tests.support.shared_clusters import per_test
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
 
@@ -50,8 +51,13 @@ def _fork(fork_pytorch):
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 
-@pytest.fixture(scope="module")
-def cluster(_fork):
+@per_test
+def cluster(_fork, shared_clusters):
+    yield from shared_clusters.lend(mixed_cluster)
+
+
+@contextlib.contextmanager
+def mixed_cluster():
     found = LocalCluster([*PAIR, "netbook"], popen=ForkedPopen, environment=ENVIRONMENT)
     for name, daemon in found.daemons.items():
         daemon.environment |= {"MACHINE": name, "HF_TOKEN": ""}

@@ -7,7 +7,7 @@ import pytest
 from tests.scripts.conftest import WAIT_S
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project", "fork_scripts")]
 
 SCRIPT = """\
 import torch
