@@ -132,6 +132,7 @@ def _netbook(cluster):
     yield
     cluster.daemons["netbook"].call("leave", timeout_s=WAIT_S)
     cluster.wait_for_members(PAIR, WAIT_S)
+    cluster.daemons["netbook"].kill()
 
 
 @pytest.mark.usefixtures("_netbook")
