@@ -229,6 +229,8 @@ def test_forced_restart_of_a_notebook_adds_only_its_script(machine):
 def test_resume_restores_the_files_that_a_shell_launcher_removes(machine):
     launcher = (
         'set -e; rm -rf "$RESULTS/runs"; mkdir "$RESULTS/runs"\n'
+        '(cd "$RESULTS"; cp earlier.pt own.log; mv own.log old; find . -name old -delete)\n'
+        'echo header > "$RESULTS/own.log"\n'
         'test ! -e "$EVENTS/broken"; touch one two; rm one; python train.py; rm two'
     )
     Path("run.sh").write_text(machine.with_paths(launcher))
@@ -244,6 +246,34 @@ def test_resume_restores_the_files_that_a_shell_launcher_removes(machine):
     (machine.events / "broken").unlink()
     machine.greedw("resume")
     assert machine.files() == expected
+
+
+@pytest.mark.parametrize("layout", list(LAYOUTS)[:1])
+def test_restart_from_the_beginning_leaves_the_files_of_python(machine):
+    source = TRAINING.replace("step.number == 7", "step.number == 1")
+    source += "assert 'TracerPid:\\t0' in Path('/proc/self/status').read_text()"
+    expected = machine.reference(source)
+    (machine.events / "fault").write_text(DEATH)
+    machine.run("--together", "train.py", code=1)
+    (machine.events / "second").mkdir()  # as the script's child, that writer would count as its own
+
+    assert "has restored files" in machine.greedw("resume")
+
+    (machine.events / "second").rmdir()
+    subprocess.run(["sh", machine.events / "writer", "second"], check=True)
+    assert machine.files() == expected
+
+
+@pytest.mark.parametrize("layout", list(LAYOUTS)[:1])
+def test_project_that_is_the_state_directory_gets_no_worker(machine, monkeypatch):
+    state_dir = machine._cluster.first.state_dir
+    monkeypatch.chdir(state_dir)
+    Path("train.py").write_text("raise SystemExit(3)")
+    assert "is also the state directory" in machine.run("--together", "train.py", code=1)
+
+    command = [sys.executable, "-m", "greedw_cli", "--state-dir", state_dir, "run", "train.py"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert (done.returncode, "runs without greedw" in done.stderr) == (3, True)
 
 
 @pytest.mark.boundary(cases=1)

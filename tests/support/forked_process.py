@@ -175,7 +175,9 @@ class ForkedPopen(subprocess.Popen[AnyStr]):
         options: Any = SimpleNamespace(**dict(zip(_EXECUTE_CHILD_PARAMETERS, given, strict=True)))
         environment = dict(os.environ if options.env is None else options.env)
         server = type(self).server
-        dies_with_parent = getattr(options.preexec_fn, "func", None) is die_with_parent
+        # A forked script skips the tracer of a restart, so tests of that start theirs normally.
+        preparation = getattr(getattr(options.preexec_fn, "func", None), "__name__", "")
+        dies_with_parent = preparation in {die_with_parent.__name__, "_prepare_command"}
         preexec_fn = None if dies_with_parent else options.preexec_fn
         unsupported = options.executable, preexec_fn, options.gid, options.gids, options.uid
         if (

@@ -19,10 +19,10 @@ from types import CodeType
 from typing import Any, Final
 
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.removed_files import restore_removed
+from greedw_cli.scripts.execution import end_tracing
 from greedw_p2p.interception import interceptor, overlay_policy
 from greedw_p2p.interception.functions import IMPORT
-from greedw_p2p.interception.overlay import RealChanges, RestartOverlay
+from greedw_p2p.interception.overlay import RestartOverlay
 from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.record import unpack
@@ -59,16 +59,15 @@ def changed_files(bundle: Bundle, script: Path) -> dict[str, bytes]:
 
 def keep_earlier_files(execution: Path) -> None:
     """Protect existing files until ``release_earlier_files`` in any process of an execution."""
-    overlay = RestartOverlay(str(execution / "overlay"), {str(execution.parent): RealChanges.ALL})
+    overlay = RestartOverlay.of_execution(execution)
     if not overlay.has_ended:
         overlay_policy.activate(overlay)
 
 
 def release_earlier_files(execution: Path) -> None:
     """End the protection, if there is one, and name the files that have needed it."""
-    kept = overlay_policy.end_restart()
-    kept += restore_removed(execution)
-    if kept:
+    end_tracing(execution)
+    if kept := overlay_policy.end_restart():
         print_stderr(
             "note: the repeated set-up has not removed or overwritten files from before the "
             f"restart: {format_names(kept)}"

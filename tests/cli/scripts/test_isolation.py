@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from greedw_cli.scripts.removed_files import restore_removed, wrap_rm
 from greedw_p2p.shipping.bundle import Bundle, pack, write
 
 MEMBER = """
@@ -311,25 +310,6 @@ def test_restart_keeps_earlier_files_and_continues_its_log(run, out):
         "old/epoch-1.pt": b"earlier\n",
     }
     assert os.fspath(out / "old/epoch-1.pt") in result.stderr
-
-
-@pytest.mark.slow
-def test_file_that_a_launcher_removes_and_writes_again_keeps_its_earlier_content(out, tmp_path):
-    execution = tmp_path / "run/execution"
-    (execution / "bin").mkdir(parents=True)
-    for path in out.rglob("*"):
-        os.utime(path, (1, 1))
-    before = contents(out)
-    wrap_rm(execution)
-    subprocess.run([execution / "bin/rm", "-r", out], check=True)
-    out.mkdir()
-    (out / "log.txt").write_text("header")
-    (out / "model.pt").write_bytes(before["model.pt"])
-
-    restore_removed(execution)
-
-    changed = {"log.txt": b"header", "log.txt.before-restart-1": before["log.txt"]}
-    assert contents(out) == before | changed
 
 
 def test_restart_keeps_earlier_files_while_it_reads_a_submitted_one(run, out):

@@ -22,8 +22,13 @@ from greedw_p2p.disk_limit import SUBJECTS, release_spares, set_aside
 class CommandProcess:
     """One start of a run's command, whose output is recorded in the run's directory."""
 
-    def __init__(self, directory: RunDirectory, environment: Mapping[str, str]) -> None:
-        """Start the command; raises OSError."""
+    def __init__(
+        self,
+        directory: RunDirectory,
+        environment: Mapping[str, str],
+        enter_tracing: Callable[[], None] | None = None,
+    ) -> None:
+        """Start the command, whose process first calls ``enter_tracing``; raises OSError."""
         self._run, self.is_terminated = directory.path, False
         self.is_interrupted = False
         # After ``greedw run &`` in a shell script, the command would inherit SIG_IGN.
@@ -42,7 +47,7 @@ class CommandProcess:
                 env=environment,
                 stdout=self._recorders[0].pipe,
                 stderr=self._recorders[-1].pipe,
-                preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
+                preexec_fn=partial(_prepare_command, os.getpid(), enter_tracing),  # noqa: PLW1509 - takes no lock
             )
         except OSError:
             release_spares(self._run)
@@ -85,6 +90,12 @@ class CommandProcess:
         emergency_space.release(self._run)
         for recorder in self._recorders:
             recorder.detach()
+
+
+def _prepare_command(supervisor: int, enter_tracing: Callable[[], None] | None) -> None:
+    die_with_parent(supervisor)
+    if enter_tracing is not None:
+        enter_tracing()
 
 
 def _is_in_foreground(process: int) -> bool:

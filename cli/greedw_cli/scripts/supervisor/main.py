@@ -21,12 +21,12 @@ from greedw_cli.scripts.execution import (
     ExecutionSettings,
     TrainingOutcome,
     checksum_of,
+    end_tracing,
     stdin_identity,
 )
 from greedw_cli.scripts.interrupt_request import InterruptRequest
 from greedw_cli.scripts.own_restart import choose_resume_point
 from greedw_cli.scripts.remote_job import RemoteJob
-from greedw_cli.scripts.removed_files import restore_removed, wrap_rm
 from greedw_cli.scripts.script_clock import finish_times
 from greedw_cli.scripts.submitted_files import changed_files
 from greedw_cli.scripts.supervisor.command_process import (
@@ -34,6 +34,7 @@ from greedw_cli.scripts.supervisor.command_process import (
     exit_code_of,
     handle_sigterm,
 )
+from greedw_cli.scripts.supervisor.restart_tracer import RestartTracer
 from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
@@ -86,9 +87,12 @@ class _Supervisor:
             self._execution.mark("forced")
         hooked = self._execution.path
         environment = with_hook(os.environ | {"PATH": path_with_wrappers(hooked)}, hooked)
-        if record.resume_step:
-            wrap_rm(hooked)
-        self._child = CommandProcess(directory, environment)
+        self._tracer: RestartTracer | None = None
+        if record.entry or record.job or record.resume_step:  # a set-up has been completed before
+            has_saved_step = record.resume_step > 0
+            self._tracer = RestartTracer(hooked, self._command.words, has_saved_step=has_saved_step)
+        enter_tracing = None if self._tracer is None else self._tracer.enter
+        self._child = CommandProcess(directory, environment, enter_tracing)
         # The parent is the user's ``greedw`` command, unless that has ended already.
         launch_s = min(process_age_s(os.getppid()), time.time() - record.started_s + _LAUNCH_S_MAX)
         self._start = max(launch_s, 0.0), time.monotonic()
@@ -98,12 +102,15 @@ class _Supervisor:
         """Wait for the command, and return its exit code. If that ends the run, record it."""
         handle_sigterm(self._record, self._terminate)
         self._watch_setup()
+        if self._execution.is_claimed() and not self._record.resume_step:
+            end_tracing(self._execution.path)  # an undistributed training does not end it
         while (status := self._child.process.poll()) is None:
             self._poll_interrupt()
         while self._execution.training_process() is not None:
             self._poll_interrupt()
         self._child.finish_output()
-        restore_removed(self._execution.path)  # the set-up may have failed
+        if self._tracer is not None:
+            self._tracer.finish()
         code = exit_code_of(status)
         if code == 0 and self._execution.is_marked("failed"):
             code = int(Exit.FAILED)
