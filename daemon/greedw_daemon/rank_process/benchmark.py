@@ -9,9 +9,8 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
@@ -26,15 +25,22 @@ _GPU_SIZE: Final = 4096
 
 def measure(device: str) -> tuple[int, int]:
     """Return the time and the memory of a device. ``auto`` selects a GPU if PyTorch finds one."""
-    torch: Any = import_module("torch") if device != "cpu" and find_spec("torch") else None
-    if torch is None or (device == "auto" and not torch.accelerator.is_available()):
-        matrix = np.ones((_CPU_SIZE, _CPU_SIZE), np.float32)
-        product_us = _time_us(partial(np.matmul, matrix, matrix), _CPU_SIZE)
-        return product_us, sum(peak_and_free_bytes(None))
+    if device == "cpu" or not find_spec("torch"):
+        return _measure_cpu()
+    import torch  # noqa: PLC0415 - optional
+
+    if device == "auto" and not torch.accelerator.is_available():
+        return _measure_cpu()
     gpu = torch.accelerator.current_accelerator() if device == "auto" else torch.device(device)
     values = torch.randn(_GPU_SIZE, _GPU_SIZE, device=gpu)
     product_us = _time_us(lambda: float((values @ values)[0, 0]), _GPU_SIZE)
     return product_us, sum(peak_and_free_bytes(torch.get_device_module(gpu)))
+
+
+def _measure_cpu() -> tuple[int, int]:
+    matrix = np.ones((_CPU_SIZE, _CPU_SIZE), np.float32)
+    product_us = _time_us(partial(np.matmul, matrix, matrix), _CPU_SIZE)
+    return product_us, sum(peak_and_free_bytes(None))
 
 
 def _time_us(multiply: Callable[[], object], size: int) -> int:

@@ -4,6 +4,8 @@ PyTorch's registry cannot replace ``gloo`` or ``nccl``, so this wraps the privat
 creates all groups.
 """
 
+# PyTorch's annotations are incomplete. Each run checks the private names.
+# pyright: reportPrivateUsage=false, reportUnknownMemberType=false
 # ruff: noqa: ANN401, SLF001
 
 import inspect
@@ -13,12 +15,15 @@ from datetime import timedelta
 from functools import wraps
 from typing import Any, Final, NoReturn
 
+import torch
+import torch.cuda.nccl
+from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]  # not in __all__
+
 from greedw_daemon.rank_process.distributed.channel import (
     DEFAULT_TIMEOUT_S,
     CollectiveWork,
     SumChannel,
     UnsupportedCallError,
-    torch,
 )
 from greedw_daemon.rank_process.distributed.collectives import Collective
 from greedw_daemon.rank_process.distributed.group import DaemonGroup
@@ -152,11 +157,11 @@ class _Backend:
             self._store.values.clear()
 
 
-class _LocalStore(torch.distributed.Store):  # type: ignore[misc]
+class _LocalStore(Store):
     """A store for one rank's own keys. Any use that depends on another rank is an error."""
 
     def __init__(self) -> None:
-        torch.distributed.Store.__init__(self)
+        Store.__init__(self)
         self.values: Final[dict[str, bytes]] = {}
 
     def set(self, key: str, value: bytes | str) -> None:
@@ -167,7 +172,8 @@ class _LocalStore(torch.distributed.Store):  # type: ignore[misc]
             raise UnsupportedCallError(f"reading another rank's key from the store ({key!r})")
         return self.values[key]
 
-    def wait(self, keys: Sequence[str], _timeout: object = None) -> None:
+    def wait(self, keys: Sequence[str], timeout: object = None) -> None:
+        del timeout
         for key in keys:
             self.get(key)
 
@@ -175,7 +181,7 @@ class _LocalStore(torch.distributed.Store):  # type: ignore[misc]
         self.wait(keys)  # a script would otherwise poll forever
         return True
 
-    def add(self, key: str, *_: object) -> NoReturn:
+    def add(self, key: str, *_: object, **__: object) -> NoReturn:
         raise UnsupportedCallError(f"shared counters and locks in the store ({key!r})")
 
     def delete_key(self, key: str) -> bool:
@@ -192,11 +198,13 @@ class _LocalStore(torch.distributed.Store):  # type: ignore[misc]
 
 def _refuse_rendezvous() -> None:
     """Refuse a script's own store on ``MASTER_PORT``, which other machines could not reach."""
-    construct = torch.distributed.TCPStore.__init__
+    construct = TCPStore.__init__
 
-    def construct_other(self: object, host_name: str, port: int, *args: Any, **kwargs: Any) -> None:
+    def construct_other(
+        self: TCPStore, host_name: str, port: int, *args: Any, **kwargs: Any
+    ) -> None:
         if str(port) == os.environ.get("MASTER_PORT"):
             raise UnsupportedCallError("a TCPStore among the ranks, or torch.distributed.rpc")
         construct(self, host_name, port, *args, **kwargs)
 
-    patches.replace(torch.distributed.TCPStore, "__init__", construct_other)
+    patches.replace(TCPStore, "__init__", construct_other)

@@ -11,7 +11,9 @@ ends once the script gives a future a callback, because a collective in a callba
 same place in the order on all ranks.
 """
 
-# ruff: noqa: ANN401
+# PyTorch's annotations are incomplete. Each run checks the private names.
+# pyright: reportPrivateUsage=false, reportUnknownArgumentType=false
+# pyright: reportUnknownMemberType=false
 
 import atexit
 import os
@@ -26,11 +28,11 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache, wraps
-from importlib import import_module
 from types import FrameType
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
-from torch import Tensor as Tensor
+import torch
+from torch import Tensor
 
 from greedw_daemon.rank_process.distributed.usage import UsageMeter
 from greedw_daemon.ranks.connection import RankConnection, SumConnection
@@ -42,12 +44,10 @@ from greedw_p2p.errors import DaemonError, Exit, GreedwError
 from greedw_p2p.limits import KIB
 from greedw_p2p.ranks.sums import SumKind
 
-torch: Any = import_module("torch")
-
 DEFAULT_TIMEOUT_S: Final = 1800.0
 """PyTorch's default for gloo."""
 
-then: Final = torch._C.Future.then  # noqa: SLF001
+then: Final = cast("Callable[..., torch.futures.Future[Any]]", torch._C.Future.then)  # noqa: SLF001
 """Chains a callback that starts no collective, and so need not end the overlap."""
 
 _LATE_CALLBACK: Final = (
@@ -68,10 +68,12 @@ class UnsupportedCallError(GreedwError, NotImplementedError):
         super().__init__(f"greedw run --ranks does not support {feature}")
 
 
-class CollectiveWork(torch.distributed.Work):  # type: ignore[misc]
+class CollectiveWork(torch.distributed.Work):
     """A collective's handle. The one from ``_create_work_from_future`` hides errors in ``wait``."""
 
-    def __init__(self, outputs: Sequence[Tensor], events: Iterable[Any], meter: UsageMeter) -> None:
+    def __init__(
+        self, outputs: Sequence[Tensor], events: Iterable[torch.Event], meter: UsageMeter
+    ) -> None:
         torch.distributed.Work.__init__(self)
         self.outcome: Final = Future[None]()
         self.ended_us: int | None = None
@@ -91,7 +93,7 @@ class CollectiveWork(torch.distributed.Work):  # type: ignore[misc]
         self._release()
         return True
 
-    synchronize = block_current_stream = wait
+    synchronize = block_current_stream = wait  # type: ignore[assignment]  # callers ignore the result
 
     def wait_for_inputs(self) -> None:
         """Block until the device has run the kernels that precede the collective."""
@@ -123,10 +125,10 @@ class CollectiveWork(torch.distributed.Work):  # type: ignore[misc]
         self.wait()
         return self._outputs
 
-    def get_future(self) -> Any:
+    def get_future(self) -> "torch.futures.Future[Any]":
         """Return a future of the outputs. Its consumers wait for the kernels of its callbacks."""
         gpus = {one.device for one in self._outputs if one.device.type in {"cuda", "xpu"}}
-        finished = torch.futures.Future(devices=list(gpus))
+        finished: torch.futures.Future[None] = torch.futures.Future(devices=list(gpus))
         outputs, errors = self._outputs, list[BaseException]()
 
         def finish(outcome: Future[None]) -> None:
@@ -158,7 +160,7 @@ class _Task:
 
     work: CollectiveWork
     phase: Callable[[], object]
-    events: dict[Any, Any]
+    events: dict[torch.device, torch.Event]
     is_inference: bool
     memory: range | None
     has_summed: bool = False
@@ -358,6 +360,7 @@ class SumChannel:
         with ExitStack() as streams:
             for device, event in task.events.items():
                 stream = _stream_of(device)
+                assert stream is not None, "only a device with streams has an event"
                 streams.enter_context(torch.get_device_module(device).stream(stream))
                 streams.callback(stream.synchronize)
                 stream.wait_event(event)
@@ -376,7 +379,7 @@ class SumChannel:
 
 
 @cache
-def _stream_of(device: Any) -> Any:
+def _stream_of(device: torch.device) -> torch.Stream | None:
     """Return the collective thread's stream, or None if the device has no streams."""
     if device.type == "cpu" or not hasattr(module := torch.get_device_module(device), "Stream"):
         return None

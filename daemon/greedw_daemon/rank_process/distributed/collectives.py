@@ -9,6 +9,10 @@ After the loss of a rank, float sums are scaled up to the world size, and rank 0
 the lost ones in gathers. A collective that moves a lost rank's data to given ranks fails.
 """
 
+# PyTorch's annotations are incomplete.
+# pyright: reportUnknownArgumentType=false, reportUnknownMemberType=false
+# pyright: reportUnknownVariableType=false
+
 import ctypes
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -17,15 +21,13 @@ from functools import reduce
 from itertools import product
 from typing import Final
 
-from greedw_daemon.rank_process.distributed.channel import (
-    DEFAULT_TIMEOUT_S,
-    SumChannel,
-    Tensor,
-    torch,
-)
+import torch
+from torch import Tensor
+
+from greedw_daemon.rank_process.distributed.channel import DEFAULT_TIMEOUT_S, SumChannel
 from greedw_p2p.ranks.sums import LANES, SUM_BYTES_MAX, SumKind
 
-REDUCTIONS: Final = {
+REDUCTIONS: Final[dict[str, Callable[[Tensor, Tensor], Tensor]]] = {
     "sum": torch.add,
     "avg": torch.add,
     "product": torch.mul,

@@ -13,6 +13,9 @@ A ``TorchFunctionMode`` would need no list of functions. But it slows every oper
 neither to other threads nor to a recomputation in the backward pass.
 """
 
+# PyTorch's annotations are incomplete. Each run checks the private names.
+# pyright: reportPrivateUsage=false, reportUnknownArgumentType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # ruff: noqa: ANN401, SLF001
 
 import inspect
@@ -20,15 +23,17 @@ import re
 import sys
 from collections.abc import Callable
 from functools import partial, wraps
-from importlib import import_module
+from types import ModuleType
 from typing import Any, Final, cast
+
+import torch
+import torch.jit._builtins
+from torch.utils import _device as defaults
 
 from greedw_p2p import patches
 from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
-
-torch: Any = import_module("torch")
 
 _INDEX: Final = re.compile(r"(?<=:)\d+$")
 _FURTHER_FACTORIES: Final = (
@@ -95,7 +100,7 @@ def _with_own_device(function: Callable[..., Any], name: str, position: int | No
     return call
 
 
-def _map_parameters(owner: Any, attribute: str, *names: str) -> None:
+def _map_parameters(owner: object, attribute: str, *names: str) -> None:
     """Map those of the named parameters that a Python function has."""
     function = getattr(owner, attribute)
     if not inspect.isfunction(inspect.unwrap(function)) or not inspect.isfunction(function):
@@ -107,10 +112,9 @@ def _map_parameters(owner: Any, attribute: str, *names: str) -> None:
 
 
 def _map_factories() -> None:
-    defaults = import_module("torch.utils._device")
     # This call also caches the original functions, which a default device must recognize.
-    factories = defaults._device_constructors()
-    names = [one.__name__ for one in factories if torch.__dict__.get(one.__name__) is one]
+    factories: set[Any] = defaults._device_constructors()
+    names = [one.__name__ for one in factories if _is_public(one)]
     public: list[str] = []
     for name in {*names, *_FURTHER_FACTORIES}:
         mapped = _with_own_device(getattr(torch, name), "device")
@@ -134,7 +138,11 @@ def _map_factories() -> None:
     after_import("torch._inductor.config", partial(_allow_caching, public))
 
 
-def _allow_caching(functions: list[str], config: Any) -> None:
+def _is_public(factory: Callable[..., object]) -> bool:
+    return vars(torch).get(factory.__name__) is factory
+
+
+def _allow_caching(functions: list[str], config: ModuleType) -> None:
     """Let the compiler cache graphs with the mapped factories, as it does with the native ones."""
     allowed = getattr(config, "unsafe_marked_cacheable_functions", None)
     if isinstance(allowed, dict):  # the values become a part of the cache's keys
@@ -163,7 +171,7 @@ def _map_tensor_methods() -> None:
     for name in "to", "cuda", "xpu":
         mapped = _with_own_device(getattr(torch.Tensor, name), "device", 1)
         patches.replace(torch.Tensor, name, mapped)
-        torch.nn.parameter.UninitializedTensorMixin._allowed_methods.append(mapped)
+        torch.nn.parameter.UninitializedTensorMixin._allowed_methods.append(mapped)  # type: ignore[attr-defined]
 
 
 def _map_generators() -> None:
@@ -178,13 +186,13 @@ def _map_generators() -> None:
         return isinstance(value, original)
 
     methods = {"__call__": construct, "__instancecheck__": is_instance}
-    metaclass: Any = type("GeneratorType", (original.__class__,), methods)
+    metaclass: Any = type("GeneratorType", (type(original),), methods)
     patches.replace(
         torch, "Generator", metaclass("Generator", (original,), {"__module__": "torch"})
     )
 
 
-def _map_device_module(module: Any) -> None:
+def _map_device_module(module: ModuleType) -> None:
     for name, value in tuple(module.__dict__.items()):
         if name in {"device", "device_index", "Stream"}:
             _map_parameters(value, "__new__" if name == "Stream" else "__init__", "device")
@@ -192,7 +200,7 @@ def _map_device_module(module: Any) -> None:
             _map_parameters(module, name, "device", "device_index")
 
 
-def _imitate_one_machine(module: Any, rank: int, world_size: int) -> None:
+def _imitate_one_machine(module: ModuleType, rank: int, world_size: int) -> None:
     count_devices = module.device_count
 
     def imitate(name: str, imitated: int, applies_to: Callable[[str], bool]) -> None:
@@ -213,8 +221,10 @@ def _imitate_one_machine(module: Any, rank: int, world_size: int) -> None:
             imitate(name, rank, is_own_module)
 
 
-def _map_fsdp(module: Any) -> None:
-    _map_parameters(module.FullyShardedDataParallel, "__init__", "device_id")
+def _map_fsdp(_module: object) -> None:
+    from torch.distributed.fsdp import FullyShardedDataParallel  # noqa: PLC0415 - slow
+
+    _map_parameters(FullyShardedDataParallel, "__init__", "device_id")
 
 
 def _map_safetensors(module: Any) -> None:

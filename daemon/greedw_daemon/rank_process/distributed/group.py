@@ -3,18 +3,24 @@
 The methods' names and arguments are PyTorch's, and some names differ between its releases.
 """
 
+# PyTorch's annotations are incomplete.
+# pyright: reportUnknownArgumentType=false, reportUnknownMemberType=false
 # ruff: noqa: ANN401, D102, N802
+# PyTorch's stubs declare convenience overloads of each collective that its own code does not call.
+# mypy: disable-error-code="override, assignment"
+# pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
+
+import torch
+from torch import Tensor
 
 from greedw_daemon.rank_process.distributed.channel import (
     CollectiveWork,
     SumChannel,
-    Tensor,
     UnsupportedCallError,
-    torch,
 )
 from greedw_daemon.rank_process.distributed.collectives import REDUCTIONS, Collective, is_one_sum
 from greedw_daemon.rank_process.distributed.guards import TrainingGuard
@@ -31,7 +37,7 @@ def _unsupported(feature: str) -> Callable[..., NoReturn]:
     return refuse
 
 
-class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
+class DaemonGroup(torch.distributed.ProcessGroup):
     """A group that reports the backend which the script has asked for."""
 
     def __init__(
@@ -44,7 +50,8 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         timeout: timedelta,
     ) -> None:
         rank = ranks.index(channel.settings.rank)
-        torch.distributed.ProcessGroup.__init__(self, rank, len(ranks))
+        # The stubs omit the constructor without a store.
+        torch.distributed.ProcessGroup.__init__(self, rank, len(ranks))  # type: ignore[call-arg]
         self._channel, self._guard, self._ranks, self._rank = channel, guard, ranks, rank
         self._backend, self._timeout = backend, timeout
         self._set_up = set_up
@@ -79,7 +86,7 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
         return self._timeout.total_seconds()
 
     @property
-    def _device_types(self) -> list[Any]:
+    def _device_types(self) -> list[torch.device]:
         gpus = [torch.device("cuda")] if torch.cuda.is_available() else []
         return gpus if gpus and self._backend == "nccl" else [torch.device("cpu"), *gpus]
 
@@ -89,8 +96,10 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
     def monitored_barrier(self, timeout: timedelta | None = None, *_: object, **__: object) -> None:
         self.barrier(timeout).wait()
 
-    def allreduce(self, tensors: Any, opts: Any = None, op: Any = None) -> CollectiveWork:
-        tensors = [tensors] if torch.is_tensor(tensors) else tensors
+    def allreduce(
+        self, tensors: Tensor | _Tensors, opts: Any = None, op: Any = None
+    ) -> CollectiveWork:
+        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         name, factor = _reduction(opts if op is None else op, tensors)
         if name not in {"sum", "avg"} and any(one.is_sparse for one in tensors):
             raise UnsupportedCallError(f"all_reduce({name}) of sparse tensors")
@@ -126,8 +135,10 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
 
         return self._start(f"reduce({op}, dst={root})", run, tensors, tensors, opts)
 
-    def broadcast(self, tensors: Any, opts: Any = None, root: int = 0) -> CollectiveWork:
-        tensors = [tensors] if torch.is_tensor(tensors) else tensors
+    def broadcast(
+        self, tensors: Tensor | _Tensors, opts: Any = None, root: int = 0
+    ) -> CollectiveWork:
+        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         (alias,), root = _aliases(tensors), self._root(root if opts is None else opts)
         name = f"broadcast(src={root})"
         return self._start(name, lambda one: one.broadcast(alias, root), tensors, tensors, opts)
@@ -268,7 +279,7 @@ class DaemonGroup(torch.distributed.ProcessGroup):  # type: ignore[misc]
                 f"all_to_all_single cannot divide {rows:,} rows among {count} ranks "
                 + (f"with the split sizes {parts}" if sizes else "equally. Give the split sizes")
             )
-        return list(_aliases([whole])[0].split(parts))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
+        return list(_aliases([whole])[0].split(parts))
 
     def _start(
         self,
@@ -342,10 +353,11 @@ def _aliases(tensors: _Tensors) -> list[Tensor]:
 
 def _reduction(opts: Any, tensors: _Tensors) -> tuple[str, Any]:
     """Return the name of a reduction, and the factor for its inputs or None."""
-    op = getattr(opts, "reduceOp", opts)
+    op: Any = getattr(opts, "reduceOp", opts)
     name = "sum" if op is None else getattr(op, "op", op).name.lower()
     if name == "premul_sum":
-        return "sum", torch.distributed.ReduceOp.__getstate__(op)[1]
+        state: Any = torch.distributed.ReduceOp.__getstate__(cast("torch.distributed.ReduceOp", op))
+        return "sum", state[1]
     if name not in REDUCTIONS:
         raise UnsupportedCallError(f"the reduction {name}")
     if name in {"band", "bor", "bxor"} and any(one.is_floating_point() for one in tensors):

@@ -10,6 +10,9 @@ State counts as sharded after a reduce-scatter, a gather into a parameter of DDP
 inside an optimizer's step but outside its closure.
 """
 
+# PyTorch's annotations are incomplete. Each run checks the private names.
+# pyright: reportPrivateUsage=false, reportUnknownArgumentType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # ruff: noqa: ANN401, SLF001
 
 import atexit
@@ -17,11 +20,19 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import wraps
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
-from greedw_daemon.rank_process.distributed.channel import SumChannel, Tensor, torch
+import torch
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import (
+    Optimizer,
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from greedw_daemon.rank_process.distributed.channel import SumChannel
 from greedw_p2p import patches
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.refusals.backward_passes import (
@@ -70,8 +81,8 @@ class TrainingGuard:
         self._parent = parent
         self._is_parent = False
         self._channel = channel
-        self._optimizers = WeakKeyDictionary[Any, _Progress]()
-        self._models = WeakSet[Any]()
+        self._optimizers = WeakKeyDictionary[Optimizer, _Progress]()
+        self._models = WeakSet[DistributedDataParallel]()
         self._replicated_memory: set[int] = set()
         self._has_ddp = self._trains_outside_ddp = self._has_exchanged_in_backward = False
         self._collectives = self._exchanged_values_max = self._steps = 0
@@ -80,9 +91,8 @@ class TrainingGuard:
         self._loop: LoopObserver | None = None
         if channel.settings.world_size > 1:
             self._unwatch_backward = watch_backward(self._before_backward)
-            optimizers = import_module("torch.optim.optimizer")
-            optimizers.register_optimizer_step_pre_hook(self._before_step)
-            optimizers.register_optimizer_step_post_hook(self._after_step)
+            register_optimizer_step_pre_hook(self._before_step)
+            register_optimizer_step_post_hook(self._after_step)
             self._watch_ddp(libraries)
             self._watch_samplers()
             self._watch_scalers()
@@ -128,7 +138,7 @@ class TrainingGuard:
 
         def check() -> None:
             difference = tensor.flatten()[::stride].float() - expected
-            if difference.norm() < _EQUAL_GRADIENTS * expected.norm():  # pyright: ignore[reportUnknownMemberType]
+            if difference.norm() < _EQUAL_GRADIENTS * expected.norm():
                 self._channel.notify(
                     "warning: all ranks have computed the same gradient, so they probably train on "
                     f"the same samples. {_RANK_HINT}"
@@ -140,7 +150,9 @@ class TrainingGuard:
         construct, settings = torch.utils.data.DistributedSampler.__init__, self._channel.settings
 
         @wraps(construct)
-        def construct_checked(sampler: Any, *args: object, **kwargs: object) -> None:
+        def construct_checked(
+            sampler: "torch.utils.data.DistributedSampler[Any]", *args: Any, **kwargs: Any
+        ) -> None:
             construct(sampler, *args, **kwargs)
             if settings.rank and (sampler.num_replicas, sampler.rank) == (settings.world_size, 0):
                 text = "its DistributedSampler has rank=0, so it would repeat the samples of rank 0"
@@ -153,24 +165,24 @@ class TrainingGuard:
         initialize = torch.amp.GradScaler._lazy_init_scale_growth_tracker
 
         @wraps(initialize)
-        def initialize_watched(*args: object) -> None:
+        def initialize_watched(*args: Any) -> None:
             self._scales_loss = True
             initialize(*args)
 
         patches.replace(torch.amp.GradScaler, "_lazy_init_scale_growth_tracker", initialize_watched)
 
     def _watch_ddp(self, libraries: LibraryCheck) -> None:
-        construct = torch.nn.parallel.DistributedDataParallel.__init__
+        construct = DistributedDataParallel.__init__
 
         @wraps(construct)
-        def construct_watched(model: Any, *args: object, **kwargs: object) -> None:
+        def construct_watched(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
             self._has_ddp = True
             construct(model, *args, **kwargs)
             libraries.check_objects(model)
             self._models.add(model)
             self._replicated_memory.update(map(_memory_of, model.parameters()))
 
-        patches.replace(torch.nn.parallel.DistributedDataParallel, "__init__", construct_watched)
+        patches.replace(DistributedDataParallel, "__init__", construct_watched)
 
     def _replicated(self) -> Iterator[Tensor]:
         for model in self._models:
@@ -184,7 +196,7 @@ class TrainingGuard:
         return bool(found) and not found.isdisjoint(map(_memory_of, self._replicated()))
 
     def _before_step(
-        self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
         if torch.compiler.is_compiling():
             return None
@@ -207,7 +219,7 @@ class TrainingGuard:
             return (args[0], excluded(args[1])), kwargs
         return None
 
-    def _register(self, optimizer: Any) -> _Progress:
+    def _register(self, optimizer: Optimizer) -> _Progress:
         # Other tensors are no model: each rank may optimize its own inputs or latent vectors.
         trained = [
             one
@@ -220,7 +232,7 @@ class TrainingGuard:
         self._optimizers[optimizer] = _Progress(max((one.numel() for one in trained), default=0))
         return self._optimizers[optimizer]
 
-    def _after_step(self, optimizer: Any, *_: object) -> None:
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling() or (progress := self._optimizers.get(optimizer)) is None:
             return
         if self._collectives > progress.collectives:
@@ -239,7 +251,9 @@ class TrainingGuard:
         elif (updates := self._updates.count(parameters)) > INITIAL_UPDATES_MAX:
             self._check_step(None, updates, max(one.numel() for one in parameters))
 
-    def _check_step(self, optimizer: Any, steps: int, parameter_values_max: int) -> None:
+    def _check_step(
+        self, optimizer: Optimizer | None, steps: int, parameter_values_max: int
+    ) -> None:
         self._steps = max(self._steps, steps)
         self._required_values = min(self._required_values, parameter_values_max)
         if self._trains_together():
@@ -254,7 +268,7 @@ class TrainingGuard:
                 f"steps. The run fails unless they do so within {_LOCAL_STEPS_MAX:,} steps"
             )
 
-    def _check_warm_up(self, optimizer: Any, steps: int) -> None:
+    def _check_warm_up(self, optimizer: Optimizer | None, steps: int) -> None:
         if steps == 1 and self._parent is not None:
             self._parent.before_lone_step()
         if steps <= _WARM_UP_STEPS - OBSERVED_STEPS or self._is_parent:

@@ -7,10 +7,14 @@ still end the run if that rank dies or its machine is silent (``greedw_p2p/ranks
 
 import threading
 from contextlib import suppress
-from importlib import import_module
 from typing import Final
 
-from greedw_daemon.rank_process.distributed.channel import CollectiveWork, SumChannel, torch
+import torch
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+)
+
+from greedw_daemon.rank_process.distributed.channel import CollectiveWork, SumChannel
 from greedw_p2p.errors import DaemonError
 
 SET_UP_TIMEOUT_S: Final = 12 * 3600.0
@@ -28,7 +32,7 @@ class RankSetUp:
     def __init__(self, channel: SumChannel) -> None:
         self._channel = channel
         self._collectives_left = 0
-        import_module("torch.optim.optimizer").register_optimizer_step_post_hook(self._after_step)
+        register_optimizer_step_post_hook(self._after_step)
 
     def begin(self) -> None:
         """Note a new default process group."""

@@ -7,18 +7,24 @@ DDP waits in C++, so the end of a backward pass counts as a wait for its last co
 A step is one of the optimizer with the most steps. Without an optimizer, it is a backward pass.
 """
 
-# ruff: noqa: ANN401, SLF001
+# Each run checks the private names.
+# pyright: reportPrivateUsage=false
+# ruff: noqa: SLF001
 
 from collections.abc import Sequence
-from importlib import import_module
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+from torch.optim.optimizer import (
+    Optimizer,
+    register_optimizer_step_post_hook,
+)
 
 from greedw_daemon.rank_process.device_memory import peak_and_free_bytes
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.ranks.sums import RankUsage
-
-torch: Any = import_module("torch")
 
 _MEMORY_INTERVAL_US: Final = 200_000
 _MEMORY_INTERVAL_US_MAX: Final = 10_000_000
@@ -40,20 +46,20 @@ class UsageMeter:
 
     def __init__(self) -> None:
         self.usage = RankUsage()
-        self._optimizers = WeakKeyDictionary[Any, int]()
+        self._optimizers = WeakKeyDictionary[Optimizer, int]()
         self._has_optimizer = False
         self._backward_pass = -1
         self._newest: TimedWork | None = None
         self._wait: tuple[int, TimedWork] | None = None
         self._idle_us = self._memory_due_us = 0
         self._started_us = monotonic_us()
-        self._gpu: Any = None
+        self._gpu: torch.device | None = None
 
     def watch_optimizers(self) -> None:
         """Count the steps of all optimizers from now on."""
-        import_module("torch.optim.optimizer").register_optimizer_step_post_hook(self._after_step)
+        register_optimizer_step_post_hook(self._after_step)
 
-    def submitted(self, work: TimedWork, tensors: Sequence[Any]) -> None:
+    def submitted(self, work: TimedWork, tensors: Sequence[Tensor]) -> None:
         """Record a collective of the script."""
         if self._gpu is None and (gpus := [one.device for one in tensors if not one.is_cpu]):
             self._gpu = gpus[0]
@@ -84,7 +90,7 @@ class UsageMeter:
         if work is not None:
             self.waits_for(work)
 
-    def _after_step(self, optimizer: Any, *_: object) -> None:
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling():
             return
         steps = self._optimizers[optimizer] = self._optimizers.get(optimizer, 0) + 1

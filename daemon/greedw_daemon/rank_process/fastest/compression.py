@@ -1,10 +1,15 @@
 """Averages gradients in int8, and as low-rank factors with error feedback."""
 
+# PyTorch's annotations are incomplete.
+# pyright: reportUnknownArgumentType=false, reportUnknownMemberType=false
+
 import math
 from collections import defaultdict
 from collections.abc import Sequence
 
-from greedw_daemon.rank_process.distributed.channel import Tensor, torch
+import torch
+from torch import Tensor
+
 from greedw_daemon.rank_process.distributed.collectives import Collective
 from greedw_p2p.kernels.quantization import BLOCK_VALUES, block_count
 from greedw_p2p.programs.factor_layout import compressible_shape
@@ -18,7 +23,7 @@ def compressed_values(tensor: Tensor, rank: int) -> int:
     return int(tensor.numel()) if shape is None else rank * sum(shape)
 
 
-def _block_vector(sizes: Sequence[int], device: object) -> tuple[Tensor, list[Tensor]]:
+def _block_vector(sizes: Sequence[int], device: torch.device) -> tuple[Tensor, list[Tensor]]:
     """Return a vector and its parts. They share no int8 block, as their magnitudes may differ."""
     padded = [BLOCK_VALUES * block_count(size) for size in sizes]
     vector = torch.zeros(sum(padded), dtype=torch.float32, device=device)

@@ -3,6 +3,9 @@
 The clock is the number of backward passes with an exchange, which DDP keeps equal on all ranks.
 """
 
+# PyTorch's annotations are incomplete. Each run checks the private names.
+# pyright: reportPrivateUsage=false, reportUnknownArgumentType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # ruff: noqa: ANN401, SLF001
 
 import time
@@ -10,11 +13,21 @@ import weakref
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial, wraps
-from importlib import import_module
-from typing import Any, Final
+from typing import Any, Final, cast
 
-from greedw_daemon.rank_process.distributed.channel import SumChannel, then, torch
+import torch
+from torch import Tensor
+from torch.distributed import GradBucket  # type: ignore[attr-defined]  # public, but not exported
+from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import (
+    Optimizer,
+    register_optimizer_step_post_hook,
+)
+
+from greedw_daemon.rank_process.distributed.channel import CollectiveWork, SumChannel, then
 from greedw_daemon.rank_process.distributed.collectives import Collective
+from greedw_daemon.rank_process.distributed.group import DaemonGroup
 from greedw_daemon.rank_process.fastest.compression import BucketCompressor, compressed_values
 from greedw_p2p import patches
 from greedw_p2p.limits import MATRIX_RANKS
@@ -23,27 +36,28 @@ from greedw_p2p.ranks.exchange_choice import REVIEW_PASSES, Exchange, StepCosts,
 _LATENCY_PROBES: Final = 3
 
 
-def _first_output(done: Any) -> Any:
+def _first_output(done: "Future[list[Tensor]]") -> Tensor:
     return done.value()[0]
 
 
 class _ModelExchange:
     """The communication hook of one model."""
 
-    def __init__(self, model: Any, channel: SumChannel) -> None:
-        self.script_hook: Callable[[Any], Any] | None = None
-        self._channel, self._group = channel, model.process_group
+    def __init__(self, model: DistributedDataParallel, channel: SumChannel) -> None:
+        self.script_hook: Callable[[GradBucket], Future[Tensor]] | None = None
+        self._channel = channel
+        self._group = cast("DaemonGroup", model.process_group)
         self._trained = [one for one in model.module.parameters() if one.requires_grad]
         self._exchange, self._passes, self._is_in_step = Exchange(), 0, False
         self._costs: StepCosts | None = None
         self._steps = 0
-        self._is_own_optimizer = weakref.WeakKeyDictionary[Any, bool]()
+        self._is_own_optimizer = weakref.WeakKeyDictionary[Optimizer, bool]()
         self._compressors = defaultdict[int, BucketCompressor](BucketCompressor)
         self._transfers_s: list[list[float]] = []
         self._computes_s: list[float] = []
         self._sum_ended_s = self._step_ended_s = time.perf_counter()
 
-    def note_optimizer(self, optimizer: Any) -> None:
+    def note_optimizer(self, optimizer: Optimizer) -> None:
         """Count a step of the model's first optimizer."""
         known = self._is_own_optimizer
         if optimizer not in known:
@@ -52,7 +66,7 @@ class _ModelExchange:
             known[optimizer] = is_first and not set(map(id, self._trained)).isdisjoint(updated)
         self._steps += known.get(optimizer, False)
 
-    def exchange(self, bucket: Any) -> Any:
+    def exchange(self, bucket: GradBucket) -> "Future[Tensor]":
         """Return a future of a bucket's mean."""
         if self.script_hook is not None:
             return self.script_hook(bucket)
@@ -69,7 +83,7 @@ class _ModelExchange:
             work = self._exchange_exactly(buffer)
         return then(work.get_future(), _first_output)
 
-    def _exchange_exactly(self, buffer: Any) -> Any:
+    def _exchange_exactly(self, buffer: Tensor) -> CollectiveWork:
         is_last = not self._is_in_step
         if self._costs is None and buffer.device.type != "cpu":
             buffer.new_zeros(1, layout=torch.strided).item()  # wait for the device
@@ -136,25 +150,28 @@ class _Fastest:
 
     def __init__(self, channel: SumChannel) -> None:
         self._channel = channel
-        self._exchanges = weakref.WeakKeyDictionary[Any, _ModelExchange]()
+        self._exchanges = weakref.WeakKeyDictionary[DistributedDataParallel, _ModelExchange]()
         self._has_stepped = False
 
     def install(self) -> None:
-        ddp = torch.nn.parallel.DistributedDataParallel
+        ddp = DistributedDataParallel
         construct, register = ddp.__init__, ddp.register_comm_hook
 
         @wraps(construct)
-        def construct_with_hook(model: Any, *args: object, **kwargs: object) -> None:
+        def construct_with_hook(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
             construct(model, *args, **kwargs)
-            if model.process_group.size() > 1 and not model._comm_hooks:
+            group = cast("DaemonGroup", model.process_group)
+            if group.size() > 1 and not model._comm_hooks:
                 exchange = _ModelExchange(model, self._channel)
                 # DDP's own method would make the hook a part of every copy of the model.
                 hook = torch.compiler.disable(_ModelExchange.exchange)
-                torch.distributed._register_comm_hook(model.reducer, exchange, hook)
+                torch.distributed._register_comm_hook(model.reducer, exchange, hook)  # type: ignore[attr-defined]
                 self._exchanges[model] = exchange
 
         @wraps(register)
-        def register_instead(model: Any, state: object, hook: Callable[..., object]) -> None:
+        def register_instead(
+            model: DistributedDataParallel, state: object, hook: "Callable[..., Future[Tensor]]"
+        ) -> None:
             self._channel.notify("note: --fastest keeps the script's own communication hook")
             if model in self._exchanges:
                 self._exchanges[model].script_hook = partial(hook, state)
@@ -163,9 +180,9 @@ class _Fastest:
 
         patches.replace(ddp, "__init__", construct_with_hook)
         patches.replace(ddp, "register_comm_hook", register_instead)
-        import_module("torch.optim.optimizer").register_optimizer_step_post_hook(self._after_step)
+        register_optimizer_step_post_hook(self._after_step)
 
-    def _after_step(self, optimizer: Any, *_: object) -> None:
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling():
             return
         if self._channel.is_sharded:

@@ -7,7 +7,8 @@ a tensor. The tensors of a model are exempt, because the ranks' collectives keep
 The process is started with the rank's scratch directory and the parent's main module.
 """
 
-# ruff: noqa: ANN401
+# The script must be the first to import PyTorch, because it may set variables before that.
+# ruff: noqa: ANN401, PLC0415
 
 import io
 import os
@@ -15,11 +16,10 @@ import pickle
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from importlib import import_module
 from multiprocessing.spawn import prepare
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import xxhash
 
@@ -28,6 +28,9 @@ from greedw_daemon.rank_process.launching.orders import LaunchFiles
 from greedw_daemon.rank_process.launching.transfer import ARGUMENTS_FILE, read_request
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_p2p.errors import Exit
+
+if TYPE_CHECKING:
+    import torch
 
 _SHARED_TYPES: Final = re.compile(
     r"multiprocessing\.(connection|managers|queues|shared_memory|sharedctypes|synchronize)"
@@ -69,8 +72,9 @@ class PackedCall(NamedTuple):
 
 def pack_call(function: Callable[..., object], arguments: Sequence[object]) -> PackedCall:
     """Pickle a call with lists of its tensors and modules."""
-    torch: Any = import_module("torch")
-    tensors = list[Any]()
+    import torch
+
+    tensors = list[torch.Tensor]()
     modules = list[object]()
     parent_objects = list[object]()
 
@@ -80,7 +84,7 @@ def pack_call(function: Callable[..., object], arguments: Sequence[object]) -> P
             if any(_SHARED_TYPES.fullmatch(str(base.__module__)) for base in kind.__mro__):
                 parent_objects.append(obj)
                 return ParentObject, (kind.__name__,)
-            if kind is torch.Tensor:
+            if type(obj) is torch.Tensor:
                 tensors.append(obj)
             elif issubclass(kind, torch.nn.Module):
                 modules.append(obj)
@@ -108,7 +112,8 @@ def call_function() -> None:
     if main:
         preparation["init_main_from_path" if os.path.isabs(main) else "init_main_from_name"] = main
     prepare(preparation)
-    torch: Any = import_module("torch")
+    import torch
+
     call = torch.load(files.current / ARGUMENTS_FILE, weights_only=False)
     function, arguments, tensors, modules = call
     storages = _storages(tensors)
@@ -120,17 +125,19 @@ def call_function() -> None:
         _refuse("it has changed a tensor among the arguments of spawn")
 
 
-def _storages(tensors: Iterable[Any]) -> dict[int, Any]:
-    torch: Any = import_module("torch")
+def _storages(tensors: "Iterable[torch.Tensor]") -> "dict[int, torch.UntypedStorage]":
+    import torch
+
     plain = (one for one in tensors if not (one.is_meta or torch.nn.parameter.is_lazy(one)))
     storages = (one.untyped_storage() for one in plain if one.layout == torch.strided)
     return {one.data_ptr(): one for one in storages}
 
 
-def _hash(storage: Any) -> int:
-    torch: Any = import_module("torch")
+def _hash(storage: "torch.UntypedStorage") -> int:
+    import torch
+
     content = torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage.cpu())
-    return xxhash.xxh3_64_intdigest(content.numpy())
+    return xxhash.xxh3_64_intdigest(content.numpy().data)
 
 
 def _refuse(action: str) -> NoReturn:
