@@ -11,8 +11,6 @@ import contextlib
 import fcntl
 import json
 import os
-import posix
-import select
 import shutil
 import tempfile
 import zlib
@@ -20,8 +18,7 @@ from enum import IntFlag, auto
 from pathlib import Path
 from typing import Final, Literal, NamedTuple, Self
 
-TRACER_PIPE: Final = "tracer"
-"""The named pipe that the tracer of a restart reads for as long as it lives."""
+from greedw_daemon.runs.tracer_pipe import end_tracing
 
 _PREFIX: Final = "execution-"
 _FIELD_BYTES: Final = 8
@@ -171,19 +168,6 @@ class CommandExecution:
     def imports(self) -> tuple[str, ...]:
         """Return the library imports of all processes, in order."""
         return tuple(dict.fromkeys((self.path / "imports").read_text().split("\n")[:-1]))
-
-
-def end_tracing(execution: Path) -> None:
-    """End the tracer of a restart, if there is one, and wait until it has restored its files."""
-    with contextlib.suppress(OSError):  # the pipe is missing, or has no reader
-        pipe = posix.open(execution / TRACER_PIPE, os.O_WRONLY | os.O_NONBLOCK)
-        try:
-            os.write(pipe, b"\n")
-            closing = select.poll()
-            closing.register(pipe, select.POLLERR)
-            closing.poll()
-        finally:
-            os.close(pipe)
 
 
 def checksum_of(value: str) -> int:

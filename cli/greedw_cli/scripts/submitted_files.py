@@ -19,7 +19,7 @@ from types import CodeType
 from typing import Any, Final
 
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.execution import end_tracing
+from greedw_daemon.runs.tracer_pipe import end_tracing
 from greedw_p2p.interception import interceptor, overlay_policy
 from greedw_p2p.interception.functions import IMPORT
 from greedw_p2p.interception.overlay import RestartOverlay

@@ -10,8 +10,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from greedw_cli.scripts.execution import end_tracing
 from greedw_cli.scripts.supervisor.restart_tracer import RestartTracer
+from greedw_daemon.runs.tracer_pipe import end_tracing
 
 pytestmark = pytest.mark.slow
 

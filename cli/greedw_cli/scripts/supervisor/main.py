@@ -21,7 +21,6 @@ from greedw_cli.scripts.execution import (
     ExecutionSettings,
     TrainingOutcome,
     checksum_of,
-    end_tracing,
     stdin_identity,
 )
 from greedw_cli.scripts.interrupt_request import InterruptRequest
@@ -42,6 +41,7 @@ from greedw_daemon.control.job_calls import WithdrawPendingJob
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
+from greedw_daemon.runs.tracer_pipe import end_tracing
 from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.cgroup_limits import processors
 from greedw_daemon.system.clock import process_age_s

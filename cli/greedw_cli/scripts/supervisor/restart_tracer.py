@@ -19,8 +19,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from greedw_cli.scripts.execution import TRACER_PIPE, end_tracing
 from greedw_cli.scripts.removed_files import ChangeJournal, restore_earlier_files
+from greedw_daemon.runs.tracer_pipe import TRACER_PIPE, end_tracing
 from greedw_daemon.system.file_tracing import FileTracer, allow_tracer
 from greedw_daemon.system.gpus import load_cuda_module
 from greedw_p2p.errors import Exit
