@@ -96,6 +96,9 @@ class Cause(StrEnum):
     NEEDS_RESTART = "needs-restart"
     """greedw has been replaced since the machine's daemon started, as during an upgrade."""
 
+    BUSY = "busy"
+    """A whole run has the machine's device."""
+
     NO_CHECKPOINT = "no-checkpoint"
     QUEUE_FULL = "queue-full"
     UNSPECIFIED = ""
@@ -113,7 +116,7 @@ class Cause(StrEnum):
     @property
     def is_temporary(self) -> bool:
         """Whether a script offers its job again after a refusal with this cause."""
-        return self in {Cause.NO_ROOM, Cause.NEEDS_RESTART}
+        return self in {Cause.NO_ROOM, Cause.NEEDS_RESTART, Cause.BUSY}
 
     @property
     def leaves_member_out(self) -> bool:

@@ -279,6 +279,7 @@ class InstallProgress(msgspec.Struct, frozen=True):
     activity: str
     failure: str = ""
     diagnosis: Diagnosis = NO_DIAGNOSIS
+    whole_run: JobId | None = None
 
 
 class WorkerFailed(msgspec.Struct, frozen=True):

@@ -18,6 +18,7 @@ from greedw_p2p.limits import (
     KIB,
 )
 from greedw_p2p.record import Record, pack, unpack
+from greedw_p2p.whole_runs import records as whole_runs
 from greedw_p2p.wire import messages, pending_messages
 from greedw_p2p.wire.framing import Frame, FrameLimits, pack_prefix
 from greedw_p2p.wire.messages import (
@@ -124,6 +125,10 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.RankMessage: 103,
     messages.PathSlow: 104,
     messages.MemoryShortageNotice: 110,
+    whole_runs.RunOrders: 111,
+    whole_runs.HostReport: 112,
+    whole_runs.HostProgress: 113,
+    whole_runs.StopWholeRun: 114,
 }
 """The wire number of each message type.
 

@@ -56,6 +56,7 @@ from greedw_p2p.ranks.sums import LANES
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport, View
+from greedw_p2p.whole_runs.records import WholeRunMessage
 from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
 PROTOCOL_VERSION = 17
@@ -842,12 +843,14 @@ class InstallStatus(Record, frozen=True):
 
     ``activity`` is the current step, or empty once the installation has ended. ``failure`` is set
     if the sender cannot run the job for lack of packages, or is left out as unsuitable.
+    ``whole_run`` has the sender's device, so the job's worker starts only after that run.
     """
 
     job: JobIdField
     activity: Text
     failure: Text
     diagnosis: Diagnosis = NO_DIAGNOSIS
+    whole_run: JobIdField | None = None
 
 
 class TraceRequest(Record, frozen=True):
@@ -1004,6 +1007,7 @@ ContentMessage = (
     | RunMessage
     | RankMessage
     | UpgradeMessage
+    | WholeRunMessage
 )
 """Messages that the daemon handles without the node's state machine."""
 

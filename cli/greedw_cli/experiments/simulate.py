@@ -17,7 +17,7 @@ from greedw_cli.experiments.simulation_pool import SimulationPool
 from greedw_cli.experiments.simulation_progress import SimulationProgress
 from greedw_daemon.system.cgroup_limits import processors
 from greedw_p2p.errors import Exit
-from greedw_p2p.testing import ranks
+from greedw_p2p.testing import ranks, whole_runs
 from greedw_p2p.testing.campaign import (
     SEPARATE_PROFILES,
     CampaignSpec,
@@ -80,6 +80,7 @@ ProfileName = Annotated[
         )
         + "; or ".join(f"{profile.name}: {profile.description}" for profile in NAMED_ONLY)
         + f"; or {ranks.PROFILE}: the recovery of greedw run --ranks"
+        + f"; or {whole_runs.PROFILE}: the queues of greedw run --on"
         + f"; or {pending.PROFILE}: the hand-over from a script to its job.",
     ),
 ]

@@ -171,8 +171,10 @@ class HealthMonitor:
         context, failures = self._context, self._submission.lost_workers.all()
         members = () if context.config is None else context.config.ids
         warnings: list[HealthWarning] = []
+        job = None if context.ledger is None else context.ledger.running_job
+        busy = () if job is None else self._submission.installations.busy_members(job.spec.id)
         for member in members:
-            if member == context.id or context.job_excludes(member.node):
+            if member == context.id or context.job_excludes(member.node) or member in busy:
                 continue
             idle_us = context.now_us - self._idle_since_us.get(member, context.now_us)
             name, cause = context.name_of(member.node), failures.get(member)

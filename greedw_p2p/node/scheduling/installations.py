@@ -3,6 +3,7 @@
 An installing node reports its activity to all members every second. The reports only inform the
 user and extend the timeout of a submission; the leader waits for such a node as for any member that
 is loading a program. A node whose worker waits for its turn on a GPU reports that as its activity.
+If a whole run has the device, the report names it, and a quorum starts without that node.
 
 A node that has an unsuitable device or fails admission reports a failure in the same way. It
 repeats the report while the job runs, because the user's machine may have been absent.
@@ -61,6 +62,7 @@ class Installations:
         self._activities: dict[tuple[JobId, MemberId], tuple[str, int]] = {}
         """The newest activity of each installation, and the time at which it expires."""
 
+        self._whole_runs: dict[tuple[JobId, MemberId], tuple[JobId, int]] = {}
         self._failures: dict[tuple[JobId, MemberId], InstallStatus] = {}
         self._unsuitable: InstallProgress | None = None
         self._repeat_us = 0
@@ -71,7 +73,8 @@ class Installations:
         members = () if config is None else config.ids
         texts = event.activity[:TEXT_CHARS_MAX], event.failure[:TEXT_CHARS_MAX]
         recipients = members if me in members else (*members, me)
-        self._context.out.send_all(recipients, InstallStatus(event.job, *texts, event.diagnosis))
+        status = InstallStatus(event.job, *texts, event.diagnosis, event.whole_run)
+        self._context.out.send_all(recipients, status)
 
     def report_unsuitable(self, job: JobId, reason: str, diagnosis: Diagnosis) -> None:
         """Tell all members why this node is left out of a job."""
@@ -93,6 +96,9 @@ class Installations:
         """Record a node's report."""
         key = message.job, sender
         self._activities.pop(key, None)
+        self._whole_runs.pop(key, None)
+        if message.whole_run is not None:
+            self._whole_runs[key] = message.whole_run, self._context.now_us + REPORT_TTL_US
         if message.activity:
             self._activities[key] = message.activity, self._context.now_us + REPORT_TTL_US
         if message.failure:
@@ -105,16 +111,27 @@ class Installations:
         self._repeat_unsuitable()
         now_us = self._context.now_us
         self._activities = {k: one for k, one in self._activities.items() if now_us < one[1]}
+        self._whole_runs = {k: one for k, one in self._whole_runs.items() if now_us < one[1]}
+
+    def busy_members(self, job: JobId) -> dict[MemberId, JobId]:
+        """Return the members that load a job only after a whole run, each with that run."""
+        reports = sorted(self._whole_runs.items())
+        return {member: run for (of, member), (run, _) in reports if of == job}
 
     def describe_progress(self, job: JobId) -> str:
         """Describe the installations for a job; empty if there are none."""
-        return "; ".join(
+        waits = (
+            f"the run {run} uses the device of {self._context.name_of(member.node)}"
+            for member, run in self.busy_members(job).items()
+        )
+        activities = (
             f"{DEVICE_WAIT} of {names}; greedw jobs lists the runs"
             if activity == DEVICE_WAIT
             else f"{INSTALLING} on {names}: {activity}"
             for activity, names in self._names_by_activity(job).items()
             if activity not in _STEPS
         )
+        return "; ".join((*waits, *activities))
 
     def describe_steps(self, job: JobId) -> str:
         """Describe the nodes' loading steps for a job; empty if there are none."""
@@ -123,7 +140,8 @@ class Installations:
 
     def activities_of(self, job: JobId) -> set[Activity]:
         """Return the kinds of the nodes' reported activities for a job."""
-        return set(map(_kind_of, self._names_by_activity(job)))
+        kinds = set(map(_kind_of, self._names_by_activity(job)))
+        return kinds | {Activity.DEVICE_WAIT} if self.busy_members(job) else kinds
 
     def _names_by_activity(self, job: JobId) -> dict[str, str]:
         names: dict[str, list[str]] = {}

@@ -10,7 +10,8 @@ Rules:
    does not exclude. After ``DATA_WAIT_US``, it no longer waits for a member that lacks the job's
    files, or is still loading an immediate built-in job that permits single-node mode. Such a member
    catches up later. So does a member that needs ``SET_UP_WAIT_US`` for a script, and one that was
-   still loading a pending job or would get no share of it.
+   still loading a pending job or would get no share of it. A member whose device has a whole run is
+   awaited only if the quorum needs it.
 4. A refusal fails an immediate job, whose user can exclude the member. A job that has waited starts
    without that member, and fails only if the others are not a quorum. So does any job if the
    member lacks only disk space or a suitable device, or has failed admission.
@@ -31,6 +32,7 @@ from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.peers.reachability import split_by_reach
 from greedw_p2p.node.scheduling.exclusions import exclusion_error
+from greedw_p2p.node.scheduling.installations import Installations
 from greedw_p2p.node.scheduling.job_data import DATA_WAIT_US, JobDataFetcher
 from greedw_p2p.node.scheduling.queue_changes import QueueChanges
 from greedw_p2p.node.scheduling.refusals import Refusals, needs_all_answers
@@ -59,11 +61,13 @@ class Preparation:
         job: QueuedJob,
         queue: QueueChanges,
         data: JobDataFetcher,
+        installations: Installations,
     ) -> None:
         self.job: Final = job
         self.origin: Final = queue.origin_of(job)
         self._context, self._ledger = context, ledger
         self._queue, self._data = queue, data
+        self._installations = installations
         self._started_us = context.now_us
         """The time of the first request, or of the choice of the mode."""
 
@@ -209,6 +213,8 @@ class Preparation:
         """Return the members that the start is waiting for, even if the others are a quorum."""
         spec, waited_us = self.job.spec, self._context.now_us - self._started_us
         members = tuple(m for m in self._unanswered() if m.node not in self.job.late_nodes)
+        busy = self._installations.busy_members(spec.id)
+        members = tuple(member for member in members if member not in busy)
         if self._chosen is not None:
             members = tuple(member for member in members if member.node in self._times)
         if waited_us < DATA_WAIT_US:

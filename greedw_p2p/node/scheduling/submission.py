@@ -316,7 +316,9 @@ class JobSubmission:
             self._preparation = None
             return
         if self._preparation is None or self._preparation.job != job:
-            self._preparation = Preparation(context, ledger, job, self.queue_changes, self.data)
+            self._preparation = Preparation(
+                context, ledger, job, self.queue_changes, self.data, self.installations
+            )
             self._preparation.ask_members()
         if failure := self._preparation.failure():
             self.queue_changes.drop(job, JobPhase.FAILED, failure, self._preparation.diagnosis)

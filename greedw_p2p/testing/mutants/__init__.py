@@ -18,6 +18,7 @@ from greedw_p2p.testing.mutants.recovery import RECOVERY
 from greedw_p2p.testing.mutants.rounds import ROUNDS
 from greedw_p2p.testing.mutants.states import STATES
 from greedw_p2p.testing.mutants.stealing import STEALING
+from greedw_p2p.testing.mutants.whole_runs import WHOLE_RUNS
 
 MUTANTS: tuple[Mutant, ...] = (
     *ACCEPTORS,
@@ -32,9 +33,10 @@ MUTANTS: tuple[Mutant, ...] = (
     *JOB_QUEUE,
     *PENDING,
     *FLEET,
+    *WHOLE_RUNS,
 )
 """All mutants: acceptors, proposers, rounds, work stealing, the executor, states, programs,
-recovery, durability, the job queue, pending jobs and the choice of machines."""
+recovery, durability, the job queue, pending jobs, the choice of machines and whole runs."""
 
 
 def mutant_named(name: str) -> Mutant | None:

@@ -1,0 +1,354 @@
+"""Simulates whole runs: the real state machines of origins and hosts, with modeled work.
+
+Messages are lost, repeated and reordered, and writes fail. Daemons crash, machines reboot and the
+network splits, both at random and directly after a stored change. Users stop and resume runs, and
+evict destroyed machines. The checks are:
+
+- An attempt starts at most once. A run starts again only for a resume or a permitted restart.
+- A device has one user, and a run has one process.
+- A host deletes no results that the origin lacks, and all results reach their project.
+- A host works through its queue without the origins.
+- After the faults, no device idles beside a waiting run, every run ends, and all queues empty.
+"""
+
+import hashlib
+import random
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.limits import TICK_US
+from greedw_p2p.record import Record, pack
+from greedw_p2p.testing.runner import RunOutcome
+from greedw_p2p.whole_runs import host, origin
+from greedw_p2p.whole_runs.placement import KnownHost
+from greedw_p2p.whole_runs.records import (
+    AttemptId,
+    AttemptOutcome,
+    Ending,
+    Goal,
+    HostDevice,
+    HostedAttempt,
+    HostPhase,
+    HostReport,
+    RunOrder,
+    StoredBytes,
+    Submission,
+)
+from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+
+PROFILE: Final = "whole-runs"
+
+_FAULT_TICKS: Final = 120
+_LIMIT_TICKS: Final = 2000
+_IDLE_TICKS_MAX: Final = 40
+_SUBMISSION: Final = Submission(StoredBytes(), StoredBytes(), "train.py", "origin", 0)
+
+
+class _BrokenRuleError(Exception):
+    pass
+
+
+@dataclass(slots=True)
+class _DaemonMemory:
+    """The facts that a crash loses."""
+
+    orders: dict[NodeId, tuple[RunOrder, ...]] = field(
+        default_factory=dict[NodeId, tuple[RunOrder, ...]]
+    )
+    hosts: dict[NodeId, KnownHost] = field(default_factory=dict[NodeId, KnownHost])
+    outcomes: dict[AttemptId, AttemptOutcome] = field(
+        default_factory=dict[AttemptId, AttemptOutcome]
+    )
+    prepared: set[AttemptId] = field(default_factory=set[AttemptId])
+    cleaned: set[AttemptId] = field(default_factory=set[AttemptId])
+    stops: set[JobId] = field(default_factory=set[JobId])
+
+
+@dataclass(slots=True)
+class _SimMachine:
+    id: NodeId
+    refuses: bool
+    memory: _DaemonMemory = field(default_factory=_DaemonMemory)
+    queue: host.HostQueue = field(default_factory=host.HostQueue)
+    runs: dict[JobId, SentRun] = field(default_factory=dict[JobId, SentRun])
+    results: dict[AttemptId, AttemptOutcome] = field(
+        default_factory=dict[AttemptId, AttemptOutcome]
+    )
+    process: AttemptId | None = None
+    exit_tick: int = 0
+    down_until: int = 0
+    cut_off_until: int = 0
+    job_until: int = 0
+    idle_ticks: int = 0
+
+
+class WholeRunSimulation:
+    """One seed. ``faults`` has each injected kind of fault, with the state that it has hit."""
+
+    def __init__(self, seed: int, nodes: int | None = None) -> None:
+        rng = self._rng = random.Random(seed)  # noqa: S311 - reproducible
+        ids = [NodeId(f"{rng.getrandbits(128):032x}") for _ in range(nodes or rng.randint(2, 4))]
+        self._machines = {one: _SimMachine(one, refuses=rng.random() < 0.15) for one in ids}
+        self._origins = ids[: rng.randint(1, 2)]
+        self._fault_rate = rng.choice((0.0, 0.3, 1.0))
+        self._messages: dict[int, list[Callable[[], None]]] = {}
+        self._evicted: set[NodeId] = set()
+        self._fetched: set[AttemptId] = set()
+        self._delivered: set[AttemptId] = set()
+        self._allowed_starts = Counter[JobId]()
+        self._stopped: set[JobId] = set()
+        self.starts: dict[AttemptId, NodeId] = {}
+        self.faults: set[tuple[str, str]] = set()
+        self.tick = 0
+        self.trace = hashlib.blake2b(digest_size=16)
+
+    def run(self) -> bool:
+        """Return whether all runs end in time."""
+        while self.tick < _FAULT_TICKS or not self._is_over():
+            if self.tick > _LIMIT_TICKS:
+                return False
+            self.tick += 1
+            for deliver in self._messages.pop(self.tick, ()):
+                deliver()
+            for machine in list(self._machines.values()):
+                self._step(machine)
+        self._check_end()
+        return True
+
+    def _step(self, machine: _SimMachine) -> None:
+        if machine.process is not None and self.tick >= machine.exit_tick:
+            self._end_process(machine, Ending.EXITED)
+        self._inject_fault(machine, "any", 0.01)
+        for action in (self._act_as_user, self._act_as_origin, self._act_as_host, self._exchange):
+            if self._is_up(machine):
+                action(machine)
+        self._check_idle(machine)
+        if machine.id not in self._origins and self._happens(0.002):
+            self._evicted.add(machine.id)
+            del self._machines[machine.id]
+
+    # -- faults and users -------------------------------------------------------------------------
+
+    def _happens(self, probability: float) -> bool:
+        return self.tick < _FAULT_TICKS and self._rng.random() < probability * self._fault_rate
+
+    def _is_up(self, machine: _SimMachine) -> bool:
+        return self.tick >= machine.down_until
+
+    def _are_connected(self, first: NodeId, second: NodeId | None) -> bool:
+        ends = [machine for node, machine in self._machines.items() if node in {first, second}]
+        absent_until = max(max(one.down_until, one.cut_off_until) for one in ends)
+        return first == second or (len(ends) == 2 and self.tick >= absent_until)
+
+    def _inject_fault(self, machine: _SimMachine, state: str, probability: float = 0.15) -> None:
+        if not self._happens(probability):
+            return
+        kind = self._rng.choice(("crash", "reboot", "partition"))
+        self.faults.add((kind, state))
+        if kind == "partition":
+            machine.cut_off_until = self.tick + self._rng.choice((2, 10, 80))
+            return
+        machine.memory = _DaemonMemory()
+        machine.down_until = self.tick + self._rng.randint(1, 15)
+        if kind == "reboot":
+            machine.process = None
+
+    def _store(self, record: Record) -> bool:
+        self.trace.update(pack(record))
+        return not self._happens(0.1)
+
+    def _act_as_user(self, machine: _SimMachine) -> None:
+        if machine.id in self._origins and self.tick < _FAULT_TICKS and self._rng.random() < 0.05:
+            self._submit(machine)
+        if machine.queue.running is None and self._happens(0.02):
+            machine.job_until = self.tick + self._rng.choice((5, 100))
+        for attempt in machine.queue.attempts:
+            if self._happens(0.003):
+                self._stopped.add(attempt.id.run)
+                machine.memory.stops.add(attempt.id.run)
+        for run in list(machine.runs.values()):
+            if run.phase is not SentPhase.ENDED and self._happens(0.005):
+                self._stopped.add(run.id)
+                machine.runs[run.id] = run.with_goal(Goal.STOP)
+            elif run.phase is SentPhase.ENDED and not run.is_finished and self._happens(0.2):
+                self._allowed_starts[run.id] += 1
+                machine.runs[run.id] = run.resumed()
+
+    def _submit(self, machine: _SimMachine) -> None:
+        position = len(self._allowed_starts)
+        order = RunOrder(AttemptId(machine.id, JobId(f"run-{position}"), 1), _SUBMISSION)
+        named = self._rng.choice(list(self._machines)) if self._rng.random() < 0.3 else None
+        run = SentRun(order, position, HostChoice(named), self._rng.choice((0, 0, 2)))
+        machine.runs[run.id] = run
+        self._allowed_starts[run.id] = 1 + run.restarts_left
+
+    # -- daemons ----------------------------------------------------------------------------------
+
+    def _exchange(self, machine: _SimMachine) -> None:
+        device = HostDevice(user="job" if self.tick < machine.job_until else "")
+        own = KnownHost(machine.id[:4], HostReport(device, machine.queue.attempts))
+        for peer in self._machines.values():
+            if not self._are_connected(machine.id, peer.id):
+                continue
+            self._send(partial(peer.memory.hosts.update, {machine.id: own}))
+            if known := machine.memory.hosts.get(peer.id):
+                orders = origin.orders_for(peer.id, known.report, machine.runs.values())
+                self._send(partial(peer.memory.orders.update, {machine.id: orders}))
+
+    def _send(self, deliver: Callable[[], None]) -> None:
+        if not self._happens(0.2):
+            delay = self._rng.randint(2, 30) if self._happens(0.1) else 1
+            self._messages.setdefault(self.tick + delay, []).append(deliver)
+
+    def _act_as_origin(self, machine: _SimMachine) -> None:
+        for run in machine.runs.values():
+            if self._rng.random() < 0.3:
+                self._work_on_results(machine, run)
+        known = machine.memory.hosts.items()
+        hosts = {node: one for node, one in known if self._are_connected(machine.id, node)}
+        facts = origin.OriginFacts(hosts, self._evicted, self._fetched, self._delivered)
+        for run in origin.advance_runs(list(machine.runs.values()), facts):
+            if self._is_up(machine) and run != machine.runs[run.id] and self._store(run):
+                machine.runs[run.id] = run
+                for side in dict.fromkeys((machine.id, run.host or machine.id)):
+                    self._inject_fault(self._machines.get(side, machine), repr(run.phase))
+
+    def _work_on_results(self, machine: _SimMachine, run: SentRun) -> None:
+        attempt = run.order.attempt
+        if run.phase is SentPhase.DELIVERING and attempt in self._fetched:
+            self._delivered.add(attempt)
+        elif run.phase is SentPhase.FETCHING and self._are_connected(machine.id, run.host):
+            self._fetched.add(attempt)
+
+    def _act_as_host(self, machine: _SimMachine) -> None:
+        memory, before = machine.memory, machine.queue
+        for attempt in before.attempts:
+            if self._rng.random() < 0.5:
+                self._work_on_attempt(machine, attempt)
+        orders = [order for group in memory.orders.values() for order in group]
+        work = memory.prepared, memory.outcomes, memory.cleaned
+        is_free = self.tick >= machine.job_until
+        queue = host.advance_queue(before, host.HostFacts(orders, memory.stops, *work, is_free))
+        if queue != before and not self._store(queue):
+            return
+        machine.queue = queue
+        memory.stops.clear()
+        listed = {attempt.id for attempt in queue.attempts}
+        memory.cleaned &= listed
+        memory.outcomes = {one: end for one, end in memory.outcomes.items() if one in listed}
+        phases = {attempt.id: attempt.phase for attempt in before.attempts}
+        for attempt in (one for one in queue.attempts if phases.get(one.id) is not one.phase):
+            for side in dict.fromkeys((machine.id, attempt.id.origin)):
+                self._inject_fault(self._machines[side], repr(attempt.phase))
+            if attempt.phase is HostPhase.RUNNING and self._is_up(machine):
+                self._start(machine, attempt.id)
+
+    def _work_on_attempt(self, machine: _SimMachine, attempt: HostedAttempt) -> None:
+        memory = machine.memory
+        match attempt.phase:
+            case HostPhase.RECEIVING if machine.refuses:
+                memory.outcomes[attempt.id] = AttemptOutcome(Ending.REFUSED, "a package is missing")
+            case HostPhase.RECEIVING if self._are_connected(machine.id, attempt.id.origin):
+                memory.prepared.add(attempt.id)
+            case HostPhase.QUEUED:
+                memory.prepared.add(attempt.id)
+            case HostPhase.RUNNING if machine.process is None:
+                lost = AttemptOutcome(Ending.LOST, results=StoredBytes())
+                memory.outcomes[attempt.id] = machine.results.setdefault(attempt.id, lost)
+            case HostPhase.RUNNING if attempt.order.goal is Goal.STOP:
+                self._end_process(machine, Ending.STOPPED)
+            case HostPhase.RELEASED:
+                if machine.results.pop(attempt.id, None) and attempt.id not in self._fetched:
+                    raise _BrokenRuleError(f"the only results of {attempt.id.run} are deleted")
+                memory.cleaned.add(attempt.id)
+            case _:
+                pass
+
+    def _end_process(self, machine: _SimMachine, ending: Ending) -> None:
+        assert machine.process is not None, "a command is running"
+        code = self._rng.choice((0, 0, 1))
+        machine.results[machine.process] = AttemptOutcome(ending, "", code, StoredBytes())
+        machine.process = None
+
+    # -- checks -----------------------------------------------------------------------------------
+
+    def _start(self, machine: _SimMachine, attempt: AttemptId) -> None:
+        if machine.process is not None or self.tick < machine.job_until:
+            raise _BrokenRuleError(f"{attempt.run} starts on a device that is in use")
+        if any(one.process and one.process.run == attempt.run for one in self._machines.values()):
+            raise _BrokenRuleError(f"{attempt.run} has two processes")
+        if attempt in self.starts or not self._allowed_starts[attempt.run]:
+            raise _BrokenRuleError(f"{attempt.run} starts again without the user's permission")
+        if any(one.run == attempt.run for one in machine.results):
+            raise _BrokenRuleError(f"{attempt.run} overwrites results that are not released")
+        self._allowed_starts[attempt.run] -= 1
+        self.starts[attempt] = machine.id
+        machine.process = attempt
+        machine.exit_tick = self.tick + self._rng.choice((1, 5, 20, 90))
+
+    def _check_idle(self, machine: _SimMachine) -> None:
+        attempts = machine.queue.attempts
+        counts = Counter(one.id.run for one in attempts)
+        has_work = any(
+            one.phase is HostPhase.QUEUED and counts[one.id.run] == 1 for one in attempts
+        )
+        if self.tick > _FAULT_TICKS and not machine.refuses:
+            has_work |= any(self._could_move(run, machine) for run in self._runs())
+        is_used = machine.process is not None or self.tick < machine.job_until
+        is_idle = has_work and self._is_up(machine) and not is_used
+        machine.idle_ticks = machine.idle_ticks + 1 if is_idle else 0
+        if machine.idle_ticks > _IDLE_TICKS_MAX:
+            raise _BrokenRuleError("a device idles beside a waiting run")
+
+    def _could_move(self, run: SentRun, machine: _SimMachine) -> bool:
+        is_free = run.phase <= SentPhase.QUEUED and not (run.choice.named or run.home)
+        return is_free and all(self._are_connected(machine.id, node) for node in self._machines)
+
+    def _runs(self) -> list[SentRun]:
+        return [run for node in self._origins for run in self._machines[node].runs.values()]
+
+    def _is_over(self) -> bool:
+        is_busy = any(one.queue.attempts or one.process for one in self._machines.values())
+        return not is_busy and all(run.phase is SentPhase.ENDED for run in self._runs())
+
+    def _check_end(self) -> None:
+        for attempt, node in self.starts.items():
+            if attempt not in self._delivered and node not in self._evicted:
+                raise _BrokenRuleError(f"the results of {attempt.run} have not come home")
+        has_reason = {
+            Ending.LOST: bool(self.faults or self._evicted),
+            Ending.REFUSED: any(run.refusals for run in self._runs()),
+        }
+        for run in self._runs():
+            has_reason[Ending.EXITED] = run.order.attempt in self.starts
+            has_reason[Ending.STOPPED] = run.id in self._stopped
+            if run.outcome is None or not has_reason.get(run.outcome.ending):
+                raise _BrokenRuleError(f"{run.id} has ended without a reason: {run.outcome}")
+
+
+def run_whole_runs(seed: int, nodes: int | None = None) -> RunOutcome:
+    """Simulate one seed. The starts of commands count as rounds."""
+    simulation = WholeRunSimulation(seed, nodes)
+    is_stalled = False
+    try:
+        is_stalled = not simulation.run()
+        fault = "a run has not ended, or stays on its host" if is_stalled else ""
+    except _BrokenRuleError as error:
+        fault = str(error)
+    return RunOutcome(
+        seed,
+        PROFILE,
+        fault,
+        is_stalled,
+        progress_required=True,
+        rounds=len(simulation.starts),
+        entries=0,
+        recoveries=0,
+        triggered=(),
+        virtual_us=simulation.tick * TICK_US,
+        trace=simulation.trace.hexdigest(),
+    )

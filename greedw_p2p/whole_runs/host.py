@@ -1,0 +1,139 @@
+"""The state machine of a host's queue.
+
+::
+
+    receiving --> queued --> running --> ended --> released
+        +------------+-------------------^
+
+Rules:
+
+1. An attempt is queued once its files and packages are stored. From then on it needs no other node.
+2. The first prepared attempt starts when the device is free. The caller starts the command only
+   when it stores that change, so a crash can lose a start, but cannot repeat one.
+3. A withdrawal ends only an attempt that has not started.
+4. An attempt's files stay until its origin releases it. A later attempt of that run waits until
+   then, because it uses the same directory.
+5. The ids of removed attempts stay, so that a late order cannot start one again.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from greedw_p2p.ids import JobId
+from greedw_p2p.record import Record
+from greedw_p2p.whole_runs.records import (
+    ATTEMPTS_MAX,
+    AttemptId,
+    AttemptOutcome,
+    Ending,
+    Goal,
+    HostedAttempt,
+    HostPhase,
+    RunOrder,
+)
+
+REMOVED_KEPT: Final = 256
+"""A message can be late only by the time that a broken connection takes to close."""
+
+
+class HostQueue(Record, frozen=True):
+    """A host's durable state. The attempts are in order of arrival."""
+
+    attempts: tuple[HostedAttempt, ...] = ()
+    removed: tuple[AttemptId, ...] = ()
+
+    @property
+    def running(self) -> HostedAttempt | None:
+        """The attempt that has the device."""
+        return next((one for one in self.attempts if one.phase is HostPhase.RUNNING), None)
+
+
+@dataclass(frozen=True, slots=True)
+class HostFacts:
+    """The newest orders, and the results of the host's own work.
+
+    Attributes:
+        stops: the runs that a user has stopped here, or on a third machine.
+        prepared: the attempts that could start now.
+        outcomes: the refusals, and the ends of commands.
+        cleaned: the released attempts whose files are dealt with.
+    """
+
+    orders: Collection[RunOrder]
+    stops: Collection[JobId]
+    prepared: Collection[AttemptId]
+    outcomes: Mapping[AttemptId, AttemptOutcome]
+    cleaned: Collection[AttemptId]
+    is_device_available: bool
+
+
+def advance_queue(queue: HostQueue, facts: HostFacts) -> HostQueue:
+    """Return the next state. No attempt starts in the step in which another one ends."""
+    attempts = [_advance(one, facts) for one in _with_orders(queue, facts.orders)]
+    if facts.is_device_available and queue.running is None:
+        first = next_attempt(attempts, facts.prepared)
+        attempts = [replace(a, phase=HostPhase.RUNNING) if a is first else a for a in attempts]
+    removed = [one.id for one in attempts if one.id in facts.cleaned]
+    kept = tuple(one for one in attempts if one.id not in facts.cleaned)
+    return HostQueue(kept, (*queue.removed, *removed)[-REMOVED_KEPT:])
+
+
+def next_attempt(
+    attempts: Collection[HostedAttempt], prepared: Collection[AttemptId]
+) -> HostedAttempt | None:
+    """Return the attempt that waits only for the device."""
+    started = {(one.id.origin, one.id.run) for one in attempts if one.phase > HostPhase.QUEUED}
+    ready = (one for one in attempts if one.phase is HostPhase.QUEUED and one.id in prepared)
+    return next((one for one in ready if (one.id.origin, one.id.run) not in started), None)
+
+
+def _with_orders(queue: HostQueue, orders: Iterable[RunOrder]) -> Iterable[HostedAttempt]:
+    attempts = {one.id: one for one in queue.attempts}
+    for order in orders:
+        known = attempts.get(order.attempt)
+        if known is None:
+            # An offer to a full queue is repeated, and its withdrawal must still be confirmed.
+            limit = ATTEMPTS_MAX if order.goal is Goal.RUN else 2 * ATTEMPTS_MAX
+            if _is_new(queue, order) and len(attempts) < limit:
+                attempts[order.attempt] = HostedAttempt(order)
+        elif known.order != order:
+            attempts[order.attempt] = _with_request(known, order.goal, order.interrupts)
+    return attempts.values()
+
+
+def _is_new(queue: HostQueue, order: RunOrder) -> bool:
+    return order.goal is not Goal.RELEASE and order.attempt not in queue.removed
+
+
+def _with_request(attempt: HostedAttempt, goal: Goal, interrupts: int = 0) -> HostedAttempt:
+    known = attempt.order
+    order = replace(known, goal=max(known.goal, goal), interrupts=max(known.interrupts, interrupts))
+    return replace(attempt, order=order)
+
+
+def _advance(attempt: HostedAttempt, facts: HostFacts) -> HostedAttempt:
+    if attempt.id.run in facts.stops:
+        attempt = _with_request(attempt, Goal.STOP)
+    if _is_released(attempt):
+        return replace(attempt, phase=HostPhase.RELEASED)
+    if outcome := _cancellation(attempt) or facts.outcomes.get(attempt.id):
+        return replace(attempt, phase=HostPhase.ENDED, outcome=outcome)
+    if attempt.phase is HostPhase.RECEIVING and attempt.id in facts.prepared:
+        return replace(attempt, phase=HostPhase.QUEUED)
+    return attempt
+
+
+def _is_released(attempt: HostedAttempt) -> bool:
+    return attempt.phase >= HostPhase.ENDED and attempt.order.goal is Goal.RELEASE
+
+
+def _cancellation(attempt: HostedAttempt) -> AttemptOutcome | None:
+    order = attempt.order
+    if attempt.phase > HostPhase.QUEUED:
+        return None
+    if order.goal >= Goal.STOP or order.interrupts:
+        return AttemptOutcome(Ending.STOPPED)
+    return AttemptOutcome(Ending.WITHDRAWN) if order.goal is Goal.WITHDRAW else None

@@ -1,0 +1,175 @@
+"""The values that the origin and the host of a whole run exchange."""
+
+from enum import IntEnum, StrEnum
+from typing import Annotated, Final
+
+import msgspec
+
+from greedw_p2p.config import Name
+from greedw_p2p.ids import NO_CONTENT, ContentDigestField, Counter, JobIdField, NodeIdField
+from greedw_p2p.record import Record
+
+ATTEMPTS_MAX: Final = 1000
+"""Maximum attempts on a host, and open runs of an origin. Their list must fit into one message."""
+
+COMMAND_CHARS_MAX: Final = 200
+REASON_CHARS_MAX: Final = 800
+
+Reason = Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
+_PER_ATTEMPT: Final = msgspec.Meta(max_length=2 * ATTEMPTS_MAX)
+
+
+class AttemptId(Record, frozen=True, order=True):
+    """One offer of a run to one host. It starts the command at most once."""
+
+    origin: NodeIdField
+    run: JobIdField
+    number: Counter
+
+
+class StoredBytes(Record, frozen=True):
+    """The digest and the size of a packed program or of a list of results."""
+
+    digest: ContentDigestField = NO_CONTENT
+    nbytes: Counter = 0
+
+
+class Submission(Record, frozen=True):
+    """The programs with a run's command and project, and the run's description for display."""
+
+    command: StoredBytes
+    project: StoredBytes
+    command_line: Annotated[str, msgspec.Meta(max_length=COMMAND_CHARS_MAX)]
+    machine: Name
+    started_s: Counter
+
+
+class Goal(IntEnum):
+    """The origin's request for an attempt. It only rises."""
+
+    RUN = 0
+    WITHDRAW = 1
+    """Applies only if the command has not started."""
+
+    STOP = 2
+    RELEASE = 3
+    """The origin has a durable copy of the results."""
+
+
+class RunOrder(Record, frozen=True):
+    """The origin's side of an attempt. ``interrupts`` counts the user's requests for SIGINT."""
+
+    attempt: AttemptId
+    submission: Submission
+    goal: Goal = Goal.RUN
+    interrupts: Counter = 0
+
+
+class Ending(StrEnum):
+    """The ways in which an attempt ends."""
+
+    EXITED = "exited"
+    STOPPED = "stopped"
+    LOST = "lost"
+    """The command was killed, for example by a reboot."""
+
+    WITHDRAWN = "withdrawn"
+    REFUSED = "refused"
+
+
+class AttemptOutcome(Record, frozen=True):
+    """The end of an attempt. ``results`` is None if the host has no files to return."""
+
+    ending: Ending
+    reason: Reason = ""
+    exit_code: Annotated[int, msgspec.Meta(ge=0, le=255)] | None = None
+    results: StoredBytes | None = None
+    output_bytes: tuple[Counter, Counter] = (0, 0)
+
+    @property
+    def is_success(self) -> bool:
+        """Whether the command has ended by itself with exit code 0."""
+        return self.ending is Ending.EXITED and self.exit_code == 0
+
+
+class HostPhase(IntEnum):
+    """The states of an attempt on its host, in order."""
+
+    RECEIVING = 0
+    QUEUED = 1
+    RUNNING = 2
+    ENDED = 3
+    RELEASED = 4
+
+
+class HostedAttempt(Record, frozen=True):
+    """The host's side of an attempt."""
+
+    order: RunOrder
+    phase: HostPhase = HostPhase.RECEIVING
+    outcome: AttemptOutcome | None = None
+
+    @property
+    def id(self) -> AttemptId:
+        """The attempt's id."""
+        return self.order.attempt
+
+
+class HostDevice(Record, frozen=True):
+    """A host's device, and its owner's limits for other machines."""
+
+    has_gpu: bool = False
+    memory_bytes: Counter = 0
+    cores: Counter = 0
+    allows_members: bool = True
+    accepted_bytes: Counter = 0
+    is_limited: bool = False
+    """Whether ``share`` or ``pause-load`` applies now."""
+
+    user: Reason = ""
+    """The job or the other kind of run that has the device; empty if there is none."""
+
+    @property
+    def is_available(self) -> bool:
+        """Whether whole runs may start."""
+        return not (self.is_limited or self.user)
+
+
+class RunOrders(Record, frozen=True):
+    """All of the sender's orders for the receiver. Sent when they change, and at intervals."""
+
+    orders: Annotated[tuple[RunOrder, ...], _PER_ATTEMPT]
+
+
+class HostReport(Record, frozen=True):
+    """The sender's device and queue. Sent to all peers when they change, and at intervals.
+
+    The ``stalled`` attempts cannot start now, although they are in the queue.
+    """
+
+    device: HostDevice
+    attempts: Annotated[tuple[HostedAttempt, ...], _PER_ATTEMPT] = ()
+    stalled: Annotated[tuple[AttemptId, ...], _PER_ATTEMPT] = ()
+
+
+class AttemptProgress(Record, frozen=True):
+    """The host's current work for an attempt, or its obstacle, and the size of the output."""
+
+    attempt: AttemptId
+    waits_for: Reason = ""
+    output_bytes: tuple[Counter, Counter] = (0, 0)
+
+
+class HostProgress(Record, frozen=True):
+    """The progress of the receiver's attempts. Sent when it changes."""
+
+    attempts: Annotated[tuple[AttemptProgress, ...], _PER_ATTEMPT]
+
+
+class StopWholeRun(Record, frozen=True):
+    """A user's stop on any machine. Sent to the origin and to the host, as either may be absent."""
+
+    run: JobIdField
+
+
+WholeRunMessage = RunOrders | HostReport | HostProgress | StopWholeRun

@@ -1,0 +1,92 @@
+"""The origin's durable record of one whole run, and the changes that its user makes."""
+
+from enum import IntEnum
+from typing import Self
+
+from msgspec.structs import replace
+
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.record import Record
+from greedw_p2p.whole_runs.records import AttemptOutcome, Goal, RunOrder
+
+
+class SentPhase(IntEnum):
+    """The states of a run's current attempt, in order."""
+
+    UNPLACED = 0
+    OFFERED = 1
+    QUEUED = 2
+    RUNNING = 3
+    FETCHING = 4
+    DELIVERING = 5
+    ENDED = 6
+
+
+class HostChoice(Record, frozen=True):
+    """The hosts that the user allows. ``named`` is None for ``--on any``."""
+
+    named: NodeId | None = None
+    without: tuple[NodeId, ...] = ()
+    needs_gpu: bool = False
+
+
+class SentRun(Record, frozen=True):
+    """A run with its current attempt.
+
+    Attributes:
+        position: the run's place in the order of submission.
+        host: the node that has been offered the attempt.
+        home: the node with the directory of an earlier attempt, in which the run continues.
+        refusals: the hosts that cannot run it, with their reasons.
+    """
+
+    order: RunOrder
+    position: int
+    choice: HostChoice
+    restarts_left: int = 0
+    phase: SentPhase = SentPhase.UNPLACED
+    host: NodeId | None = None
+    host_name: str = ""
+    home: NodeId | None = None
+    outcome: AttemptOutcome | None = None
+    refusals: tuple[tuple[NodeId, str], ...] = ()
+
+    @property
+    def id(self) -> JobId:
+        """The run's id."""
+        return self.order.attempt.run
+
+    @property
+    def is_on_host(self) -> bool:
+        """Whether the run depends on its host."""
+        return SentPhase.OFFERED <= self.phase <= SentPhase.FETCHING
+
+    @property
+    def is_canceled(self) -> bool:
+        """Whether the user has stopped or interrupted the attempt."""
+        return self.order.goal is Goal.STOP or self.order.interrupts > 0
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run has succeeded, and so cannot be resumed."""
+        is_success = self.outcome is not None and self.outcome.is_success
+        return self.phase is SentPhase.ENDED and is_success
+
+    def with_goal(self, goal: Goal) -> Self:
+        """Return the run with a request for its host."""
+        return replace(self, order=replace(self.order, goal=max(self.order.goal, goal)))
+
+    def interrupted(self) -> Self:
+        """Return the run with a further request for SIGINT."""
+        return replace(self, order=replace(self.order, interrupts=self.order.interrupts + 1))
+
+    def resumed(self) -> Self:
+        """Return an ended run with a new attempt, for which all hosts are asked again."""
+        assert self.phase is SentPhase.ENDED, "a run has one attempt at a time"
+        return replace(self.with_new_attempt(), refusals=())
+
+    def with_new_attempt(self) -> Self:
+        """Return the run with an attempt that no host knows."""
+        attempt = replace(self.order.attempt, number=self.order.attempt.number + 1)
+        order = RunOrder(attempt, self.order.submission)
+        return replace(self, order=order, phase=SentPhase.UNPLACED, host=None, outcome=None)
