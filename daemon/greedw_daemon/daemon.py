@@ -57,6 +57,7 @@ from greedw_daemon.rpc.acceptor import ConnectionAcceptor
 from greedw_daemon.rpc.events import handle_events_call, last_event
 from greedw_daemon.rpc.node_calls import NodeCalls
 from greedw_daemon.rpc.run_calls import RunCalls
+from greedw_daemon.rpc.whole_run_calls import WholeRunCalls
 from greedw_daemon.security.contexts import TlsContexts
 from greedw_daemon.system.failures import FailureTracker, run_isolated
 from greedw_daemon.system.log_setup import get_logger
@@ -447,6 +448,7 @@ class Daemon:
             *self._acceptor.routes(),
             *NodeCalls(self._require_runtime).routes(),
             *RunCalls(self._require_runtime).routes(),
+            *WholeRunCalls(self._require_runtime).routes(),
         ]
 
     async def _call(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:

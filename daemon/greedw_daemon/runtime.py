@@ -6,7 +6,7 @@ The components post events to the state machine and perform the effects that it 
 import asyncio
 import math
 import random
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.checkpoints.writer import CheckpointWriter
 from greedw_daemon.cluster.boot import read_boot
-from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, ClusterRecord, StateDir
+from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, ClusterRecord, StateDir, machine_nodes
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.control.removals import Removals
 from greedw_daemon.control.status import DaemonStatus
@@ -27,6 +27,7 @@ from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.history.job_timer import JobTimer
 from greedw_daemon.history.metrics_log import MetricsLog
 from greedw_daemon.history.totals import RoundTotals
+from greedw_daemon.jobs.device_owner import DeviceOwner
 from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.pending.driver import PendingJobs
@@ -56,6 +57,7 @@ from greedw_daemon.system.log_setup import get_logger, is_debug_enabled
 from greedw_daemon.system.throttle import CpuThrottle
 from greedw_daemon.upgrading.command import ClusterUpgrade
 from greedw_daemon.upgrading.upgrader import Upgrader
+from greedw_daemon.whole_runs.service import WholeRunService
 from greedw_daemon.worker.messages import DeviceLost
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.config import Address, Member
@@ -83,6 +85,7 @@ from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.node.status import Activity
 from greedw_p2p.ranks.effects import ClusterFacts
 from greedw_p2p.snapshot import Snapshot
+from greedw_p2p.whole_runs.records import WholeRunMessage
 from greedw_p2p.wire.messages import (
     ContentMessage,
     ControlMessage,
@@ -146,7 +149,7 @@ class NodeRuntime:
         self._directory, self._feed = directory, feed
         self._alarm = IdentityAlarm(feed)
         self._history, self.data_limits = history, data_limits
-        self._allows_programs, self.installs_packages = allows_programs, installs_packages
+        self.allows_programs, self.installs_packages = allows_programs, installs_packages
         self.checkpoints_kept = checkpoints_kept
         """Number of checkpoints kept on disk per job; may be changed at any time."""
         self.throttle = throttle
@@ -239,13 +242,15 @@ class NodeRuntime:
         self._ticks = self._progress = 0
         self._active_peers: tuple[NodeId, ...] = ()
         self._fetched, self._has_traffic = 0, False
-        self._open_pending_jobs()
+        self._open_runs(exclusions)
         self._take_over(previous)
 
-    def _open_pending_jobs(self) -> None:
+    def _open_runs(self, evicted: Iterable[NodeId]) -> None:
         parts = self._jobs, self.submissions, self._history, self.mesh.members, self._send_content
         services = PendingServices(self.member, self._node, self, *parts)
         self.pending = PendingJobs(services)
+        self.device = DeviceOwner(self._device_users)
+        self.whole_runs = WholeRunService(self, self._send_content, evicted)
 
     def _take_over(self, previous: "NodeRuntime | None") -> None:
         """Continue with the ranks and the credentials of the preceding incarnation."""
@@ -257,8 +262,8 @@ class NodeRuntime:
 
     def _programs_in_use(self) -> list[ContentDigest] | None:
         of_jobs = self.submissions.programs_in_use()
-        pending = self.pending.programs()
-        return None if of_jobs is None else of_jobs + self.ranks.programs() + pending
+        of_runs = self.ranks.programs() + self.pending.programs() + self.whole_runs.programs()
+        return None if of_jobs is None else of_jobs + of_runs
 
     @property
     def _primary(self) -> Member:
@@ -267,7 +272,7 @@ class NodeRuntime:
 
     def _program_files(self) -> ProgramFiles:
         files = SecondaryProgramFiles if self.member.is_secondary else ProgramFiles
-        return files(self.state_dir, self._primary.name, self._allows_programs)
+        return files(self.state_dir, self._primary.name, self.allows_programs)
 
     def _open_results(self) -> None:
         """Create the components that store the results of jobs and runs."""
@@ -388,12 +393,13 @@ class NodeRuntime:
             )
             for job in self.provisional_results.overlay_status(jobs, node.name)
         ]
+        runs = *self.runs.statuses(jobs), *self.whole_runs.statuses()
         return DaemonStatus(
             **asdict(replace(node, jobs=tuple(jobs), identity_conflict=self._alarm.text)),
             phase=self.data_plane.phase(),
             totals=self._totals.snapshot(),
             state_bytes=self._node.state_bytes,
-            runs=self.runs.statuses(jobs),
+            runs=tuple(sorted(runs, key=lambda run: run.started)),
         )
 
     def active_jobs(self) -> dict[str, str] | None:
@@ -493,6 +499,7 @@ class NodeRuntime:
         self._requests.fail_all("the daemon is stopping")
         await self._driver.close()
         self._sampler.close()
+        await self.whole_runs.close()
         await self.pending.close()
         await self.provisional_results.close()
         await self._jobs.finish_snapshots()
@@ -642,6 +649,7 @@ class NodeRuntime:
         self.script_results.repeat_releases(lambda message: self._send_content(member.id, message))
         self.post(events.PeerConnected(member))
         self.runs.request_history(member.id)
+        self.whole_runs.peer_connected(member.node)
 
     def peer_disconnected(self, peer: MemberId, reason: str) -> None:
         """Abort fetches from the peer and notify the node."""
@@ -684,13 +692,12 @@ class NodeRuntime:
         elif isinstance(message, RunMessage):
             self.runs.handle_message(sender, message)
         elif isinstance(message, RankMessage):
-            if message.target == self.me.node:
-                self.ranks.on_message(message)
-            elif message.source == sender.node and (to := self.mesh.member_of(message.target)):
-                self._send_content(to.id, message)
+            self._route_rank_message(sender, message)
+        elif isinstance(message, WholeRunMessage):
+            self.whole_runs.on_message(sender.node, message)
         elif isinstance(message, JobExpected):
             is_local = sender.node == self._primary.node
-            is_allowed = message.kind != PROGRAM or is_local or self._allows_programs()
+            is_allowed = message.kind != PROGRAM or is_local or self.allows_programs()
             if is_allowed and not self.ranks.has_ranks:
                 self._jobs.on_announcement(message, sender.node)
         elif isinstance(message, JobPending | PendingJobLoaded):
@@ -721,10 +728,31 @@ class NodeRuntime:
         if member := self.mesh.member_of(next(iter(relays), message.target)):
             self._send_content(member.id, message)
 
+    def _route_rank_message(self, sender: MemberId, message: RankMessage) -> None:
+        if message.target == self.me.node:
+            self.ranks.on_message(message)
+        elif message.source == sender.node and (to := self.mesh.member_of(message.target)):
+            self._send_content(to.id, message)
+
     def nodes_named(self, names: Sequence[str]) -> tuple[NodeId, ...]:
         """Return the nodes of ``--without``; raises DaemonError."""
         config = None if self._node.ledger is None else self._node.ledger.config
         return resolve_excluded_nodes(names, (), self.status().members, config)
+
+    # -- interface of whole runs -------------------------------------------------------------------
+
+    def is_on_this_machine(self, node: NodeId) -> bool:
+        """Return whether a node is this one, or has another GPU of its machine."""
+        return node in machine_nodes(self.state_dir)
+
+    def clear_device(self) -> bool:
+        """End the workers that only expect a job, and return whether all ending ones are gone."""
+        self.pending.give_way()
+        return self._jobs.give_way() and not self.ranks.is_ending_ranks
+
+    def _device_users(self) -> list[JobId]:
+        jobs = self._jobs.device_users() + self.pending.device_users()
+        return jobs + self.ranks.device_users + self.runs.local_scripts()
 
     # -- job interface -----------------------------------------------------------------------------
 

@@ -8,13 +8,10 @@ import shutil
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from importlib import metadata
 from importlib.machinery import PathFinder
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
-
-from packaging.utils import canonicalize_name
 
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
@@ -45,6 +42,9 @@ class CommandImports:
         self.modules: Final[set[str]] = set()
         self.required: Final[set[str]] = set()
         """The installed top-level modules, and those that are imported unconditionally."""
+
+        self.absent: Final[set[str]] = set()
+        """The modules that are imported unconditionally, but that this machine lacks."""
 
         self._search_path = [os.getcwd(), *map(str, search_path)]
         self._pending: list[tuple[bytes, Path, Path, bool]] = []
@@ -114,6 +114,7 @@ class CommandImports:
             with suppress(ValueError, ImportError):
                 spec = importlib.util.find_spec(top) or spec
         if spec is None:
+            self.absent.update([top] * is_certain)
             return
         for place in spec.submodule_search_locations or [spec.origin or ""]:
             if not is_library_path(place):
@@ -123,6 +124,12 @@ class CommandImports:
                 self.required.update([top] * is_certain)
 
 
+def own_search_path() -> list[Path]:
+    """Return the entries of ``PYTHONPATH`` that are not libraries."""
+    entries = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    return [Path(os.path.abspath(one)) for one in entries if not is_library_path(f"{one}/")]
+
+
 def _shell_words(text: str) -> list[str]:
     return _SHELL_WORD.findall(_SKIPPED.sub(" ", text))
 
@@ -130,16 +137,13 @@ def _shell_words(text: str) -> list[str]:
 def optional_modules(modules: Iterable[str]) -> set[str]:
     """Return the installed modules that the extras of some modules' distributions offer."""
     inventory = Inventory()
-    providers = {
-        module: {str(canonicalize_name(name)) for name in names if name}
-        for module, names in metadata.packages_distributions().items()
-    }
+    providers = inventory.providers
     used = {name for module in modules for name in providers.get(module, ())}
     offered = {
         name_of(requirement)
         for name in inventory.closure(used) - inventory.closure({GREEDW, *PYTORCH})
-        for extra in inventory.distributions[name].metadata.get_all("Provides-Extra") or ()
+        for extra in inventory.extras_of(name)
         if not _DEVELOPMENT_EXTRA.search(extra)
         for requirement in inventory.requirements_of(name, extra)
     }
-    return {module for module, names in providers.items() if names & offered}
+    return {module for module, names in providers.items() if offered.intersection(names)}

@@ -6,12 +6,13 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import cache, cached_property
 from importlib import metadata
 from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
-from packaging.markers import UndefinedComparison, UndefinedEnvironmentName
+from packaging.markers import InvalidMarker, Marker, UndefinedComparison, UndefinedEnvironmentName
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
@@ -22,6 +23,7 @@ GREEDW: Final = "greedw-p2p"
 PYTORCH: Final = frozenset({"torch", "torchaudio", "torchvision"})
 """The distributions that have a separate build for each kind of accelerator."""
 
+_TOP_MODULE: Final = re.compile(r"(?m)^(\w+)(?:/[^,\n]*)?\.py,")
 _PACKAGE_MANAGERS: Final = frozenset({"conda", "debian", "rpm", "spack"})
 _CONDA_BUILD: Final = re.compile(
     r'"file://[^"]*/(feedstock_root/|conda-bld/|croot/|rattler-build_)'
@@ -40,13 +42,30 @@ class Inventory:
     def __init__(self, path: Sequence[str] = sys.path) -> None:
         self.distributions: Final[dict[str, metadata.Distribution]] = {}
         self.versions: Final[dict[str, Version]] = {}
+        self._headers: Final[dict[str, str]] = {}
         for distribution in metadata.distributions(path=list(path)):
             with suppress(ValueError, KeyError, OSError):  # damaged, or a system's own format
-                fields = distribution.metadata  # its ``json`` takes seconds for all distributions
-                given, version = (str(fields.get_all(n, [""])[0]) for n in ("Name", "Version"))
+                header = _header_of(distribution)
+                given, version = (next(iter(_values(header, n)), "") for n in ("Name", "Version"))
                 name = canonicalize_name(given, validate=True)
                 self.versions.setdefault(name, Version(version))
                 self.distributions.setdefault(name, distribution)
+                self._headers.setdefault(name, header)
+
+    @cached_property
+    def providers(self) -> dict[str, list[str]]:
+        """The sorted distributions of each top-level module."""
+        found: dict[str, list[str]] = {}
+        for name, distribution in sorted(self.distributions.items()):
+            read = distribution.read_text
+            modules = (read("top_level.txt") or "").split()
+            for module in set(modules or _TOP_MODULE.findall(read("RECORD") or "")):
+                found.setdefault(module, []).append(name)
+        return found
+
+    def extras_of(self, name: str) -> list[str]:
+        """Return the extras of an installed distribution."""
+        return _values(self._headers[name], "Provides-Extra")
 
     def is_local(self, name: str) -> bool:
         """Return whether a distribution other than PyTorch was installed from a path or URL."""
@@ -72,23 +91,18 @@ class Inventory:
 
     def requirements_of(self, name: str, extra: str = "") -> list[Requirement]:
         """Return what a distribution requires on this platform, or what an extra adds to that."""
-        distribution = self.distributions.get(name)
         found: list[Requirement] = []
-        for text in (distribution.requires if distribution else None) or ():
-            with suppress(InvalidRequirement, UndefinedComparison, UndefinedEnvironmentName):
-                requirement = Requirement(text)
-                applies, always = (
-                    requirement.marker is None or requirement.marker.evaluate({"extra": one})
-                    for one in (extra, "")
-                )
-                if applies and not (extra and always):
-                    found.append(requirement)
+        for text in self._requirement_texts(name):
+            with suppress(
+                InvalidMarker, InvalidRequirement, UndefinedComparison, UndefinedEnvironmentName
+            ):
+                if _applies(text, extra) and not (extra and _applies(text, "")):
+                    found.append(Requirement(text))
         return found
 
     def optional_dependencies_of(self, name: str) -> set[str]:
         """Return the names of the distributions that any extra of a distribution requires."""
-        distribution = self.distributions.get(name)
-        texts = (distribution.requires if distribution else None) or ()
+        texts = self._requirement_texts(name)
         return {canonicalize_name(re.split(r"[^\w.-]", t)[0]) for t in texts if "extra" in t}
 
     def with_extras(self, requirements: Iterable[Requirement]) -> Iterator[Requirement]:
@@ -116,8 +130,37 @@ class Inventory:
         """
         return [one for one in self.with_extras(requirements) if not self._satisfies(one)]
 
+    def _requirement_texts(self, name: str) -> list[str]:
+        if (distribution := self.distributions.get(name)) is None:
+            return []
+        if distribution.read_text("requires.txt"):  # an .egg-info has its own format
+            return distribution.requires or []
+        return _values(self._headers[name], "Requires-Dist")
+
     def _satisfies(self, requirement: Requirement) -> bool:
         version = self.versions.get(name := name_of(requirement))
         return version is not None and (
             name in PYTORCH or requirement.specifier.contains(version, prereleases=True)
         )
+
+
+def _header_of(distribution: metadata.Distribution) -> str:
+    """Return the metadata's fields as text. Python's parser takes seconds for all distributions."""
+    read = distribution.read_text
+    return (read("METADATA") or read("PKG-INFO") or read("") or "").partition("\n\n")[0]
+
+
+def _values(header: str, field: str) -> list[str]:
+    return [
+        " ".join(one.split()) for one in re.findall(rf"\n{field}:(.*(?:\n .*)*)", f"\n{header}")
+    ]
+
+
+def _applies(requirement: str, extra: str) -> bool:
+    marker = requirement.partition(";")[2]
+    return not marker or _evaluate(marker, extra)
+
+
+@cache
+def _evaluate(marker: str, extra: str) -> bool:
+    return Marker(marker).evaluate({"extra": extra})

@@ -16,6 +16,7 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.bundle import is_valid_name
 from greedw_p2p.shipping.credentials import is_credential, is_secret_module
 from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory
+from greedw_p2p.shipping.file_layout import METADATA_DIRECTORY
 
 _PACKAGE_BYTES_MAX: Final = 128 * MIB
 
@@ -50,6 +51,19 @@ def find_local_packages(inventory: Inventory, modules: Collection[str]) -> Itera
                 is_small = sum(sizes.values()) <= _PACKAGE_BYTES_MAX
                 if is_small and not any(_is_private(directory, *file) for file in sizes.items()):
                     yield LocalPackage(name, directory, sizes)
+
+
+def metadata_files(inventory: Inventory, distributions: Collection[str]) -> dict[str, bytes]:
+    """Return the files from which ``importlib.metadata`` reads versions and entry points."""
+    files: dict[str, bytes] = {}
+    for name in distributions:
+        version = inventory.versions[name]
+        directory = f"{METADATA_DIRECTORY}/{name.replace('-', '_')}-{version}.dist-info"
+        fields = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+        files[f"{directory}/METADATA"] = fields.encode()
+        if entry_points := inventory.distributions[name].read_text("entry_points.txt"):
+            files[f"{directory}/entry_points.txt"] = entry_points.encode()
+    return files
 
 
 def _top_module(name: str) -> str:

@@ -4,10 +4,8 @@ import ast
 import importlib.util
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from importlib import metadata
 
 from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
 
 from greedw_p2p.shipping.bundle import Bundle
 from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
@@ -52,10 +50,7 @@ def list_packages(
         sent: the distributions that are sent as files.
     """
     inventory, loaded = Inventory(), set(loaded)
-    providers = {
-        module: sorted({canonicalize_name(n) for n in names if n} & inventory.versions.keys())
-        for module, names in metadata.packages_distributions().items()
-    }
+    providers = inventory.providers
     used = _loaded_distributions(loaded, providers, inventory)
     imported: list[Package] = []
     for module in sorted(third_party_imports(bundle) if modules is None else modules):

@@ -29,6 +29,10 @@ _INSTALL_HINT: Final = "install it there: "
 
 _Name = Annotated[str, msgspec.Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]*)?\Z")]
 _Version = Annotated[str, msgspec.Meta(pattern=r"^([0-9][A-Za-z0-9.!_-]*)?\Z")]
+_Requirement = Annotated[
+    str,
+    msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]*(\[[\w.,-]*\])?([<>=!~][\w.*+,<>=!~-]*)?\Z"),
+]
 
 
 class Package(Record, frozen=True):
@@ -36,7 +40,8 @@ class Package(Record, frozen=True):
 
     ``version`` omits the local build tag, so CPU and GPU builds compare equal. ``is_local`` means
     that the package was installed from a path or URL. An index may have an unrelated package of the
-    same name, so members never install it by name.
+    same name, so members never install it by name. A whole run may name a distribution without a
+    version, if the submitting machine lacks it.
     """
 
     module: Annotated[str, msgspec.Meta(pattern=r"^[^\W\d]\w*\Z")]
@@ -47,11 +52,12 @@ class Package(Record, frozen=True):
     @property
     def is_installable(self) -> bool:
         """Whether a member can install the package from an index."""
-        return bool(self.distribution and self.version) and not self.is_local
+        return bool(self.distribution) and not self.is_local
 
     def __str__(self) -> str:
         """Return the package as a pip requirement."""
-        return f"{self.distribution}=={self.version}" if self.version else self.module
+        name = self.distribution or self.module
+        return f"{name}=={self.version}" if self.version else name
 
 
 class Pin(Record, frozen=True):
@@ -85,6 +91,9 @@ class PackageList(Record, frozen=True):
 
     local: _Pins = ()
     """The indirect packages that come from a path or URL, and are not sent. They are only named."""
+
+    declared: Annotated[tuple[_Requirement, ...], msgspec.Meta(max_length=PACKAGES_MAX)] = ()
+    """The declared requirements of a whole run that the submitting machine does not meet."""
 
 
 def read_package_list(directory: Path) -> PackageList:

@@ -112,13 +112,13 @@ def project_files(
                 continue
             with suppress(OSError):
                 if entry.is_dir(follow_symlinks=False):
-                    if not is_foreign(entry) and not _is_ignored(entry.path + os.sep, rules):
+                    if not is_foreign(entry) and not is_ignored(entry.path + os.sep, rules):
                         pending.append(_Directory(entry.path, rules, holds_outputs))
                 elif name.endswith(".py") or name in others or name in _ROOT_MARKERS:
                     status = entry.stat()
                     is_data = status.st_size > CONFIGURATION_BYTES_MAX and name in others
                     is_input = entry.is_file() and not accesses.is_changed_by_run(status)
-                    if is_input and not is_data and not _is_ignored(entry.path, rules):
+                    if is_input and not is_data and not is_ignored(entry.path, rules):
                         yield entry.path, status.st_size
 
 
@@ -147,18 +147,19 @@ def _outer_rules(project: Path) -> _Rules:
     chain = [one for one in (project, *project.parents) if not is_general_directory(one)]
     depth = next((n for n, one in enumerate(chain) if _has_any(one, REPOSITORIES)), 0)
     settings = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    rules = _read_rules(str(project), os.path.join(settings, "git", "ignore"))
+    rules = read_rules(str(project), os.path.join(settings, "git", "ignore"))
     for parent in reversed(chain[1 : depth + 1]):
         rules = _with_ignore_files(str(parent), rules)
     return rules
 
 
 def _with_ignore_files(directory: str, outer: _Rules) -> _Rules:
-    own = _read_rules(directory, ".gitignore") + _read_rules(directory, ".git/info/exclude")
+    own = read_rules(directory, ".gitignore") + read_rules(directory, ".git/info/exclude")
     return own + outer
 
 
-def _read_rules(directory: str, file: str) -> _Rules:
+def read_rules(directory: str, file: str) -> _Rules:
+    """Read a file with the syntax of ``.gitignore``, if it exists."""
     try:
         text = Path(directory, file).read_text("utf-8-sig", "surrogateescape")
     except OSError:
@@ -175,6 +176,7 @@ def _is_valid_rule(line: str) -> bool:
     return True
 
 
-def _is_ignored(path: str, rules: _Rules) -> bool:
+def is_ignored(path: str, rules: _Rules) -> bool:
+    """Return whether rules exclude an absolute path. That of a directory ends with a slash."""
     verdicts = (spec.check_file(path.removeprefix(prefix)).include for prefix, spec in rules)
     return next((verdict for verdict in verdicts if verdict is not None), False)

@@ -31,7 +31,6 @@ from greedw_p2p.shipping.file_layout import (
     CONFIGURATION_BYTES_MAX,
     CONFIGURATION_SUFFIXES,
     INSTALLED_PREFIX,
-    METADATA_DIRECTORY,
     FileLayout,
     decoded,
     encoded,
@@ -46,7 +45,7 @@ from greedw_p2p.shipping.file_selection import (
     parents_of,
     select_files,
 )
-from greedw_p2p.shipping.local_packages import LocalPackage, find_local_packages
+from greedw_p2p.shipping.local_packages import LocalPackage, find_local_packages, metadata_files
 from greedw_p2p.shipping.own_modules import find_own_modules, leading_import_path, module_files
 from greedw_p2p.shipping.project_files import (
     CONFIGURATIONS_MAX,
@@ -184,7 +183,7 @@ class _ScriptSelector:
         distributions = {module.distribution for module in self._modules} - {""}
         distributions.update(package.distribution for package in local)
         return ScriptSelection(
-            Bundle(imported.main, files | self._metadata(distributions)),
+            Bundle(imported.main, files | metadata_files(self._inventory, distributions)),
             imported,
             FileSelection(
                 sizes, tuple(sorted(directories)), tuple(self._notes), frozenset(self._modified)
@@ -455,18 +454,6 @@ class _ScriptSelector:
         return msgspec.structs.replace(
             self._layout, modules=modules, import_path=tuple(sorted(import_path))
         )
-
-    def _metadata(self, distributions: Iterable[str]) -> dict[str, bytes]:
-        """Return the files from which ``importlib.metadata`` reads versions and entry points."""
-        files: dict[str, bytes] = {}
-        for name in distributions:
-            version = self._inventory.versions[name]
-            directory = f"{METADATA_DIRECTORY}/{name.replace('-', '_')}-{version}.dist-info"
-            fields = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
-            files[f"{directory}/METADATA"] = fields.encode()
-            if entry_points := self._inventory.distributions[name].read_text("entry_points.txt"):
-                files[f"{directory}/entry_points.txt"] = entry_points.encode()
-        return files
 
 
 def _with_package(layout: FileLayout, package: LocalPackage, sizes: dict[str, int]) -> FileLayout:

@@ -1,8 +1,8 @@
 """Simulates whole runs: the real state machines of origins and hosts, with modeled work.
 
 Messages are lost, repeated and reordered, and writes fail. Daemons crash, machines reboot and the
-network splits, both at random and directly after a stored change. Users stop and resume runs, and
-evict destroyed machines. The checks are:
+network splits, both at random and whenever a run enters the seed's state. Users stop and resume
+runs, and evict destroyed machines. The checks are:
 
 - An attempt starts at most once. A run starts again only for a resume or a permitted restart.
 - A device has one user, and a run has one process.
@@ -45,6 +45,7 @@ PROFILE: Final = "whole-runs"
 _FAULT_TICKS: Final = 120
 _LIMIT_TICKS: Final = 2000
 _IDLE_TICKS_MAX: Final = 40
+_STATES: Final = tuple(map(repr, (*SentPhase, *HostPhase)))
 _SUBMISSION: Final = Submission(StoredBytes(), StoredBytes(), "train.py", "origin", 0)
 
 
@@ -94,7 +95,8 @@ class WholeRunSimulation:
         ids = [NodeId(f"{rng.getrandbits(128):032x}") for _ in range(nodes or rng.randint(2, 4))]
         self._machines = {one: _SimMachine(one, refuses=rng.random() < 0.15) for one in ids}
         self._origins = ids[: rng.randint(1, 2)]
-        self._fault_rate = rng.choice((0.0, 0.3, 1.0))
+        self._fault_rate = rng.choice((0.0, 0.5, 1.0, 1.0))
+        self._target = _STATES[seed % len(_STATES)]
         self._messages: dict[int, list[Callable[[], None]]] = {}
         self._evicted: set[NodeId] = set()
         self._fetched: set[AttemptId] = set()
@@ -122,7 +124,7 @@ class WholeRunSimulation:
     def _step(self, machine: _SimMachine) -> None:
         if machine.process is not None and self.tick >= machine.exit_tick:
             self._end_process(machine, Ending.EXITED)
-        self._inject_fault(machine, "any", 0.01)
+        self._inject_fault(machine, "any")
         for action in (self._act_as_user, self._act_as_origin, self._act_as_host, self._exchange):
             if self._is_up(machine):
                 action(machine)
@@ -144,8 +146,8 @@ class WholeRunSimulation:
         absent_until = max(max(one.down_until, one.cut_off_until) for one in ends)
         return first == second or (len(ends) == 2 and self.tick >= absent_until)
 
-    def _inject_fault(self, machine: _SimMachine, state: str, probability: float = 0.15) -> None:
-        if not self._happens(probability):
+    def _inject_fault(self, machine: _SimMachine, state: str) -> None:
+        if not self._happens(0.8 if state == self._target else 0.01):
             return
         kind = self._rng.choice(("crash", "reboot", "partition"))
         self.faults.add((kind, state))
@@ -185,6 +187,7 @@ class WholeRunSimulation:
         run = SentRun(order, position, HostChoice(named), self._rng.choice((0, 0, 2)))
         machine.runs[run.id] = run
         self._allowed_starts[run.id] = 1 + run.restarts_left
+        self._inject_fault(machine, repr(run.phase))
 
     # -- daemons ----------------------------------------------------------------------------------
 

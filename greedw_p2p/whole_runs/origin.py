@@ -116,7 +116,7 @@ def _conclude(run: SentRun, outcome: AttemptOutcome) -> SentRun:
         has_started = outcome.ending not in {Ending.WITHDRAWN, Ending.REFUSED}
         return _ended(run, outcome if has_started else AttemptOutcome(Ending.STOPPED))
     if outcome.ending is Ending.WITHDRAWN:
-        return run.with_new_attempt()
+        return replace(run.with_new_attempt(), left_host=run.host)
     if outcome.ending is Ending.REFUSED:
         refusal = run.host, f"{run.host_name} cannot run it: {outcome.reason}"
         return replace(run.with_new_attempt(), refusals=(*run.refusals, refusal))
@@ -138,6 +138,9 @@ def _place(run: SentRun, loads: HostLoads, facts: OriginFacts) -> SentRun:
         run = replace(run, home=None)
     if (host := loads.assign(run)) is not None:
         return replace(run, phase=SentPhase.OFFERED, host=host, host_name=facts.hosts[host].name)
+    is_absent = run.left_host not in {None, *facts.hosts, *facts.evicted, *dict(run.refusals)}
+    if is_absent and run.home is None:
+        return run
     asked = allowed_hosts(run.choice, facts.hosts) if run.home is None else [run.home]
     if reasons := [reason for node, reason in run.refusals if node in asked]:
         return _ended(run, AttemptOutcome(Ending.REFUSED, "\n".join(reasons)[:REASON_CHARS_MAX]))

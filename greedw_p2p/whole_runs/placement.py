@@ -72,11 +72,13 @@ class HostLoads:
         """Yield one waiting run for each idle host, beginning with those that already move."""
         idle = [node for node in sorted(self._hosts) if self._is_idle(node)]
         waiting = (run for run in self._runs if SentPhase.OFFERED <= run.phase <= SentPhase.QUEUED)
+        refusals = {(r.order.submission.project, n) for r in self._runs for n, _ in r.refusals}
         # The newest run of a queue is the least likely to start during its withdrawal.
         for run in sorted(waiting, key=lambda run: (-run.order.goal, -run.position)):
             if not idle:
                 return
             targets = [node for node in self.candidates(run) if node in idle and node != run.host]
+            targets = [n for n in targets if (run.order.submission.project, n) not in refusals]
             if targets and run.host is not None and self._is_delayed(run, run.host):
                 idle.remove(min(targets, key=self._rank))
                 self._loads[run.host] -= 1

@@ -19,6 +19,11 @@ Reason = Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
 _PER_ATTEMPT: Final = msgspec.Meta(max_length=2 * ATTEMPTS_MAX)
 
 
+def as_reason(text: str) -> str:
+    """Return a text that a ``Reason`` can hold. A file's name need not be valid UTF-8."""
+    return text.encode(errors="backslashreplace").decode()[:REASON_CHARS_MAX]
+
+
 class AttemptId(Record, frozen=True, order=True):
     """One offer of a run to one host. It starts the command at most once."""
 
@@ -121,6 +126,7 @@ class HostDevice(Record, frozen=True):
     has_gpu: bool = False
     memory_bytes: Counter = 0
     cores: Counter = 0
+    has_other_gpus: bool = False
     allows_members: bool = True
     accepted_bytes: Counter = 0
     is_limited: bool = False
@@ -158,6 +164,11 @@ class AttemptProgress(Record, frozen=True):
     attempt: AttemptId
     waits_for: Reason = ""
     output_bytes: tuple[Counter, Counter] = (0, 0)
+
+    @property
+    def is_notable(self) -> bool:
+        """Whether there is anything to report."""
+        return bool(self.waits_for) or any(self.output_bytes)
 
 
 class HostProgress(Record, frozen=True):

@@ -38,6 +38,7 @@ class SentRun(Record, frozen=True):
         host: the node that has been offered the attempt.
         home: the node with the directory of an earlier attempt, in which the run continues.
         refusals: the hosts that cannot run it, with their reasons.
+        left_host: the host from which the run has moved, and which may take it back.
     """
 
     order: RunOrder
@@ -50,6 +51,7 @@ class SentRun(Record, frozen=True):
     home: NodeId | None = None
     outcome: AttemptOutcome | None = None
     refusals: tuple[tuple[NodeId, str], ...] = ()
+    left_host: NodeId | None = None
 
     @property
     def id(self) -> JobId:

@@ -15,6 +15,7 @@ import xxhash
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.datasets.resolver import DataSetResolver
+from greedw_daemon.jobs.device_owner import DeviceOwner
 from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.network.content import ContentPart
@@ -79,6 +80,7 @@ class FakeNode:
         self.worker_threads = 1
         self.worker_resources = WorkerResources()
         self.installs_packages = lambda: False
+        self.device = DeviceOwner()
         self.events: list[Event] = []
         self.contents: dict[bytes, bytes] = {}
         self.sent: list[tuple[MemberId, StealingMessage]] = []

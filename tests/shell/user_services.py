@@ -25,7 +25,7 @@ DENY_ALL = "polkit.addRule(function () { return polkit.Result.NO; });"
 
 BACKGROUND = """
 import os, subprocess
-from greedw_cli.setup.user_session import outliving_logout
+from greedw_daemon.system.user_session import outliving_logout
 file = os.open("seen", os.O_CREAT | os.O_WRONLY)
 command = ["sh", "-c", f'echo $$ "$0" $WORD >&{file}; exec sleep 600', "${HOME}"]
 quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)

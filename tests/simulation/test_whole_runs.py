@@ -19,7 +19,7 @@ def test_seed_repeats():
 @pytest.mark.boundary
 def test_no_run_or_result_is_lost_when_faults_hit_every_state():
     faults = set()
-    for seed in range(40):
+    for seed in range(60):
         simulation = WholeRunSimulation(seed)
         assert simulation.run(), f"seed {seed} stalls"
         faults |= simulation.faults
@@ -40,10 +40,10 @@ def test_job_waits_for_whole_runs_only_if_its_quorum_needs_their_devices(busy, s
         cluster.run_for(5 * SECOND_US)
     for index in busy:
         cluster.hosts[index].load_us = 40 * SECOND_US
-    job = cluster.submit(1, epochs=100_000)
+    job = cluster.submit(1, epochs=100_000, may_queue=is_queued)
     if is_queued:
         cluster.run_for(8 * SECOND_US)
-        cluster.stop(1, earlier)
+        cluster.stop_job(1, earlier)
 
     def status():
         return next(one for one in origin.jobs(cluster.agenda.now_us) if one.id == job)
@@ -55,7 +55,7 @@ def test_job_waits_for_whole_runs_only_if_its_quorum_needs_their_devices(busy, s
         if second >= 3:
             assert status().state == state
             assert "the run sweep-1 uses the device of" in status().reason
-            assert not origin.status(cluster.agenda.now_us).troubles
+            assert not origin.status(cluster.agenda.now_us).health_warnings
     cluster.run_for(15 * SECOND_US)
     assert (status().state, status().reason) == ("running", "")
     assert all(job in host.workers for host in cluster.hosts)

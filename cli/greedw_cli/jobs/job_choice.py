@@ -9,6 +9,7 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import JobStage
+from greedw_p2p.program_errors import format_names
 
 _LIST_HINT: Final = "greedw jobs lists them"
 
@@ -21,6 +22,17 @@ def current_runs(client: ControlClient) -> NodeDetails:
         if error.exit_code != Exit.INCOMPATIBLE:  # an older daemon, or one without a cluster
             raise
     return read_status(client)
+
+
+def require_one_whole_run(known: NodeDetails, given: str | None) -> None:
+    """Raise DaemonError (exit 2) for a prefix that matches a whole run and any other id."""
+    runs = [run for run in known.runs if given and run.id.startswith(given)]
+    if given and any(run.whole for run in runs) and known.run_named(given) is None:
+        raise DaemonError(
+            f"{given!r} matches more than one run",
+            hint=f"specify one of: {format_names([run.id for run in reversed(runs)])}",
+            exit_code=Exit.WRONG_USAGE,
+        )
 
 
 def known_jobs(client: ControlClient) -> tuple[JobDetails, ...]:

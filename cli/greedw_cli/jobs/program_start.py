@@ -69,7 +69,7 @@ Extra = Annotated[
         help=(
             "Also send this file or directory, which is inside the program's directory. Modules "
             "that the program imports from there, and files that it opens with Python, are sent "
-            "automatically. With --ranks, a directory may be anywhere. May be repeated."
+            "automatically. With --ranks or --on, a directory may be anywhere. May be repeated."
         ),
     ),
 ]
@@ -240,14 +240,32 @@ def upload_program(
         ProgramError: a file cannot be read.
         DaemonError: the daemon cannot store the files.
     """
-    packed, manifest = program.pack(), None
+    packed, manifest = program.pack(), DataManifest()
     print_stderr(f"Files sent with the job: {program.summary()}")
     for note in program.data.notes:
         print_stderr(f"note: {note}")
     if program.data.sizes or program.data.directories:
         manifest = _create_manifest(program, is_awaited=is_awaited)
         packed = program.pack(manifest)
-        largest = max(program.data.sizes.values(), default=0)
+    path_of = program.layout.file_paths()
+    digest = upload_packed(client, packed, manifest, path_of, is_awaited=is_awaited)
+    send_interpreter(client, digest, program.python or sys.executable)
+    if credentials := program.launch.credentials:
+        client.send(ProvideCredentials(digest, credentials))
+    return {"kind": PROGRAM, "program": digest, "program_name": program.bundle.main}
+
+
+def upload_packed(
+    client: ControlClient,
+    packed: bytes,
+    manifest: DataManifest,
+    path_of: Callable[[str], str],
+    *,
+    is_awaited: bool = True,
+) -> str:
+    """Upload a packed program with its missing data, as above, and return its digest."""
+    if manifest.files:
+        largest = max(file.content.nbytes for file in manifest.files)
         wait_s = len(manifest.files) * _WAIT_S_PER_FILE + largest * _WAIT_S_PER_BYTE
         client = client.with_longer_timeout(round(wait_s))
     digest = digest_of(packed).hex()
@@ -255,21 +273,18 @@ def upload_program(
     for start in range(0, len(packed), BODY_BYTES_MAX):
         body = packed[start : start + BODY_BYTES_MAX]
         missing = client.send(Upload(digest, len(packed), start, body)).missing
-    if manifest is not None and missing:
-        progress = _Progress("copying the data to greedwd", sum(size for _, size in missing))
+    if missing:
+        progress = UploadProgress("copying the data to greedwd", sum(size for _, size in missing))
         with reporting_wait(progress.describe) if is_awaited else nullcontext():
-            for body in _read_ranges(program.layout, manifest, missing):
+            for body in _read_ranges(path_of, manifest, missing):
                 client.send(Upload(digest, len(packed), len(packed) + progress.done_bytes, body))
                 progress.add(len(body))
-    send_interpreter(client, digest, program.python or sys.executable)
-    if credentials := program.launch.credentials:
-        client.send(ProvideCredentials(digest, credentials))
-    return {"kind": PROGRAM, "program": digest, "program_name": program.bundle.main}
+    return digest
 
 
 def _create_manifest(program: PackedProgram, *, is_awaited: bool) -> DataManifest:
     data = program.data
-    progress = _Progress("reading the data", sum(data.sizes.values()))
+    progress = UploadProgress("reading the data", sum(data.sizes.values()))
     digests = DataDigests(str(program.origin), progress.add)
     modified = (name for name in data.modified if name in data.sizes)
     with reporting_wait(progress.describe) if is_awaited else nullcontext(), closing(digests):
@@ -279,22 +294,27 @@ def _create_manifest(program: PackedProgram, *, is_awaited: bool) -> DataManifes
 
 
 @dataclass(slots=True)
-class _Progress:
+class UploadProgress:
+    """One step of an upload."""
+
     activity: str
     nbytes: int
     done_bytes: int = 0
 
     def add(self, nbytes: int) -> None:
+        """Count bytes as done."""
         self.done_bytes += nbytes
 
     def describe(self) -> str:
+        """Describe the progress."""
         percent = min(100, 100 * self.done_bytes // max(self.nbytes, 1))
         return f"{self.activity}: {percent} % of {formatting.size(self.nbytes)}"
 
 
-def _read_ranges(layout: FileLayout, manifest: DataManifest, ranges: Ranges) -> Iterator[bytes]:
+def _read_ranges(
+    path_of: Callable[[str], str], manifest: DataManifest, ranges: Ranges
+) -> Iterator[bytes]:
     """Yield the bytes of ranges of the data stream, in parts that fit into a control call."""
-    path_of = layout.file_paths()
     stream = DataStream(
         (os.fsencode(path_of(os.fsdecode(name))), 0, content.nbytes)
         for content, name in manifest.first_paths().items()
@@ -307,7 +327,7 @@ def _read_ranges(layout: FileLayout, manifest: DataManifest, ranges: Ranges) -> 
             try:
                 body += stream.read(start, size)
             except OSError as error:
-                name = os.fsdecode(error.filename or layout.path_of(os.curdir))
+                name = os.fsdecode(error.filename or "a file")
                 raise ProgramError(f"{name} cannot be read: {error.strerror}") from error
             start += size
             if len(body) == BODY_BYTES_MAX:

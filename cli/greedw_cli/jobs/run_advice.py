@@ -23,6 +23,8 @@ def command_with(record: RunRecord, *options: str) -> str:
     }
     if "--ranks" in options:
         given = {name: given.get(name) for name in ("fastest", "without")}
+    if "--on" in options:
+        given = {"without": given.get("without")}
     words = ["greedw", "run", *options]
     for machine in given.pop("without", None) or ():
         words += "--without", machine

@@ -1,6 +1,7 @@
 """Describes runs for ``greedw jobs``, ``greedw status`` and the dashboard."""
 
 import time
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -10,6 +11,8 @@ from greedw_cli.jobs.time_text import comparison_text
 from greedw_cli.status_details import NodeDetails, newest_job
 from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.log.history import RunState
+
+_WHOLE_RUNS_SHOWN: Final = 6
 
 
 def run_of_newest_job(node: NodeDetails) -> RunStatus | None:
@@ -46,7 +49,25 @@ def notable_runs(node: NodeDetails) -> list[RunStatus]:
         run_of_newest_job(node),
         *(run for run in node.runs[-1:] if run.ranks or run.own_steps),
     ]
-    return [run for run in node.runs if not run.has_ended or run in newest]
+    newest += (run for run in node.runs[-_WHOLE_RUNS_SHOWN:] if run.whole)
+    hidden = {run.id for run in _queued_whole_runs(node)[_WHOLE_RUNS_SHOWN:]}
+    runs = (run for run in node.runs if not run.has_ended or run in newest)
+    return [run for run in runs if run.id not in hidden]
+
+
+def more_runs_note(node: NodeDetails) -> str:
+    """Count the runs of a long sweep that ``notable_runs`` omits; may be empty."""
+    count = len(_queued_whole_runs(node)[_WHOLE_RUNS_SHOWN:])
+    return f"{count:,} more in the queues; greedw jobs lists them" if count else ""
+
+
+def running_whole_runs(node: NodeDetails) -> list[RunStatus]:
+    """Return the whole runs whose commands are running."""
+    return [run for run in node.runs if run.whole and run.state is RunState.RUNNING]
+
+
+def _queued_whole_runs(node: NodeDetails) -> list[RunStatus]:
+    return [run for run in node.runs if run.whole and run.state is RunState.QUEUED]
 
 
 def queue_note(node: NodeDetails, job: str) -> str:
@@ -66,6 +87,10 @@ def queue_note(node: NodeDetails, job: str) -> str:
 def run_lines(run: RunStatus) -> list[str]:
     """Return a run's command line with its state and start, and its note."""
     started = time.strftime("%Y-%m-%d %H:%M", time.localtime(run.started))
+    if run.whole is not None:
+        state = f"{run.state} on {run.whole.host}" if run.whole.host else run.state
+        first = f"{run.command}: {state}, submitted {started} on {run.machine}"
+        return [first.replace("\n", "\\n"), *run_note(run).splitlines()]
     notes = rank_lines(run.ranks) if run.ranks and not run.waits_for else [run_note(run)]
     lines = f"{run.command}: {run.state}, started {started} on {run.machine}", *notes
     return [line.replace("\n", "\\n") for line in lines if line]
@@ -75,6 +100,12 @@ def run_note(run: RunStatus) -> str:  # noqa: PLR0911
     """Return what a run waits for, how to continue it, or its time; may be empty."""
     if run.waits_for:
         return f"waits for {run.waits_for}"
+    if run.whole is not None:
+        code = f"exit code {run.whole.exit_code}" if run.whole.exit_code else ""
+        resume = f"to start it again: greedw resume {run.id}" * (
+            run.has_ended and not run.is_closed
+        )
+        return "\n".join(filter(None, (code, *run.whole.outcome, resume)))
     if run.is_undistributed:
         return f"greedw cannot distribute its script; the reason is in its output on {run.machine}"
     if run.state is RunState.RUNNING and (own := run.own_steps) is not None:

@@ -1,24 +1,30 @@
 """``greedw stop``: end a job, or a run in any phase."""
 
+import time
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
 from greedw_cli.console import print_line, print_stderr
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect
-from greedw_cli.jobs.job_choice import choose_job, current_runs, known_jobs
+from greedw_cli.jobs.job_choice import choose_job, current_runs, known_jobs, require_one_whole_run
 from greedw_cli.jobs.jobs import STOP_TIMEOUT_S
 from greedw_cli.jobs.run_text import running_ranks
 from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.whole_run_calls import ChangeWholeRun, GetWholeRunWait, RunAction
 from greedw_daemon.runs.abandoned_jobs import abandon_job
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.history import RunState
 from greedw_p2p.node.status import JobStage
+
+_POLL_S: Final = 0.25
+_WHOLE_RUN_S: Final = 40.0
+"""Time for a whole run's command to end, and for results of an ordinary size to arrive."""
 
 
 def stop(
@@ -46,7 +52,10 @@ def stop(
             raise
         return
     run = _default_run(known) if job is None else known.run_named(job)
-    if run is not None and not run.has_ended and run.is_local and not known.hears_quorum:
+    require_one_whole_run(known, job)
+    if run is not None and run.whole is not None:
+        _stop_whole_run(client, run)
+    elif run is not None and not run.has_ended and run.is_local and not known.hears_quorum:
         _stop_without_quorum(client, RunDirectory.named(directory, run.id), run)
     elif run is not None and not run.has_ended:
         _stop_run(client, directory, run)
@@ -73,6 +82,29 @@ def _default_run(known: NodeDetails) -> RunStatus | None:
             exit_code=Exit.WRONG_USAGE,
         )
     return next(iter(runs), None)
+
+
+def _stop_whole_run(client: ControlClient, run: RunStatus) -> None:
+    if run.has_ended:
+        raise DaemonError(f"the run {run.id} has already ended")
+    client.send(ChangeWholeRun(run.id, RunAction.STOP))
+    deadline_s = time.monotonic() + _WHOLE_RUN_S
+    while (after := current_runs(client).run_named(run.id)) is not None and not after.has_ended:
+        if not run.is_local and after.state is RunState.FINISHING:
+            break
+        wait = client.send(GetWholeRunWait(run.id)) if run.is_local else None
+        is_blocked = wait is not None and (wait.is_host_absent or bool(wait.disk_error))
+        if time.monotonic() > deadline_s or (is_blocked and after.whole and after.whole.host):
+            reason = f": it waits for {after.waits_for}" if after.waits_for else "."
+            print_line(f"The stop of {run.id} is recorded, but the run has not ended yet{reason}")
+            return
+        time.sleep(_POLL_S)
+    if after is None or after.whole is None or not run.is_local:
+        print_line(f"The run {run.id} is stopped. Any results go to {run.machine}.")
+        return
+    for line in after.whole.outcome:
+        print_line(line)
+    _print_outcome(client, run)
 
 
 def _stop_job(client: ControlClient, job: JobDetails) -> None:

@@ -6,7 +6,6 @@ import os
 import re
 import shlex
 import shutil
-import subprocess
 import sys
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,13 +21,12 @@ from greedw_cli.console import print_line
 from greedw_cli.dashboard_address import resolve_listen
 from greedw_daemon.configuration.settings import all_settings, default_state_dir
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, SYSTEM_FILE, gather, user_file
+from greedw_daemon.system.user_session import output_of
 from greedw_p2p.errors import DaemonError, Exit
 
 UNIT: Final = "greedwd.service"
 WEB_UNIT: Final = "greedw-web.service"
 SYSTEM_UNITS: Final = Path("/etc/systemd/system")
-COMMAND_S: Final = 60.0
-"""Timeout of a systemctl command, which may wait for a daemon to stop."""
 
 _FIREWALLS: Final = (
     (Path("/etc/ufw/applications.d/greedw"), "greedw.ufw", "ufw allow greedw"),
@@ -336,15 +334,6 @@ def _systemctl(*arguments: str, user: bool) -> tuple[str, ...]:
     return ("systemctl", "--user", *arguments) if user else ("systemctl", *arguments)
 
 
-def _no_bus_hint() -> str:
-    """Return the hint for when systemctl --user finds no D-Bus, as in cron or after su or sudo."""
-    return (
-        "your systemd user instance runs only while you are logged in. To keep it running and "
-        "reach it from this shell: loginctl enable-linger, then export "
-        f"XDG_RUNTIME_DIR=/run/user/{os.getuid()}"
-    )
-
-
 def _require_privileges(*, user: bool) -> None:
     if shutil.which("systemctl") is None:
         raise DaemonError("this machine has no systemd", hint="greedwd also runs without it")
@@ -379,34 +368,3 @@ def _try_run(command: tuple[str, ...]) -> DaemonError | None:
 def _run(command: tuple[str, ...]) -> None:
     output_of(command)
     print_line(f"Ran {shlex.join(command)}")
-
-
-def runtime_directory() -> Path:
-    """Return the directory with the socket of the user's systemd instance."""
-    return Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}")
-
-
-def output_of(command: tuple[str, ...]) -> str:
-    """Run one of systemd's programs and return its output; raises DaemonError if it fails."""
-    command_line = shlex.join(command)
-    try:
-        result = subprocess.run(  # noqa: S603 - a system program, without a shell
-            command,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            errors="replace",
-            env=os.environ | {"XDG_RUNTIME_DIR": str(runtime_directory())},
-            timeout=COMMAND_S,
-            check=False,
-        )
-    except OSError as error:
-        raise DaemonError(f"cannot run {command[0]}: {error.strerror}") from error
-    except subprocess.TimeoutExpired:
-        raise DaemonError(f"{command_line} did not finish within {COMMAND_S:.0f} s") from None
-    if result.returncode != 0:
-        reason = result.stderr.strip()
-        has_no_bus = "--user" in command and " bus" in reason
-        raise DaemonError(
-            f"{command_line} failed: {reason}", hint=_no_bus_hint() if has_no_bus else ""
-        )
-    return result.stdout

@@ -30,7 +30,13 @@ from greedw_cli.jobs.job_text import (
     work_text,
 )
 from greedw_cli.jobs.rank_text import device_lines
-from greedw_cli.jobs.run_text import current_ranks, notable_runs, run_lines, without_earlier_jobs
+from greedw_cli.jobs.run_text import (
+    current_ranks,
+    more_runs_note,
+    notable_runs,
+    run_lines,
+    without_earlier_jobs,
+)
 from greedw_cli.observation import event_text
 from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status_advice import NAMED_MAX, advice, remedies
@@ -461,10 +467,12 @@ def _run_lines(node: NodeDetails) -> list[Line]:
     lines: list[Line] = []
     for run in notable_runs(node):
         first, *notes = run_lines(run)
-        notes = _wrapped("\n".join(notes)) if run.ranks else notes
+        notes = _wrapped("\n".join(notes)) if run.ranks or (run.whole and notes) else notes
         lines.append(("run", "\n".join([f"{run.id}, {first}", *notes])))
         if run.ranks and run is current_ranks(node) and (table := device_lines(run.ranks)):
             lines.append(("ranks", "\n".join(table)))
+    if more := more_runs_note(node):
+        lines.append(("runs", more))
     return lines
 
 

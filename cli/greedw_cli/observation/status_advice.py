@@ -33,7 +33,7 @@ def _run_with_own_steps(node: NodeDetails) -> RunStatus | None:
     """Return a script that trains by itself, which matters more than an ended job."""
     if (job := newest_job(node)) is not None and not job.state.has_ended:
         return None
-    return next((run for run in node.runs if run.own_steps and not run.has_ended), None)
+    return next((r for r in node.runs if (r.own_steps or r.whole) and not r.has_ended), None)
 
 
 def _run_advice(run: RunStatus) -> str:

@@ -157,6 +157,8 @@ def _losses(item: StoredItem) -> list[str]:
         losses.append(f"no connected member has the last checkpoint of {item.name}")
     if "weights" in item.parts:
         losses.append(f"no other member has the final weights of {item.name}")
+    if "results" in item.parts:
+        losses.append(f"the results of {item.name} have not reached its project")
     return losses
 
 

@@ -16,9 +16,11 @@ from greedw_cli.setup.local_start import unfinished_jobs
 from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, take_down_hosts
 from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import WaitingClient
+from greedw_daemon.cleaning.whole_run_files import WholeRunFiles
 from greedw_daemon.cluster import state_dir as node_files
 from greedw_daemon.control import calls
 from greedw_p2p.node.status import NodeState
+from greedw_p2p.program_errors import format_names
 
 
 def down(
@@ -52,6 +54,8 @@ def down(
     record = node_files.read_cluster(directory)
     was_running = is_running(directory)
     _warn_of_unread_states(directory)
+    if record is not None:
+        _confirm_open_whole_runs(directory, assume_yes=assume_yes)
     if record is not None and was_running:
         _leave(directory, assume_yes=assume_yes)
     stop_daemon(directory)
@@ -81,6 +85,22 @@ def _warn_of_unread_states(directory: Path) -> None:
             f"warning: this machine has {formatting.plural(count, 'kept state')} that the script "
             f"of {job} has not read. The files stay on disk, but if no other member has them, "
             f"greedw run --attach {job} needs this machine in the cluster."
+        )
+
+
+def _confirm_open_whole_runs(directory: Path, *, assume_yes: bool) -> None:
+    """Ask before leaving, because results travel only between members."""
+    nodes = [
+        WholeRunFiles(one) for one in (directory, *node_files.secondary_directories(directory))
+    ]
+    runs = {run for one in nodes for run in one.others if run in one.refusals or one.results[run]}
+    if runs:
+        confirm(
+            f"the results of {format_names(sorted(runs))} come home only when this machine is in "
+            "the cluster again, and a running command continues",
+            "Leave anyway?",
+            assume_yes=assume_yes,
+            alternative="To end a run first: greedw stop RUN",
         )
 
 

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.machine import service
-from greedw_cli.setup.user_session import enable_lingering, user_name
 from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.system import proc_files
 from greedw_daemon.system.log_file import DAEMON_LOG
+from greedw_daemon.system.user_session import enable_lingering, output_of, user_name
 from greedw_p2p.errors import DaemonError, StateDirError
 
 SCRIPT: Final = "service.sh"
@@ -98,7 +98,7 @@ class UserService:
                 raise DaemonError(f"cannot remove {path}: {error.strerror}") from error
         for arguments in (("reset-failed", self.unit.name), ("daemon-reload",)):
             with suppress(DaemonError):
-                service.output_of(("systemctl", "--user", *arguments))
+                output_of(("systemctl", "--user", *arguments))
         return True
 
     def _check_directory(self) -> None:
@@ -135,7 +135,7 @@ class UserService:
         return dict(re.findall(r"(?m)^(\w+)=(.*)$", shown))
 
     def _systemctl(self, *arguments: str) -> str:
-        return service.output_of(("systemctl", "--user", *arguments, self.unit.name))
+        return output_of(("systemctl", "--user", *arguments, self.unit.name))
 
 
 def _script_text(directory: Path, command: Sequence[str], environment: Mapping[str, str]) -> bytes:

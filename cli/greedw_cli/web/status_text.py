@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from greedw_cli import formatting
 from greedw_cli.jobs.job_text import live_loss_text, loss_text, scores_text, skipped_text, terms_of
 from greedw_cli.jobs.rank_text import placement_text
-from greedw_cli.jobs.run_text import current_ranks, run_of_newest_job
+from greedw_cli.jobs.run_text import current_ranks, run_of_newest_job, running_whole_runs
 from greedw_cli.observation.status import HEALTHY, health_of, status_lines
 from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
 from greedw_daemon.runs.status import RunStatus
@@ -65,7 +65,7 @@ def headline(word: str, sentence: str) -> Headline:
     return Headline(word, _TONES.get(word, "warn"), sentence)
 
 
-def headline_of(node: NodeDetails) -> Headline:
+def headline_of(node: NodeDetails) -> Headline:  # noqa: PLR0911
     """Return the headline for a node's status."""
     health, job = health_of(node), newest_job(node)
     if health in {"joining", "leaving", "left", "frozen", "waiting"}:
@@ -76,6 +76,9 @@ def headline_of(node: NodeDetails) -> Headline:
     machines = formatting.plural(members, "machine")
     if run := current_ranks(node):
         return _ranks_headline(run, health)
+    if (job is None or job.state.has_ended) and (whole := running_whole_runs(node)):
+        places = [f"{one.id} runs on {one.whole.host}" for one in whole if one.whole]
+        return headline(health, f"{formatting.listing(places)}.")
     if job is None:
         ready = f"{members - unavailable} of {machines}" if unavailable else machines
         ready += " is ready" if members == 1 else " are ready"
@@ -190,7 +193,8 @@ def next_steps(node: NodeDetails, *, has_checkpoint: bool = True) -> list[NextSt
     job = newest_job(node)
     if not any(member.is_self for member in node.members):
         return []
-    if run := current_ranks(node) or (job and job.state.has_ended and run_of_newest_job(node)):
+    running = current_ranks(node) or next(iter(running_whole_runs(node)), None)
+    if run := running or (job and job.state.has_ended and run_of_newest_job(node)):
         return _run_steps(run)
     if job is None:
         return [

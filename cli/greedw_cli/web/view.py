@@ -13,7 +13,13 @@ from greedw_cli.daemon import read_status
 from greedw_cli.jobs.job_history import CurveHistory, seconds_left
 from greedw_cli.jobs.job_text import terms_of
 from greedw_cli.jobs.rank_text import DEVICE_TITLES, device_rows, rank_lines, speed_text
-from greedw_cli.jobs.run_text import current_ranks, notable_runs, run_note, without_earlier_jobs
+from greedw_cli.jobs.run_text import (
+    current_ranks,
+    more_runs_note,
+    notable_runs,
+    run_note,
+    without_earlier_jobs,
+)
 from greedw_cli.jobs.time_text import job_comparison_text, machines_text
 from greedw_cli.observation import event_text
 from greedw_cli.observation.status import unavailable_text
@@ -122,6 +128,7 @@ class DashboardView:
             "trouble": status_text.problems_of(node, self._bottleneck),
             "steps": status_text.next_steps(node, has_checkpoint=self._has_checkpoint(job)),
             "runs": [(run, _run_note(run)) for run in notable_runs(node)],
+            "more_runs": more_runs_note(node),
             "ranks": ranks_run and _ranks(ranks_run),
             "node": node,
             "alone": "" if job is None or job.mode is None else job.mode.solo_trainer,

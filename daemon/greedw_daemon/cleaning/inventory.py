@@ -17,6 +17,7 @@ from greedw_daemon.checkpoints.own_weights import DIRECTORY as WEIGHTS_DIRECTORY
 from greedw_daemon.checkpoints.own_weights import OwnWeightFiles
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_daemon.cleaning.stored_item import StoredItem
+from greedw_daemon.cleaning.whole_run_files import WholeRunFiles
 from greedw_daemon.cluster.state_dir import IDENTITY, Identity, StateDir
 from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.history.curves import DIRECTORY as METRICS_DIRECTORY
@@ -40,6 +41,7 @@ from greedw_daemon.store.entries import (
 )
 from greedw_daemon.store.implied_pins import programs_by_job, unreleased_jobs
 from greedw_daemon.store.local import LocalStore, remove_tree
+from greedw_daemon.whole_runs.directories import sent_pin_owner
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, Exit, MalformedMessageError, StateDirError
@@ -101,6 +103,8 @@ class StorageInventory:
             if any(run.is_running() for run in runs)
         }
         self._refusals |= {job: f"it is {state}" for job, state in active.items()}
+        self._whole = WholeRunFiles(state_dir)
+        self._refusals |= self._whole.refusals
         recorded = (record.state for record in (() if history is None else history.jobs))
         states = filter(None, (*recorded, *(one.checkpoint.entry.job for one in self._checkpoints)))
         self._continued: dict[str, str] = {
@@ -114,7 +118,9 @@ class StorageInventory:
             self._metrics[path.name.partition(".")[0]].append(path)
         stored = (Path(entry).name for entry in list_entries(state_dir, Kind.QUEUE, Kind.SCRIPT))
         own = (path.name for path in (state_dir / WEIGHTS_DIRECTORY).glob("*"))
-        self._jobs = sorted({*checkpoints.jobs(), *self._runs, *self._metrics, *stored, *own})
+        self._jobs = sorted(
+            {*checkpoints.jobs(), *self._runs, *self._metrics, *stored, *own, *self._whole.others}
+        )
 
     def items(self) -> list[StoredItem]:
         """Return the items that have files: the jobs, then ``SHARED`` and ``CACHES``."""
@@ -169,6 +175,7 @@ class StorageInventory:
             "completing its script": job in self._incomplete,
             "export and resume": bool(rounds),
             "export": "weights" in parts and not rounds,
+            "its project": "results" in parts,
             "a restart of the cluster": is_restart,
         }
         kept_for = "; ".join(text for text, applies in purposes.items() if applies)
@@ -197,7 +204,12 @@ class StorageInventory:
             "initial_state": [store.path(queue_entry(job))],
             "program": [] if program is None else [store.path(program_entry(program))],
             "metrics": [*self._metrics[job], *(results - states)],
-            "output": [own.path, *(run.path for run in self._runs.get(job, ()))],
+            "results": self._whole.results[job],
+            "output": [
+                own.path,
+                *(run.path for run in self._runs.get(job, ())),
+                *self._whole.others[job],
+            ],
         }
 
     def _remove_job(self, job: str) -> None:
@@ -215,6 +227,7 @@ class StorageInventory:
                 self._record_release(job)
             except (OSError, StateDirError):
                 store.delete(script_entry(job))
+        store.release(sent_pin_owner(job))
         if job not in self._continued:  # the pin belongs to the whole run
             store.release_durable(script_entry(job))
         if (program := self._programs.get(job)) is not None:

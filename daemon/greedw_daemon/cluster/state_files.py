@@ -53,7 +53,7 @@ class Reserve:
         try:
             write_file(path, data)
         except StateDirError as error:
-            if not _is_disk_full(error) or not self._path.exists():
+            if not is_disk_full(error) or not self._path.exists():
                 raise
             with contextlib.suppress(OSError):
                 self._path.unlink()
@@ -62,8 +62,9 @@ class Reserve:
             self.fill()  # claim the replaced file's space before another process does
 
 
-def _is_disk_full(error: StateDirError) -> bool:
-    cause = error.__cause__
+def is_disk_full(error: Exception) -> bool:
+    """Return whether an error, or its cause, is a lack of space or quota."""
+    cause = error.__cause__ or error
     return isinstance(cause, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT)
 
 

@@ -111,6 +111,11 @@ class AnnouncedJob:
         if self._loader is not None and self._loader.job.id == job:
             self._drop()
 
+    def give_way(self) -> bool:
+        """Stop the worker for a whole run, and return whether it has exited."""
+        self._drop()
+        return not self._tasks
+
     def tick(self, elapsed_us: int) -> None:
         """Report the job's loading, and stop the worker if its announcement has expired."""
         if self._loader is not None:

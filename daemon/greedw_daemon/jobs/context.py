@@ -7,6 +7,7 @@ from typing import Protocol
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.datasets.resolver import DataSetResolver
+from greedw_daemon.jobs.device_owner import DeviceOwner
 from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
 from greedw_daemon.network.content import ContentPart
@@ -39,6 +40,7 @@ class JobContext(Protocol):
     device_losses: dict[JobId, list[DeviceLost]]
     """Rounds in which a worker's device became unusable, across this process's incarnations."""
 
+    device: DeviceOwner
     store: FileStore
     programs: ProgramDistributor
     data_sets: DataSetResolver

@@ -114,6 +114,8 @@ class ActiveJobLoader:
             WorkerError: the worker does not start.
             DataSetError: the Python environment configured for programs lacks this greedw version.
         """
+        if self._phase not in {LoadPhase.UNLISTED, LoadPhase.PENDING}:  # these give way instead
+            await self._context.device.wait(self.job.id, self._worker.reporter.on_whole_run)
         process = self._worker.process
         if process is None or process.has_ended:
             self._has_early_imports = self._has_program = False

@@ -168,6 +168,8 @@ class JobTable:
         """Register a pending job, once its earlier worker has exited; raises DaemonError."""
         while self._phase_of(job) is LoadPhase.ENDING:  # noqa: ASYNC110 - several tasks may be discarding it
             await asyncio.sleep(_EXIT_POLL_S)
+        if (run := self._context.device.whole_run) is not None:
+            raise DaemonError(f"the run {run} uses its device", cause=Cause.BUSY)
         if job not in self._loaders:
             self._add(job, PROGRAM).note_pending()
 
@@ -303,10 +305,19 @@ class JobTable:
 
     def on_announcement(self, message: JobExpected, sender: NodeId) -> None:
         """Start loading an announced job if this node is idle, or discard a withdrawn one."""
-        if not message.kind:
+        if not message.kind or self._context.device.whole_run:
             self._announced.discard(message.job)
         elif not self._live_count() and message.job not in self._loaders:
             self._announced.load(message, sender)
+
+    def device_users(self) -> list[JobId]:
+        """Return the jobs that a user or the log has requested here."""
+        idle = {LoadPhase.PENDING, LoadPhase.ENDING}
+        return [job for job, loader in self._loaders.items() if loader.phase not in idle]
+
+    def give_way(self) -> bool:
+        """Stop an announced job's worker, and return whether all ending workers have exited."""
+        return self._announced.give_way() and self._live_count() == len(self._loaders)
 
     def ask_worker(self, request: EndSegment | TimeWorker) -> None:
         """Pass a request to a job's worker, if this node has the job."""

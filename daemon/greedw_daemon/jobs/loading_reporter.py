@@ -44,6 +44,11 @@ class LoadingReporter:
         else:
             self.step = _STEPS.get(stage, LoadingStep.LOADING)
 
+    def on_whole_run(self, run: JobId) -> None:
+        """Report that the worker cannot start before a whole run has ended."""
+        self.step = None
+        self._post(InstallProgress(self._job, "", whole_run=run))
+
     def tick(self, elapsed_us: int, *, is_loading: bool) -> None:
         """Report the step if that is due, or withdraw it once the loading has ended."""
         periods, self._age_us = divmod(self._age_us + elapsed_us, REPORT_INTERVAL_US)

@@ -3,8 +3,9 @@
 Rules:
 
 - A program reaches a worker only through ``prepare_uploaded``, ``prepare_announced``,
-  ``ensure_stored``, ``prepare_directory`` and ``localize_spec``. Each of them first checks the
-  program permission (``ProgramFiles.check``). Nothing is fetched, unpacked or imported before that.
+  ``fetch_whole``, ``ensure_stored``, ``prepare_directory`` and ``localize_spec``. Each of them
+  first checks the program permission (``ProgramFiles.check``). Nothing is fetched, unpacked or
+  imported before that.
 - Only bytes with a verified digest are stored, and only stored programs are run. A path supplied by
   a member is never opened.
 - The daemon itself never imports a program.
@@ -36,6 +37,7 @@ from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.record import DIGEST_BYTES
 from greedw_p2p.shipping.bundle import PACKED_BYTES_MAX, digest_of
 from greedw_p2p.shipping.manifest import Ranges
+from greedw_p2p.whole_runs.records import AttemptId, StoredBytes
 from greedw_p2p.wire.messages import JobExpected
 
 PARTIAL_UPLOADS_MAX: Final = 64
@@ -144,6 +146,12 @@ class ProgramDistributor:
         self._files.check_digest(message.program)
         await self._ensure_stored(message.job, message.program, message.program_bytes, holder)
         return (await self._prepare_directory(message.job, message.program, holder)).main
+
+    async def fetch_whole(self, attempt: AttemptId, program: StoredBytes) -> ExtractedProgram:
+        """Fetch and unpack a program of a whole run, without its data; raises DataSetError."""
+        self._files.check_digest(program.digest)
+        await self._ensure_stored(attempt.run, program.digest, program.nbytes, attempt.origin)
+        return await self._extract(program.digest)
 
     async def prepare_directory(self, spec: JobSpec, holder: NodeId) -> None:
         """Put a stored program's files and data into its working directory, for a new worker.

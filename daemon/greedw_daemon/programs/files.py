@@ -86,14 +86,8 @@ class ProgramFiles:
             DataSetError: the machine's owner has not permitted it. The hint names the command that
                 grants the permission.
         """
-        if self._allows_members() or self.is_local(digest):
-            return
-        raise DataSetError(
-            f"{self._name} does not run programs submitted on other machines",
-            hint=f"If its owner trusts the cluster, run on {self._name}: greedw up --programs"
-            "\nOr, to also install missing packages: greedw up --programs --packages",
-            cause=Cause.PROGRAMS_FORBIDDEN,
-        )
+        if not (self._allows_members() or self.is_local(digest)):
+            raise programs_forbidden(self._name)
 
     def is_local(self, digest: ContentDigest) -> bool:
         """Return whether a program was uploaded on this machine."""
@@ -188,6 +182,16 @@ class ProgramFiles:
 
     def _path(self, digest: ContentDigest, name: str) -> Path:
         return self._store.path(program_entry(digest), name)
+
+
+def programs_forbidden(name: str) -> DataSetError:
+    """Return the error of a machine whose owner has not permitted the members' programs."""
+    return DataSetError(
+        f"{name} does not run programs submitted on other machines",
+        hint=f"If its owner trusts the cluster, run on {name}: greedw up --programs"
+        "\nOr, to also install missing packages: greedw up --programs --packages",
+        cause=Cause.PROGRAMS_FORBIDDEN,
+    )
 
 
 def unpack_program(packed: bytes) -> Bundle:

@@ -29,6 +29,7 @@ async def clean(runtime: "NodeRuntime", names: Collection[str]) -> list[StoredIt
 
     if names:
         await asyncio.to_thread(lambda: StorageInventory(*sources).remove(names, release))
+        await runtime.whole_runs.notice_removals()
     items = await asyncio.to_thread(lambda: StorageInventory(*sources).items())
 
     async def find_copies(member: Member) -> None:

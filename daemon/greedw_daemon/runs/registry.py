@@ -101,6 +101,11 @@ class RunRegistry:
         peers = {peer.node for peer in self._peers()}
         return tuple(run_statuses(self._history.runs.values(), jobs, self._me.node, peers))
 
+    def local_scripts(self) -> list[JobId]:
+        """Return the runs whose scripts are running on this machine."""
+        local = (run for run in self._history.runs.values() if run.origin == self._me.node)
+        return [run.id for run in local if run.state is RunState.RUNNING]
+
     def jobs_of(self, run: JobId) -> list[JobState]:
         """Return the jobs of a run that have left the queue, oldest first."""
         states = {state.spec.id: state for state in self._history.states()}

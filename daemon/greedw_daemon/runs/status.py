@@ -77,6 +77,14 @@ class OwnProgress(msgspec.Struct, frozen=True):
     total: int
 
 
+class WholeRunDetails(msgspec.Struct, frozen=True):
+    """A run of ``greedw run --on``. ``outcome`` describes its end and its results, in lines."""
+
+    host: str
+    exit_code: int | None = None
+    outcome: tuple[str, ...] = ()
+
+
 class RunStatus(msgspec.Struct, frozen=True):
     """One run. ``job`` is its newest job, and ``started`` is Unix time in seconds.
 
@@ -101,6 +109,9 @@ class RunStatus(msgspec.Struct, frozen=True):
     ranks: RankDetails | None = None
     own_steps: OwnProgress | None = None
     """None unless the script has computed its newest steps itself."""
+
+    whole: WholeRunDetails | None = None
+    """If this is set, ``machine`` has only submitted the run."""
 
     @property
     def is_undistributed(self) -> bool:

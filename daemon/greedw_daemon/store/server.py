@@ -21,12 +21,13 @@ import msgspec
 import xxhash
 
 from greedw_daemon.checkpoints.store import STATE, CheckpointStore
-from greedw_daemon.network.content import Send
+from greedw_daemon.network.content import ContentPart, Send
 from greedw_daemon.store.entries import PACKED, Entry, Kind, kind_of, list_entries
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.store.packs import STREAM, stored_stream
 from greedw_daemon.system.tasks import TaskSet
-from greedw_p2p.ids import MemberId
+from greedw_p2p.errors import PeerError
+from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.shipping.manifest import DataStream
 from greedw_p2p.wire.messages import Bytes, GetBytes
 
@@ -84,7 +85,7 @@ class FileServer:
         self._requests: dict[MemberId, deque[GetBytes]] = {}
         self._tasks = TaskSet()
 
-    def offer(self, entry: Entry, name: str, source: ExternalFile | bytes) -> None:
+    def offer(self, entry: Entry, name: str, source: _Source) -> None:
         """Serve content from outside the store as a file of an entry, while that is pinned."""
         self._offers[file_key(entry, name)] = entry, source
 
@@ -99,6 +100,24 @@ class FileServer:
         for key, (entry, _) in offers.items():
             if entry not in pinned:
                 self._offers.pop(key, None)
+
+    async def read_offered(
+        self,
+        holder: NodeId,
+        digest: bytes,
+        target: memoryview,
+        *,
+        was_available: bool = False,
+        part: ContentPart | None = None,
+    ) -> None:
+        """Implement ``Fetch`` for this node's own offers."""
+        del holder, was_available
+        request = GetBytes(digest, 0 if part is None else part.start, len(target))
+        try:
+            source = self._offers[digest][1]
+            target[:] = (await asyncio.to_thread(_read_pieces, source, [request]))[0][1]
+        except (KeyError, OSError) as error:
+            raise PeerError(f"a file of this machine cannot be read: {error}") from error
 
     def handle_request(self, peer: MemberId, request: GetBytes) -> bool:
         """Queue a request. Return False if it is not for a file of the store."""

@@ -1,6 +1,7 @@
 """Properties and operations of whole file systems."""
 
 import ctypes
+import errno
 import os
 from enum import Enum, auto
 from typing import Final
@@ -30,6 +31,9 @@ _CHANGE_TIMES: Final = {
     0x47504653: ChangeTimes.CURRENT_WHEN_OPENED,  # GPFS
 }
 
+_AT_FDCWD: Final = -100
+_RENAME_NOREPLACE: Final = 1
+
 _STATFS_WORDS: Final = 32
 """More than the size of ``struct statfs``, whose first word is the type."""
 
@@ -46,3 +50,21 @@ def sync_file_system(descriptor: int) -> None:
     """Write all changes on the file system of an open file to its disk; raises OSError."""
     if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def rename_without_replacing(source: str, target: str) -> None:
+    """Rename a file, or raise FileExistsError if the target exists; raises OSError.
+
+    On a file system without the atomic call, such as NFS, a test precedes an ordinary rename.
+    """
+    paths = _AT_FDCWD, os.fsencode(source), _AT_FDCWD, os.fsencode(target)
+    rename = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)
+    if rename is not None and rename(*paths, _RENAME_NOREPLACE) == 0:
+        return
+    code = errno.ENOSYS if rename is None else ctypes.get_errno()
+    if code in {errno.ENOSYS, errno.EINVAL}:
+        if not os.path.lexists(target):
+            os.rename(source, target)
+            return
+        code = errno.EEXIST
+    raise OSError(code, os.strerror(code), source, None, target)

@@ -93,6 +93,21 @@ def may_have_gpu(environment: Mapping[str, str]) -> bool:
     return bool(visible_gpus(environment) or _amd_architectures())
 
 
+def uses_gpu(device: str, environment: Mapping[str, str]) -> bool:
+    """Return whether a node with this setting ``device`` has a GPU."""
+    return device.partition(":")[0] in ALL_GPUS and may_have_gpu(environment)
+
+
+def gpu_memory_bytes(device: str, environment: Mapping[str, str]) -> int:
+    """Return the memory of a node's GPU; 0 unless NVIDIA's driver reports it."""
+    own = visible_gpus({**environment, **isolate_gpu(device, environment)[1]})[:1]
+    for line in query_nvidia("index,uuid,memory.total"):
+        found = re.fullmatch(r"(\d+), (\S+), (\d+) MiB", line.strip())
+        if found and any(gpu == found[1] or found[2].startswith(gpu) for gpu in own):
+            return int(found[3]) * 2**20
+    return 0
+
+
 def _amd_gpus() -> int:
     """Count AMD's GPUs if there are several of one architecture.
 

@@ -11,8 +11,8 @@ import pytest
 from greedw_cli.machine.service import host_id
 from greedw_cli.setup import user_service
 from greedw_cli.setup.user_service import SCRIPT, UserService
-from greedw_cli.setup.user_session import enable_lingering, outliving_logout
 from greedw_daemon.system import proc_files
+from greedw_daemon.system.user_session import enable_lingering, outliving_logout
 from greedw_p2p.errors import DaemonError
 
 FAKE = """#!/bin/sh

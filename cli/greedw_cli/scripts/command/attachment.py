@@ -81,7 +81,7 @@ class Attachment:
         with ScriptOutput(directory, self._offsets) as output:
             while not self._copy_to_end(output, targets):
                 outcome = "Detaching" if self._may_continue() else "Canceling"
-                if _awaits_second_ctrl_c(outcome):
+                if awaits_second_ctrl_c(outcome):
                     self._interrupt()
                 elif self._is_alive():
                     return self._detach()
@@ -105,7 +105,7 @@ class Attachment:
                 time.sleep(POLL_S)
             output.copy_rest_to(targets)
         except KeyboardInterrupt:
-            _ignore_duplicate()
+            ignore_duplicate()
             output.release()
             return False
         return True
@@ -178,7 +178,7 @@ class Attachment:
         return Exit.INTERRUPTED
 
 
-def _awaits_second_ctrl_c(outcome: str) -> bool:
+def awaits_second_ctrl_c(outcome: str) -> bool:
     """Announce the outcome of a single Ctrl-C, and return whether a second one follows in time."""
     try:
         with contextlib.suppress(OSError):  # the first one may have ended a reader, such as tee
@@ -187,12 +187,13 @@ def _awaits_second_ctrl_c(outcome: str) -> bool:
             )
         time.sleep(_SECOND_CTRL_C_S)
     except KeyboardInterrupt:
-        _ignore_duplicate()
+        ignore_duplicate()
         return True
     return False
 
 
-def _ignore_duplicate() -> None:
+def ignore_duplicate() -> None:
+    """Let the second signal of one Ctrl-C pass."""
     handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
     time.sleep(_DUPLICATE_S)
     signal.signal(signal.SIGINT, handler)

@@ -20,13 +20,14 @@ from greedw_cli.scripts.command.output_display import (
 )
 from greedw_cli.scripts.interrupt_request import InterruptRequest
 from greedw_cli.scripts.user_command import UserCommand, start_error
-from greedw_cli.setup.user_session import outliving_logout
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.system.gpus import GPUS_VARIABLE, installed_gpus, isolate_gpu, visible_gpus
+from greedw_daemon.system.user_session import outliving_logout
+from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.programs.marked_lines import MARK_START, LineKind, accept_marks, marked
@@ -163,7 +164,7 @@ def _daemon_gpu(state_dir: Path) -> str:
 class ScriptOutput:
     """The open files of a script's standard output and standard error."""
 
-    def __init__(self, directory: RunDirectory, offsets: tuple[int, int]) -> None:
+    def __init__(self, directory: RunDirectory | SentFiles, offsets: tuple[int, int]) -> None:
         self._sources = [path.open("rb") for path in directory.outputs]
         for source, offset in zip(self._sources, offsets, strict=True):
             source.seek(_before_marked_line(source, offset))
@@ -183,6 +184,13 @@ class ScriptOutput:
         for display in self._displays.values():
             if isinstance(display, TerminalDisplay):
                 display.release()
+
+    def end_line(self) -> None:
+        """Finish the script's open line on standard error, before this process writes there."""
+        for target, display in self._displays.items():
+            if os.path.sameopenfile(target.fileno(), 2):
+                display.end_line()
+                target.flush()
 
     def copy_to(self, targets: Sequence[BinaryIO]) -> None:
         """Copy the new output of the two streams."""

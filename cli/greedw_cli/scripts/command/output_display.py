@@ -41,6 +41,11 @@ class LogDisplay:
         if kind is not LineKind.STATUS:
             self.write(b"\n" * self._is_in_line + line + b"\n")
 
+    def end_line(self) -> None:
+        """Move below the script's unfinished line, if there is one."""
+        if self._is_in_line:
+            self.write(b"\n")
+
 
 class _UnfinishedRows:
     """The rows that the script may still change, and the cursor's row among them."""
@@ -124,6 +129,11 @@ class TerminalDisplay:
             self._status = line
             if line or self._is_status_drawn:
                 self._draw(status=line)
+
+    def end_line(self) -> None:
+        """Move below the script's unfinished rows, if there are any."""
+        if not self._script.is_empty:
+            self.write(b"\n" * (len(self._script.rows) - self._script.cursor))
 
     def release(self) -> None:
         """Let other code write to the target."""

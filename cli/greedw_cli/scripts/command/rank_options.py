@@ -47,7 +47,10 @@ MaxRestarts = Annotated[
         min=0,
         max=_RESTARTS_MAX,
         show_default=False,
-        help="With --ranks: start all ranks again after a failure, at most N times.",
+        help=(
+            "With --ranks: start all ranks again after a failure, at most N times. With --on: "
+            "start the command again after it was killed."
+        ),
     ),
 ]
 
@@ -82,7 +85,8 @@ def rank_launch(
     if ranks is None:
         if ranks_min or restarts_max:
             flag = "--min-ranks" if ranks_min else "--max-restarts"
-            raise typer.BadParameter("applies only with --ranks", param_hint=flag)
+            modes = "--ranks" if ranks_min else "--ranks or --on"
+            raise typer.BadParameter(f"applies only with {modes}", param_hint=flag)
         return RankLaunch(words)
     if name := next((n for n, value in others.items() if value and n not in _SHARED_OPTIONS), ""):
         flag = f"--{name.replace('_', '-')}"

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from greedw_cli.console import print_json, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
 from greedw_cli.jobs.credentials import require_credentials
-from greedw_cli.jobs.job_choice import choose_job, current_runs
+from greedw_cli.jobs.job_choice import choose_job, current_runs, require_one_whole_run
 from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
 from greedw_cli.jobs.jobs import (
     PREPARE_TIMEOUT_S,
@@ -33,6 +33,7 @@ from greedw_cli.jobs.local_states import LocalStates
 from greedw_cli.jobs.program_environment import send_interpreter
 from greedw_cli.scripts.command.attachment import Attachment
 from greedw_cli.scripts.command.background import keeps_interpreter
+from greedw_cli.scripts.command.whole.commands import resume_whole
 from greedw_cli.scripts.own_restart import restart_alone
 from greedw_cli.status_details import NodeDetails, unavailable_members
 from greedw_daemon.checkpoints.store import CheckpointStore
@@ -141,6 +142,12 @@ def resume(
     client = connect(context, state_dir, PREPARE_TIMEOUT_S)
     known = current_runs(client)
     run = known.run_named(job) if job else _newest_run(known, chosen_state_dir(context, state_dir))
+    require_one_whole_run(known, job)
+    if run is not None and run.whole is not None and (job or checkpoint is None):
+        if request != ResumeRequest(job=job or "") or no_queue:
+            raise typer.BadParameter("a run with --on takes only --detach and --json")
+        own = chosen_state_dir(context, state_dir)
+        raise typer.Exit(resume_whole(client, own, run, detach=detach, as_json=as_json))
     if run is not None and (job or checkpoint is None):
         _require_checkpoints(run)
     if run is None or run.is_closed or any((checkpoint, epochs, steps, lr, local_steps)):
@@ -199,8 +206,12 @@ def _prepare_restart(client: ControlClient, directory: RunDirectory) -> None:
 
 def _newest_run(known: NodeDetails, state_dir: Path) -> RunStatus | None:
     """Return the newest run if it has trained last by itself, and otherwise the newest job's."""
-    run = known.runs[-1] if known.runs else None
-    if run is not None and run.own_steps and (run.is_undistributed or not run.is_closed):
+    run = next((one for one in reversed(known.runs) if one.is_local or not one.whole), None)
+    if (
+        run is not None
+        and (run.own_steps or run.whole)
+        and (run.is_undistributed or not run.is_closed)
+    ):
         checkpoints = CheckpointStore(state_dir).list_checkpoints(on_damaged=lambda _, __: None)
         if all(one.manifest.written_s < run.started for one in checkpoints):
             return run

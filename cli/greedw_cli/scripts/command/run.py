@@ -3,20 +3,20 @@
 # Only recent releases of typer have the successors of an option's ``min`` and ``max``.
 # pyright: reportDeprecated=false
 
-import contextlib
 import json
 import os
 import secrets
 import shlex
 import time
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, cast
 
 import typer
 
 from greedw_cli import formatting
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
-from greedw_cli.jobs.job_choice import current_runs
+from greedw_cli.jobs.job_choice import current_runs, require_one_whole_run
 from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.jobs.option_flags import FLAGS, Value, with_job_options
 from greedw_cli.jobs.program_start import Extra, Variables
@@ -29,6 +29,8 @@ from greedw_cli.scripts.command.unsupervised import (
     require_separate_project,
     run_unsupervised,
 )
+from greedw_cli.scripts.command.whole.commands import attach_whole, run_whole
+from greedw_cli.scripts.command.whole.packing import WholeRunOptions
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.setup.local_daemon import is_running
 from greedw_cli.slurm.allocation import JOB_VARIABLE, Task, run_with_srun
@@ -39,6 +41,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
+from greedw_daemon.whole_runs.directories import RUN_MARK, sent_run_ids
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.log.history import RunState
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
@@ -64,6 +67,23 @@ def run(
     *,
     is_module: Annotated[
         bool, typer.Option("-m", help="The command names a module, as with python -m.")
+    ] = False,
+    on: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME|any",
+            show_default=False,
+            help=(
+                "Run the whole command on that machine, or on the best free one, in a copy of this "
+                "project. Any script works, and its files come back."
+            ),
+        ),
+    ] = None,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach", help="With --on: print the run's id, and return once a machine has the run."
+        ),
     ] = False,
     ranks: Ranks = None,
     min_ranks: MinRanks = 0,
@@ -117,11 +137,18 @@ def run(
     """Run a training script as python would, with the cluster computing its steps.
 
     The script may use transformers.Trainer, Lightning's Trainer.fit, or greedw.train. With --ranks,
-    it may be a data-parallel script for torchrun. It keeps running after one Ctrl-C or a closed
-    terminal. A second Ctrl-C within three seconds interrupts it, and greedw stop ends it. In a
-    Slurm job, the job's tasks form a temporary cluster.
+    it may be a data-parallel script for torchrun. With --on, any command runs on one other machine.
+    It keeps running after one Ctrl-C or a closed terminal. A second Ctrl-C within three seconds
+    interrupts it, and greedw stop ends it. In a Slurm job, the job's tasks form a temporary
+    cluster.
     """
     directory = chosen_state_dir(context, state_dir)
+    if Path(os.environ.get(RUN_MARK, "")).is_relative_to(directory.resolve()):
+        raise DaemonError(
+            "greedw run would wait for the run with --on that contains it",
+            hint="use python in that command, or run the command itself without greedw",
+            exit_code=Exit.WRONG_USAGE,
+        )
     given = ((FLAGS[name.replace("_", "-")], value) for name, value in options.items())
     checked = {f.field: f.checked(v, f"--{f.name}") for f, v in given if v is not None and v != []}
     if local_steps is not None:
@@ -129,10 +156,26 @@ def run(
     own = {"resume": resume, "keep_every": keep_every, "ignore_checks": ignore_checks}
     rank_flags = ranks, min_ranks, max_restarts
     if attach is not None:
-        if any((command, is_module, extra, variables, checked, *own.values(), *rank_flags)):
+        if any(
+            (command, is_module, on, detach, extra, variables, checked, *own.values(), *rank_flags)
+        ):
             raise typer.BadParameter("takes no script and no other option", param_hint="--attach")
         raise typer.Exit(_attach(connect(context, state_dir), directory, attach))
-    launch = rank_launch(["-m"] * is_module + (command or []), *rank_flags, checked | own)
+    words = ["-m"] * is_module + (command or [])
+    in_slurm = (
+        JOB_VARIABLE in os.environ and state_dir is None and not isinstance(context.obj, Path)
+    )
+    if on is not None:
+        without = tuple(cast("list[str]", checked.pop("without", [])))
+        _refuse_with_on(checked | own | {"ranks": ranks, "min_ranks": min_ranks})
+        if in_slurm and not is_running(directory):
+            raise typer.BadParameter("does not apply in a Slurm job; use srun", param_hint="--on")
+        whole = WholeRunOptions(on, without, extra or (), variables or (), max_restarts, detach)
+        client = connect(context, state_dir)
+        raise typer.Exit(run_whole(client, directory, words, _interpreter(directory), whole))
+    if detach:
+        raise typer.BadParameter("applies only with --on", param_hint="--detach")
+    launch = rank_launch(words, *rank_flags, checked | own)
     resolved = _resolve(launch.words, directory)
     record = RunRecord(
         os.getcwdb(),
@@ -149,7 +192,7 @@ def run(
         search_paths={n: os.environb[n] for n in (b"PATH", b"PYTHONPATH") if n in os.environb},
         ranks=launch.options,
     )
-    if JOB_VARIABLE in os.environ and state_dir is None and not isinstance(context.obj, Path):
+    if in_slurm:
         task = Task.from_environment()
         if (task is not None and task.tasks > 1) or not is_running(directory):
             raise typer.Exit(run_task(task or run_with_srun(), record, resume=resume))
@@ -179,10 +222,22 @@ def _start(state_dir: Path, record: RunRecord) -> Attachment:
     return Attachment(created, start_script(created), (0, 0))
 
 
-def _resolve(words: list[str], state_dir: Path) -> UserCommand:
+def _refuse_with_on(options: Mapping[str, object]) -> None:
+    for name, value in options.items():
+        if value:
+            flag = f"--{name.replace('_', '-')}"
+            raise typer.BadParameter("does not apply with --on", param_hint=flag)
+
+
+def _interpreter(state_dir: Path) -> str:
     settings = read_settings(collect_raw_settings({"state-dir": str(state_dir)}))
+    return settings.worker_resources.interpreter
+
+
+def _resolve(words: list[str], state_dir: Path) -> UserCommand:
+    interpreter = _interpreter(state_dir)
     try:
-        return UserCommand.resolve(words, settings.worker_resources.interpreter)
+        return UserCommand.resolve(words, interpreter)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="COMMAND") from error
 
@@ -212,15 +267,22 @@ def _require_quorum(client: ControlClient, record: RunRecord) -> None:
 
 def _attach(client: ControlClient, state_dir: Path, given: str) -> int:
     run = job = None
-    with contextlib.suppress(DaemonError):  # a restarted script waits for the daemon
+    try:
         run = (known := current_runs(client)).run_named(given)
         job = None if run is None else known.job_of(run)
+    except DaemonError:  # a restarted script waits for the daemon
+        if any(name.startswith(given) for name in sent_run_ids(state_dir)):
+            raise
+    else:
+        require_one_whole_run(known, given)
     if run is not None and not run.is_local:
         raise DaemonError(
-            f"the script of {run.id} is on {run.machine}",
+            f"the {'output' if run.whole else 'script'} of {run.id} is on {run.machine}",
             hint=f"run there: greedw run --attach {run.id}",
             exit_code=Exit.WRONG_USAGE,
         )
+    if run is not None and run.whole is not None:
+        return attach_whole(client, state_dir, run)
     directory = RunDirectory.named(state_dir, given if run is None else run.id)
     if (
         run is not None

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
+from greedw_cli.jobs.host_advice import waiting_advice
 from greedw_cli.scripts.interrupts import interruptible
 from greedw_cli.scripts.script_clock import ForecastCorrection
 from greedw_cli.scripts.script_process.pending_notices import MemoryShortage, PendingNotices
@@ -154,9 +155,9 @@ class RemotePendingJob:
         if status.lacks_quorum or not status.machine:  # no job could be queued
             return self._directory.read().survives_failures
         if status.device_user:
-            print_stderr(
-                f"The run {self._update.run} waits for {status.device_user}, which uses its device."
-            )
+            wait = f"{status.device_user}, which uses its device"
+            advice = waiting_advice(self._directory.state_dir, self._directory.read())
+            print_stderr(f"The run {self._update.run} waits for {wait}. {advice}".strip())
         return status.may_train
 
     @interruptible

@@ -1,16 +1,13 @@
 """Packs the command of ``greedw run --ranks``, before any rank has started."""
 
 import os
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
-
-import msgspec
 
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files
+from greedw_cli.scripts.command_variables import command_launch, withheld_credentials
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.rank_process.distributed.launch_commands import accelerate_defaults_path
 from greedw_daemon.rank_process.files.environment import rank_environment
@@ -21,15 +18,13 @@ from greedw_daemon.rank_process.launching.launch_search import find_launches
 from greedw_daemon.rank_process.launching.orders import LAUNCHER_MARK
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_daemon.runs.record import RunRecord
-from greedw_p2p.adapters.libraries.pytorch_variables import PYTORCH_SWITCHES
-from greedw_p2p.errors import DaemonError
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.bundle import is_valid_name
 from greedw_p2p.shipping.command_data import named_paths, select_data
-from greedw_p2p.shipping.command_imports import CommandImports, optional_modules
+from greedw_p2p.shipping.command_imports import CommandImports, optional_modules, own_search_path
 from greedw_p2p.shipping.declared_requirements import read_declaration
-from greedw_p2p.shipping.file_access import FileAccesses, is_library_path
+from greedw_p2p.shipping.file_access import FileAccesses
 from greedw_p2p.shipping.file_layout import (
     INSTALLED_PREFIX,
     METADATA_DIRECTORY,
@@ -40,21 +35,9 @@ from greedw_p2p.shipping.file_layout import (
     is_within,
     replace_prefix,
 )
-from greedw_p2p.shipping.launch import (
-    LaunchSettings,
-    is_secret_variable,
-    portable_variables,
-    referenced_variables,
-)
 from greedw_p2p.shipping.package_listing import list_packages, third_party_imports
 from greedw_p2p.shipping.packages import PackageList
 from greedw_p2p.shipping.script_files import ScriptSelection, ScriptUse, select_script_files
-
-_SUBSTITUTION: Final = re.compile(r"\$\{?(?:oc\.env:)?(\w+)")
-"""A variable in a shell script, or in a configuration file of Hydra."""
-
-_FRAMEWORKS: Final = ("ACCELERATE_", "FSDP_", "LT_", "PL_")
-"""The prefixes of the variables that configure Accelerate, Fabric and Lightning."""
 
 
 def pack_command(record: RunRecord) -> PackedProgram:
@@ -65,8 +48,7 @@ def pack_command(record: RunRecord) -> PackedProgram:
     """
     command, working = UserCommand.of(record), Path.cwd()
     words = command.python_arguments or command.words
-    entries = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-    search_path = [Path(os.path.abspath(e)) for e in entries if not is_library_path(f"{e}/")]
+    search_path = own_search_path()
     code = CommandImports(words, search_path)
     main = next((one for one in code.scripts if one.suffix == ".py"), None)
     extra = [Path(os.path.abspath(os.fsdecode(path))) for path in record.extra]
@@ -79,15 +61,9 @@ def pack_command(record: RunRecord) -> PackedProgram:
         )
     )
     root = Path(files.layout.path_of(os.curdir))
-    referenced = _referenced_variables(files, code, words)
-    inherited = portable_variables({name: os.environ[name] for name in referenced})
-    try:
-        variables = *inherited, *map(os.fsdecode, record.variables)
-        launch = LaunchSettings.create(files.imported, root, words, variables)
-    except ValueError as error:
-        raise DaemonError(f"--env: {error}") from error
-    withheld = tuple(name for name in referenced if name not in launch.variables)
-    launch = msgspec.structs.replace(launch, referenced_variables=withheld)
+    texts = [one.read_bytes() for one in code.scripts if one.suffix != ".py"]
+    texts += (text for n, text in files.bundle.files.items() if n.endswith((".yaml", ".yml")))
+    launch = command_launch(files.imported, texts, root, words, map(os.fsdecode, record.variables))
     values = (os.fsdecode(v) for n, v in launch.variables.items() if n not in launch.credentials)
     named = named_paths([*code.words, *values, *map(str, outside)])
     layout, sizes = _with_data(files, named, extra)
@@ -115,8 +91,7 @@ def pack_command(record: RunRecord) -> PackedProgram:
 
 def credentials_note(program: PackedProgram) -> str:
     """Return a note on this shell's credentials that the command reads, if there are any."""
-    referenced = program.launch.inherited_variables(os.environ)
-    if not (names := [name for name in referenced if is_secret_variable(name, os.environ[name])]):
+    if not (names := withheld_credentials(program.launch)):
         return ""
     return (
         f"only rank 0 gets {format_names(names)} from this shell. To pass a credential to all "
@@ -133,20 +108,6 @@ def rank_0_environment(
     hook = HookSettings(settings, (os.getcwdb(),), launches=launches, working=os.getcwdb())
     names = map(os.fsdecode, command.console_scripts)
     return rank_environment(settings, environment, scratch, hook, names)
-
-
-def _referenced_variables(
-    files: ScriptSelection, code: CommandImports, words: Sequence[str]
-) -> list[str]:
-    """Return this shell's variables that the command may read. Ranks must not differ in them."""
-    shell_scripts = (one.read_bytes() for one in code.scripts if one.suffix != ".py")
-    configurations = (
-        text for n, text in files.bundle.files.items() if n.endswith((".yaml", ".yml"))
-    )
-    texts = *words, *map(os.fsdecode, (*shell_scripts, *configurations))
-    names = {name for text in texts for name in _SUBSTITUTION.findall(text)}
-    names.update(referenced_variables(files.imported), PYTORCH_SWITCHES)
-    return sorted(name for name in os.environ if name in names or name.startswith(_FRAMEWORKS))
 
 
 def _accelerate_defaults() -> bytes:

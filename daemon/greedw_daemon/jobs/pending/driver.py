@@ -17,7 +17,7 @@ from greedw_daemon.store.entries import PACKED, program_entry
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.errors import Cause, DaemonError, Exit
 from greedw_p2p.ids import ContentDigest, JobId, MemberId, NodeId
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.log.job_queue import has_turn, turn_id
@@ -56,6 +56,18 @@ class PendingJobs:
     def tick(self) -> None:
         """Advance all jobs."""
         self._perform(self._node.tick(self._services.facts))
+
+    def device_users(self) -> list[JobId]:
+        """Return the jobs whose idle workers the log is about to claim."""
+        loaded = (job for job in self._actions if self._services.jobs.pending(job))
+        return [job for job in loaded if self._services.place_of(job) is LogPlace.ACTIVE]
+
+    def give_way(self) -> None:
+        """Refuse the loaded jobs for a whole run. Their workers could keep its memory for hours."""
+        reason = f"the run {self._services.context.device.whole_run} uses its device"
+        for job in [job for job in self._actions if self._services.jobs.pending(job)]:
+            self._actions[job].perform(fx.StopWorker())
+            self._post(job, ev.WorkerRefused(reason, Cause.BUSY))
 
     async def close(self) -> None:
         """Forget all jobs. Their scripts offer them again to the next incarnation."""

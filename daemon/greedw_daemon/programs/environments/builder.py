@@ -63,7 +63,7 @@ class _Build:
         imported = _pins((package for package in listed.imported if package.is_installable), own)
         self._constraints = _pins(listed.dependencies, own)
         self._choices = [
-            *(Choice((self._declared(text),)) for text in request.declared),
+            *(Choice((self._declared(text),)) for text in (*request.declared, *listed.declared)),
             *(Choice(_candidates(p)) for p in imported),
             *(Choice(_candidates(pin), is_optional=True) for pin in _pins(listed.indirect, fixed)),
         ]
@@ -179,7 +179,8 @@ def main() -> None:
             environment = _Build(request).provide()
             _send(BuildReport(python="" if environment is None else str(python_of(environment))))
         else:
-            check_installed(Path(os.fsdecode(request.program)))
+            if differences := check_installed(Path(os.fsdecode(request.program))):
+                _send(BuildReport(differences))
             _send(BuildReport())
     except DataSetError as error:
         _send(BuildReport(error=str(error), hint=error.hint, cause=error.cause))

@@ -31,7 +31,8 @@ class BuildRequest(msgspec.Struct, frozen=True):
     """The packages to provide. Paths are bytes because they need not be valid UTF-8."""
 
     cache: bytes
-    """The directory of the environments. If empty, the builder only checks the program's list."""
+    """The directory of the environments. If empty, the builder only checks the program's list, and
+    reports other versions as its activity."""
 
     free_bytes: int = 0
     """Disk space that must stay free."""

@@ -37,6 +37,7 @@ from greedw_p2p.errors import DaemonError, GreedwError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import PAUSED_PERCENT, TEXT_CHARS_MAX
 from greedw_p2p.log.history import DeviceLoad
+from greedw_p2p.node.events import InstallProgress
 from greedw_p2p.ranks import effects as fx
 from greedw_p2p.ranks.participant import Participant
 from greedw_p2p.ranks.records import FileMessage, Orders, RankContent, RankFailure, RankNotice
@@ -93,6 +94,9 @@ class HostedLaunch:
         await environment.provide(directory)
         if environment.warning:
             self._notify(f"warning: {self._name} {environment.warning}")
+        await context.device.wait(
+            run, lambda other: context.post(InstallProgress(run, "", whole_run=other))
+        )
         self.program = PreparedProgram(directory, environment.resources, credentials)
         if self._participant.has_gpu:
             await self._check_gpu(self.program)

@@ -14,7 +14,7 @@ from greedw_daemon.ranks.hosting.socket_server import Client, SocketServer
 from greedw_daemon.store.entries import PACKED, data_entry, program_entry, working_copy_entry
 from greedw_daemon.store.local import remove_tree
 from greedw_daemon.system.failures import report_failure
-from greedw_daemon.system.gpus import ALL_GPUS, may_have_gpu
+from greedw_daemon.system.gpus import uses_gpu
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.process import ProcessExit
 from greedw_p2p.errors import DaemonError, GreedwError
@@ -42,8 +42,7 @@ class RankService:
 
     def __init__(self, context: RankContext) -> None:
         self._context, self._me = context, context.me.node
-        uses_gpus = context.worker_resources.device.partition(":")[0] in ALL_GPUS
-        has_gpu = uses_gpus and may_have_gpu(os.environ)
+        has_gpu = uses_gpu(context.worker_resources.device, os.environ)
         self._node = RankNode(
             self._me, context.mesh.me.name, random.SystemRandom(), has_gpu=has_gpu
         )
@@ -65,6 +64,16 @@ class RankService:
     def has_ranks(self) -> bool:
         """Whether ranks run on this node."""
         return self._node.participant is not None and bool(self._node.participant.orders.placement)
+
+    @property
+    def device_users(self) -> list[JobId]:
+        """The run whose ranks are being prepared or are running on this node."""
+        return [] if self._launch is None else [self._launch.id.run]
+
+    @property
+    def is_ending_ranks(self) -> bool:
+        """Whether the ranks of an ended launch may still hold the device."""
+        return len(self._closings) > 0
 
     @property
     def planes(self) -> list[DataPlane]:

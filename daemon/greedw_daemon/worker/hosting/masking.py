@@ -33,6 +33,10 @@ class CredentialMask:
         self._held = data[end:]
         return data[:end]
 
+    def rest(self) -> bytes:
+        """Return the end of a stream, which has not become a value."""
+        return self._held
+
     def report(self, report: _T, packet: bytes) -> _T:
         """Mask the texts of a report that was decoded from ``packet``."""
         if any(value in packet for value in self._values):

@@ -18,7 +18,7 @@ from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.program_errors import install_command
 
-_THREAD_CAPS: Final = (
+THREAD_CAPS: Final = (
     "OMP_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",
     "MKL_NUM_THREADS",
@@ -79,7 +79,7 @@ def worker_environment(
         )
     if threads > 1:
         environment = _PASSIVE_WAIT | environment
-    return environment | dict.fromkeys(_THREAD_CAPS, str(threads)) | PYTHON_VARIABLES
+    return environment | dict.fromkeys(THREAD_CAPS, str(threads)) | PYTHON_VARIABLES
 
 
 def spawn(

@@ -9,11 +9,16 @@ import os
 import pwd
 import shlex
 import shutil
+import subprocess
 from contextlib import suppress
+from pathlib import Path
+from typing import Final
 
-from greedw_cli.machine.service import output_of, runtime_directory
 from greedw_daemon.system import proc_files
 from greedw_p2p.errors import DaemonError
+
+COMMAND_S: Final = 60.0
+"""Timeout of a systemctl command, which may wait for a daemon to stop."""
 
 
 def outliving_logout(command: list[str]) -> list[str]:
@@ -94,3 +99,43 @@ def _succeeds(*command: str) -> bool:
     except DaemonError:
         return False
     return True
+
+
+def runtime_directory() -> Path:
+    """Return the directory with the socket of the user's systemd instance."""
+    return Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}")
+
+
+def output_of(command: tuple[str, ...]) -> str:
+    """Run one of systemd's programs and return its output; raises DaemonError if it fails."""
+    command_line = shlex.join(command)
+    try:
+        result = subprocess.run(  # noqa: S603 - a system program, without a shell
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            errors="replace",
+            env=os.environ | {"XDG_RUNTIME_DIR": str(runtime_directory())},
+            timeout=COMMAND_S,
+            check=False,
+        )
+    except OSError as error:
+        raise DaemonError(f"cannot run {command[0]}: {error.strerror}") from error
+    except subprocess.TimeoutExpired:
+        raise DaemonError(f"{command_line} did not finish within {COMMAND_S:.0f} s") from None
+    if result.returncode != 0:
+        reason = result.stderr.strip()
+        has_no_bus = "--user" in command and " bus" in reason
+        raise DaemonError(
+            f"{command_line} failed: {reason}", hint=_no_bus_hint() if has_no_bus else ""
+        )
+    return result.stdout
+
+
+def _no_bus_hint() -> str:
+    """Return the hint for when systemctl --user finds no D-Bus, as in cron or after su or sudo."""
+    return (
+        "your systemd user instance runs only while you are logged in. To keep it running and "
+        "reach it from this shell: loginctl enable-linger, then export "
+        f"XDG_RUNTIME_DIR=/run/user/{os.getuid()}"
+    )

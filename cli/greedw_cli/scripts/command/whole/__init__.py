@@ -1,0 +1,1 @@
+"""``greedw run --on``: packs, submits and follows a whole run."""

@@ -1,0 +1,210 @@
+"""Shows a whole run's output and waits, and delivers its results."""
+
+import os
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+from greedw_cli.console import print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S
+from greedw_cli.scripts.command.attachment import awaits_second_ctrl_c, ignore_duplicate
+from greedw_cli.scripts.command.background import POLL_S, ScriptOutput
+from greedw_cli.waiting import WaitLine
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.whole_run_calls import (
+    ChangeWholeRun,
+    GetWholeRunWait,
+    RunAction,
+    WholeRunWait,
+)
+from greedw_daemon.whole_runs.delivery import deliver
+from greedw_daemon.whole_runs.directories import SentFiles, read_sent_run, size_of
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.ids import JobId
+from greedw_p2p.whole_runs.records import Ending
+from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
+
+_STATUS_INTERVAL_S: Final = 1.0
+_OUTAGE_S_MAX: Final = 60.0
+"""Time for which a command waits for a missing daemon, or a submission for an absent host."""
+
+_EARLIER_BYTES: Final = 2**16
+"""Size of the earlier output that ``--attach`` shows."""
+
+
+class WholeRunFollower:
+    """One command's view of a run. Its methods raise DaemonError."""
+
+    def __init__(self, state_dir: Path, run: JobId, *, uses_stdout: bool = True) -> None:
+        self._state_dir = state_dir
+        self._id = run
+        self._client = ControlClient(state_dir, CALL_TIMEOUT_S, starting_s=0)
+        self._targets = (sys.stdout if uses_stdout else sys.stderr).buffer, sys.stderr.buffer
+        self._run = self._read()
+        self._files = SentFiles.of(state_dir, self._run)
+        self._offsets = 0, 0
+        self._output: ScriptOutput | None = None
+        self._open_files = ExitStack()
+        self._wait = WaitLine()
+        self._reached_s = self._asked_s = time.monotonic()
+        self._refusals_shown = 0
+
+    def skip_earlier_output(self) -> None:
+        """Begin near the end of the output, unless a file or a pipe takes it."""
+        if os.isatty(1):
+            out, err = (max(size_of(path) - _EARLIER_BYTES, 0) for path in self._files.outputs)
+            self._offsets = out, err
+
+    def wait_until_accepted(self) -> str:
+        """Wait until a host needs nothing more from this machine, and return its name."""
+        accepted_by = time.monotonic() + _OUTAGE_S_MAX
+        while self._update().phase < SentPhase.QUEUED:
+            if (wait := self._show_wait()) is not None and not wait.is_host_absent:
+                accepted_by = time.monotonic() + _OUTAGE_S_MAX
+            elif wait is not None and time.monotonic() > accepted_by:
+                raise self._interruption(f"the run waits for {wait.waits_for}", Exit.UNREACHABLE)
+            time.sleep(POLL_S)
+        self._wait.close()
+        if self._run.outcome is not None and self._run.outcome.results is None:
+            self._exit_code()
+        return self._run.host_name
+
+    def follow(self) -> int:
+        """Copy the output until the results have arrived, and return the command's exit code."""
+        with self._open_files:
+            while True:
+                try:
+                    self._follow_to_end()
+                    return self._exit_code()
+                except KeyboardInterrupt:
+                    ignore_duplicate()
+                finally:
+                    self._release_terminal()
+                if not awaits_second_ctrl_c("Detaching"):
+                    print_stderr(f"The run continues. {self.commands}")
+                    return Exit.INTERRUPTED
+                self._client.send(ChangeWholeRun(self._id, RunAction.INTERRUPT))
+                print_stderr("\nInterrupting the script.")
+
+    @property
+    def commands(self) -> str:
+        """The commands for a run that this command no longer follows."""
+        return (
+            f"To see its output: greedw run --attach {self._id}. To end it: greedw stop {self._id}"
+        )
+
+    def _read(self) -> SentRun:
+        if (run := read_sent_run(self._state_dir, self._id)) is None:
+            raise DaemonError(f"the run {self._id} has been removed from this machine")
+        return run
+
+    def _update(self) -> SentRun:
+        run = self._run = self._read()
+        if SentPhase.OFFERED <= run.phase < SentPhase.ENDED:
+            for _, reason in run.refusals[self._refusals_shown :]:
+                print_stderr(f"warning: {reason}")
+            self._refusals_shown = len(run.refusals)
+        return run
+
+    def _follow_to_end(self) -> None:
+        while True:
+            run = self._update()
+            self._copy_output()
+            if run.order.attempt.number > self._files.number:
+                self._next_attempt()
+                continue
+            if run.phase is SentPhase.ENDED:
+                self._close_output()
+                return
+            if run.phase is SentPhase.DELIVERING and not self._files.receipt.exists():
+                deliver(self._files, run.order.submission)
+                with suppress(DaemonError):  # the daemon also finds the receipt by itself
+                    self._client.send(ChangeWholeRun(self._id, RunAction.RETRY))
+            self._show_wait()
+            time.sleep(POLL_S)
+
+    def _copy_output(self) -> None:
+        if self._output is None and all(path.exists() for path in self._files.outputs):
+            self._wait.close()
+            if self._run.order.attempt.number == self._files.number:
+                print_stderr(f"The run {self._id} has started on {self._run.host_name}.")
+            self._output = self._open_files.enter_context(ScriptOutput(self._files, self._offsets))
+        out, err = map(size_of, self._files.outputs)
+        if self._output is not None and (out, err) != self._offsets:
+            self._wait.close()
+            self._output.copy_to(self._targets)
+            self._offsets = out, err
+
+    def _close_output(self) -> None:
+        self._wait.close()
+        if self._output is not None:
+            self._output.copy_rest_to(self._targets)
+            self._output.end_line()
+        self._open_files.close()
+        self._output = None
+
+    def _next_attempt(self) -> None:
+        self._close_output()
+        if receipt := self._files.read_receipt():
+            print_stderr(f"The command was killed, and restarts. {receipt}")
+        self._files = SentFiles(self._state_dir, self._id, self._files.number + 1)
+        self._offsets = 0, 0
+
+    def _release_terminal(self) -> None:
+        self._wait.close()
+        if self._output is not None:
+            self._output.release()
+
+    def _show_wait(self) -> WholeRunWait | None:
+        """Show the run's wait at intervals, and return it if the daemon has just answered."""
+        if (now_s := time.monotonic()) < self._asked_s + _STATUS_INTERVAL_S:
+            return None
+        if now_s > self._asked_s + _OUTAGE_S_MAX:  # this command was suspended
+            self._reached_s = now_s
+        self._asked_s = now_s
+        try:
+            wait = self._client.send(GetWholeRunWait(self._id))
+        except DaemonError as error:
+            if now_s > self._reached_s + _OUTAGE_S_MAX:
+                raise self._interruption(str(error), error.exit_code) from error
+            self._show("greedwd on this machine")
+            return None
+        self._reached_s = now_s
+        if wait.disk_error and self._read().phase is self._run.phase is SentPhase.FETCHING:
+            problem = f"the results stay on {self._run.host_name} for now: {wait.disk_error}"
+            raise self._interruption(problem, Exit.FAILED)
+        self._show(wait.waits_for)
+        return wait
+
+    def _show(self, waits_for: str) -> None:
+        if not waits_for:
+            self._wait.close()
+            return
+        if self._output is not None:
+            self._output.end_line()
+        self._wait.show(f"Waiting for {waits_for} ...")
+
+    def _interruption(self, problem: str, code: int) -> DaemonError:
+        return DaemonError(problem, hint=f"The run is not lost. {self.commands}", exit_code=code)
+
+    def _exit_code(self) -> int:
+        """Print the closing lines."""
+        outcome, host = self._run.outcome, self._run.host_name
+        assert outcome is not None, "the run has ended"
+        if outcome.ending is Ending.REFUSED:
+            raise DaemonError(outcome.reason, exit_code=Exit.INCOMPATIBLE)
+        receipt = self._files.read_receipt()
+        hint = f"To start the submitted command again, with its results: greedw resume {self._id}"
+        if outcome.exit_code is None:
+            if receipt:
+                print_stderr(receipt)
+            is_stopped = outcome.ending is Ending.STOPPED
+            state = "is stopped" if is_stopped else f"has failed on {host}: {outcome.reason}"
+            raise DaemonError(f"the run {self._id} {state}", hint=hint)
+        if outcome.reason:
+            print_stderr(f"warning: {outcome.reason}")
+        state = f"has ended with exit code {outcome.exit_code}" if outcome.exit_code else "finished"
+        print_stderr(f"The run {state} on {host}. {receipt}")
+        return outcome.exit_code

@@ -1,0 +1,258 @@
+"""Packs the command and the project of a whole run, and uploads both to the local daemon."""
+
+import os
+import re
+import shutil
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from greedw_cli import formatting
+from greedw_cli.console import print_stderr
+from greedw_cli.jobs.data_digests import DataDigests
+from greedw_cli.jobs.program_environment import send_interpreter
+from greedw_cli.jobs.program_start import UploadProgress, upload_packed
+from greedw_cli.scripts.command.whole.command_code import find_code
+from greedw_cli.scripts.command.whole.project_selection import (
+    IGNORE_FILE,
+    ProjectSelection,
+    is_machine_path,
+)
+from greedw_cli.scripts.command_variables import command_launch, withheld_credentials
+from greedw_cli.scripts.user_command import UserCommand
+from greedw_cli.waiting import reporting_wait
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.job_calls import ProvideCredentials
+from greedw_daemon.control.whole_run_calls import ListedHost
+from greedw_daemon.system.gpus import GPUS_VARIABLE
+from greedw_daemon.whole_runs.path_lists import (
+    COMMAND_FILE,
+    PATHS_FILE,
+    PathKind,
+    PathList,
+    PathState,
+    WholeCommand,
+)
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.program_errors import format_names
+from greedw_p2p.record import pack
+from greedw_p2p.shipping import bundle
+from greedw_p2p.shipping.command_data import named_paths
+from greedw_p2p.shipping.credentials import CredentialCheck
+from greedw_p2p.shipping.file_layout import encoded, is_below, is_translated, replace_prefix
+from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest, ManifestFile
+from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
+from greedw_p2p.shipping.project_files import is_general_directory
+from greedw_p2p.whole_runs.records import StoredBytes
+
+_OUTSIDE_LITERAL: Final = re.compile(rb"""(?:["']|: )((?:\.\.|~)?/[\w./@+-]+)""")
+_LIBRARY_PREFIXES: Final = ("COMET_", "HF_TOKEN", "HYDRA_", "JAX_", "MLFLOW_", "TF_", "WANDB_")
+"""The variables with which libraries change their results, or the place to which they report."""
+
+
+@dataclass(frozen=True, slots=True)
+class WholeRunOptions:
+    """The options of ``greedw run --on``."""
+
+    on: str
+    without: tuple[str, ...]
+    extra: Sequence[Path]
+    variables: Sequence[str]
+    restarts: int
+    is_detached: bool
+
+
+class PackedRun:
+    """A command with its selected files. Its methods raise OSError and GreedwError."""
+
+    def __init__(
+        self, command: UserCommand, interpreter: str, project: str, options: WholeRunOptions
+    ) -> None:
+        self._command = command
+        self._interpreter = interpreter
+        self._project = project
+        self._options = options
+        self._words = command.python_arguments or command.words
+        self._code = find_code(self._words, interpreter)
+        paths = map(os.fsdecode, (*self._code.scripts, *self._code.imported))
+        self._sources = {path: Path(path).read_bytes() for path in paths}
+        self._configurations: list[bytes] = []
+        self._new_paths: list[str] = []
+        with closing(CredentialCheck(project)) as credentials:
+            words = list(map(os.fsdecode, self._code.words))
+            used = {*self._sources, *named_paths(words)}
+            self._files = ProjectSelection(project, used, credentials)
+            self._launch = self._launch_settings()
+            public = self._launch.variables.keys() - self._launch.credentials
+            self._add_paths([*words, *(os.fsdecode(self._launch.variables[n]) for n in public)])
+
+    def check(self, hosts: Sequence[ListedHost]) -> None:
+        """List the files, and refuse a project that no other host accepts."""
+        others = (host for host in hosts if not host.is_local)
+        best = max(others, key=lambda host: host.device.accepted_bytes, default=None)
+        if best is not None and self._files.nbytes > best.device.accepted_bytes:
+            raise DaemonError(
+                f"the project has {self._files.summary()}, but {best.name} accepts at most "
+                f"{formatting.size(best.device.accepted_bytes)}",
+                hint=f"List the directories that the run does not need in {IGNORE_FILE}, or raise "
+                f"the limit on {best.name}: greedwd --accept-data SIZE",
+                exit_code=Exit.INCOMPATIBLE,
+            )
+        print_stderr(f"Files sent with the run: {self._files.summary()}")
+        for note in self._notes(hosts):
+            print_stderr(f"note: {note}")
+        for main in map(os.fsdecode, self._code.scripts[:1]):
+            if os.path.realpath(main) not in self._files.sizes and not is_machine_path(main):
+                name = os.path.relpath(main)
+                raise DaemonError(f"{name} is among the omitted files", hint=f"add --with {name}")
+
+    def upload_project(self, client: ControlClient) -> StoredBytes:
+        """Store the files as they are now."""
+        progress = UploadProgress("reading the project", self._files.nbytes)
+        digests = DataDigests(self._project, progress.add)
+        with reporting_wait(progress.describe), closing(digests):
+            states = {path: PathState.read(path, digests.content_of) for path in self._files.sizes}
+        sendable = {PathKind.FILE, PathKind.DIRECTORY, PathKind.LINK}
+        states = {path: state for path, state in states.items() if state.kind in sendable}
+        self._add_frame(states)
+        listed = PathList.of(states.values())
+        # The store's names have limits that a user's paths need not meet, and serve only messages.
+        files = {f"{os.path.basename(one[0])} ({n})": one for n, one in enumerate(listed.files())}
+        manifest = DataManifest(
+            tuple(ManifestFile(os.fsencode(name), content) for name, (_, content) in files.items())
+        )
+        contents = {PATHS_FILE: pack(listed), MANIFEST_FILE: pack(manifest)}
+        packed = bundle.pack(bundle.Bundle(PATHS_FILE, contents))
+        upload_packed(client, packed, manifest, lambda name: files[name][0])
+        return StoredBytes(bundle.digest_of(packed), len(packed))
+
+    def upload_command(self, client: ControlClient) -> StoredBytes:
+        """Store the command with its packages, and give the daemon its credentials."""
+        contents = {COMMAND_FILE: pack(self._describe()), **self._code.metadata}
+        contents[PACKAGE_LIST_FILE] = pack(self._code.packages)
+        packed = bundle.pack(self._launch.added_to(bundle.Bundle(COMMAND_FILE, contents)))
+        digest = upload_packed(client, packed, DataManifest(), str)
+        send_interpreter(client, digest, self._interpreter)
+        if credentials := self._launch.credentials:
+            client.send(ProvideCredentials(digest, credentials))
+        return StoredBytes(bundle.digest_of(packed), len(packed))
+
+    def _launch_settings(self) -> LaunchSettings:
+        for path, size in self._files.sizes.items():
+            if size and path.endswith((".yaml", ".yml")) and is_translated(path, size):
+                self._configurations.append(Path(path).read_bytes())
+        texts = [text for path, text in self._sources.items() if not path.endswith(".py")]
+        settings = (name for name, value in os.environ.items() if not value.startswith(os.sep))
+        texts += (os.fsencode(f"${n}") for n in settings if n.startswith(_LIBRARY_PREFIXES))
+        sources = bundle.Bundle("", self._sources), texts + self._configurations
+        launch = command_launch(*sources, Path(self._project), self._words, self._options.variables)
+        names = "PYTHONHASHSEED", *(("TERM", "NO_COLOR") if any(self._terminals()) else ())
+        own = {name: os.fsencode(os.environ[name]) for name in names if name in os.environ}
+        return replace(launch, variables=own | launch.variables)
+
+    def _add_paths(self, words: Sequence[str]) -> None:
+        files = self._files
+        if os.getcwd() not in files.sizes:
+            files.add_named(os.getcwd(), is_given=True)
+        for given in self._options.extra:
+            files.add_named(os.path.abspath(given), is_given=True)
+        shell_directory = Path(os.path.abspath(os.environ.get("PWD", os.curdir)))
+        spellings = map(str, (*reversed(shell_directory.parents), shell_directory))
+        aliases = (one for one in spellings if os.path.realpath(one) in files.sizes)
+        arguments = named_paths(self._words)
+        modules = map(os.fsdecode, (*self._code.scripts, *self._code.module_paths))
+        for path in (*aliases, *modules, *named_paths(words)):
+            if os.path.exists(path):
+                files.add_named(path, may_be_hidden=path in arguments)
+            elif _existing_directory(path) != os.sep and not is_machine_path(path):
+                self._new_paths += [] if files.is_ignored(path + os.sep) else [path]
+
+    def _add_frame(self, states: dict[str, PathState]) -> None:
+        """Add the links for other spellings, and the directories in which outputs are created."""
+        links = {path for path, state in states.items() if state.kind is PathKind.LINK}
+        for alias, real in sorted(self._files.aliases.items()):
+            if not is_below(alias, links):
+                links.add(alias)
+                states[alias] = PathState(
+                    os.fsencode(alias), PathKind.LINK, None, os.fsencode(real)
+                )
+        relative = (one for one in self._literals() if one.startswith(os.pardir))
+        for parent in map(_existing_directory, (*self._new_paths, *self._unsent(relative))):
+            if parent != os.sep and not is_below(parent, links):
+                states.setdefault(parent, PathState(os.fsencode(parent), PathKind.DIRECTORY))
+
+    def _terminals(self) -> tuple[bool, ...]:
+        if self._options.is_detached:
+            return (False,)
+        return tuple(map(os.isatty, (1,) if os.path.sameopenfile(1, 2) else (1, 2)))
+
+    def _describe(self) -> WholeCommand:
+        places = {path: path for path in sorted({*self._files.places, *self._files.aliases})}
+        home = {os.path.expanduser("~"): "~"}
+        places |= {short: path for path in places if (short := replace_prefix(path, home))}
+        umask = os.umask(0o077)
+        os.umask(umask)
+        window = shutil.get_terminal_size()
+        return WholeCommand(
+            project=os.fsencode(self._project),
+            working=os.getcwdb(),
+            is_python=bool(self._command.python_arguments),
+            places=encoded(places),
+            new_paths=tuple(map(os.fsencode, self._new_paths)),
+            search_path=self._code.search_path,
+            console_scripts=self._code.console_scripts,
+            terminals=self._terminals(),
+            window=(window.lines, window.columns),
+            umask=umask,
+            user=os.geteuid(),
+            is_detached=self._options.is_detached,
+        )
+
+    def _literals(self) -> list[str]:
+        """Return the paths in the source and the configuration that may leave the project."""
+        texts = *self._sources.values(), *self._configurations
+        return sorted(
+            {os.fsdecode(one) for text in texts for one in _OUTSIDE_LITERAL.findall(text)}
+        )
+
+    def _unsent(self, words: Iterable[str]) -> list[str]:
+        own = (path for path in named_paths(words) if not is_machine_path(path))
+        return [path for path in own if not is_below(os.path.realpath(path), self._files.places)]
+
+    def _notes(self, hosts: Sequence[ListedHost]) -> Iterator[str]:
+        if omitted := "; ".join(self._files.omissions()):
+            yield f"not sent: {omitted}. To send one: --with PATH"
+        texts = *self._sources.values(), *self._configurations
+        directories = {path: _existing_directory(path) for path in self._unsent(self._literals())}
+        if unsent := [
+            path
+            for path, directory in directories.items()
+            if os.path.exists(path) or not is_general_directory(Path(directory))
+        ]:
+            yield (
+                f"the source names paths outside the project, which are not sent: "
+                f"{format_names(unsent)}. To use your own files there: --with PATH"
+            )
+        if unknown := self._code.unknown_modules:
+            yield (
+                f"this machine lacks {format_names(unknown)}. Unless the host has that, list the "
+                "packages in requirements.txt"
+            )
+        if names := withheld_credentials(self._launch):
+            yield f"the run does not get {format_names(names)}. To pass one: --env {names[0]}"
+        chooses_gpu = any(GPUS_VARIABLE.encode() in one for one in (*texts, *self._code.words))
+        if chooses_gpu or GPUS_VARIABLE in self._launch.variables:
+            for host in [one for one in hosts if one.device.has_other_gpus][:1]:
+                yield (
+                    f"if the command sets {GPUS_VARIABLE}, it may take the GPU of another run on "
+                    f"{host.name}. Leave that variable to greedw"
+                )
+
+
+def _existing_directory(path: str) -> str:
+    return next(str(one) for one in (path, *Path(path).parents) if os.path.isdir(one))

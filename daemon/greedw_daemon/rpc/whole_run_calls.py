@@ -1,0 +1,137 @@
+"""Handlers of the control calls of whole runs."""
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from greedw_daemon.control import whole_run_calls as calls
+from greedw_daemon.control.call import CallRoute, EmptyReply
+from greedw_daemon.programs.files import programs_forbidden
+from greedw_daemon.whole_runs.context import explained
+from greedw_p2p.errors import DaemonError, Exit, PeerError
+from greedw_p2p.ids import NodeId
+from greedw_p2p.whole_runs.placement import KnownHost, KnownHosts, allowed_hosts
+from greedw_p2p.whole_runs.records import HostPhase
+from greedw_p2p.whole_runs.sent_run import HostChoice
+
+if TYPE_CHECKING:
+    from greedw_daemon.runtime import NodeRuntime
+
+_POLL_S: Final = 0.1
+_POLLS_MAX: Final = 30
+"""A machine that has just started or woken up needs a moment to reach the others."""
+
+
+class WholeRunCalls:
+    """Handlers that need a running node; ``require_runtime`` returns it or raises."""
+
+    def __init__(self, require_runtime: "Callable[[], NodeRuntime]") -> None:
+        self._require_runtime = require_runtime
+
+    def routes(self) -> list[CallRoute]:
+        """Return the calls with their handlers."""
+        return [
+            calls.ChooseHosts.handled_by(self._choose_hosts),
+            calls.SubmitWholeRun.handled_by(self._submit),
+            calls.ChangeWholeRun.handled_by(self._change),
+            calls.GetWholeRunWait.handled_by(self._get_wait),
+            calls.ClaimDevice.handled_by(self._claim_device),
+        ]
+
+    async def _choose_hosts(self, call: calls.ChooseHosts) -> calls.HostsReply:
+        for _ in range(_POLLS_MAX):
+            if _knows_hosts(self._require_runtime(), call.on):
+                break
+            await asyncio.sleep(_POLL_S)
+        runtime = self._require_runtime()
+        hosts = runtime.whole_runs.hosts
+        names = {member.id: member.name for member in runtime.status().members}
+        names |= {node: host.name for node, host in hosts.items()}
+        choice = HostChoice(without=runtime.nodes_named(call.without) if call.without else ())
+        notes: list[str] = []
+        if call.on == calls.ANY_HOST:
+            permitted = allowed_hosts(choice, hosts)
+            has_gpu = any(hosts[node].report.device.has_gpu for node in permitted)
+            choice = replace(choice, needs_gpu=has_gpu)
+            unusable = (node for node in names if node not in {*permitted, *choice.without})
+            notes = [explained(_obstacle(names[node], hosts.get(node))) for node in unusable]
+        else:
+            choice = HostChoice(_named_host(call.on, names, hosts, choice))
+        listed = tuple(_listed(hosts[node]) for node in allowed_hosts(choice, hosts))
+        if not listed:
+            raise DaemonError("no machine can take the run", hint="\n".join(notes))
+        return calls.HostsReply(runtime.member.name, choice, listed, tuple(notes))
+
+    async def _submit(self, call: calls.SubmitWholeRun) -> calls.RunIdReply:
+        service = self._require_runtime().whole_runs
+        run = await service.submit(call.name, call.submission, call.choice, call.restarts)
+        return calls.RunIdReply(run)
+
+    async def _change(self, call: calls.ChangeWholeRun) -> EmptyReply:
+        service = self._require_runtime().whole_runs
+        match call.action:
+            case calls.RunAction.STOP:
+                await service.stop(call.run)
+            case calls.RunAction.INTERRUPT:
+                await service.interrupt(call.run)
+            case calls.RunAction.RESUME:
+                await service.resume(call.run)
+            case calls.RunAction.RETRY:
+                service.retry()
+        return EmptyReply()
+
+    async def _get_wait(self, call: calls.GetWholeRunWait) -> calls.WholeRunWait:
+        service = self._require_runtime().whole_runs
+        status = service.status_of(call.run)
+        error = service.error_of(call.run)
+        disk_error = "" if error is None or isinstance(error, PeerError) else explained(error)
+        host = "" if status.whole is None else status.whole.host
+        is_absent = all(one.name != host for one in service.hosts.values())
+        return calls.WholeRunWait(status.waits_for, disk_error, is_absent)
+
+    async def _claim_device(self, call: calls.ClaimDevice) -> calls.RunIdReply:
+        runtime = self._require_runtime()
+        await runtime.runs.refresh()
+        claim = runtime.device.claim if call.is_awaited else runtime.device.claim_for_new_script
+        return calls.RunIdReply(claim(call.run))
+
+
+def _knows_hosts(runtime: "NodeRuntime", on: str) -> bool:
+    hosts = runtime.whole_runs.hosts
+    if on == calls.ANY_HOST:
+        return all(member.node in hosts for member in runtime.contacts())
+    return any(on in {node, host.name} and host.is_permitted for node, host in hosts.items())
+
+
+def _named_host(on: str, names: dict[NodeId, str], hosts: KnownHosts, choice: HostChoice) -> NodeId:
+    found = [node for node, name in names.items() if on in {node, name}]
+    found = [node for node in found if node in hosts] or found
+    if len(found) != 1:
+        choices = list[str](found) or [*sorted(names.values()), calls.ANY_HOST]
+        raise DaemonError(
+            f"{'more than one' if found else 'no'} machine is named {on!r}",
+            hint=f"--on takes one of: {', '.join(choices)}",
+            exit_code=Exit.WRONG_USAGE,
+        )
+    node = found[0]
+    if node in choice.without:
+        raise DaemonError(f"--on and --without both name {on}", exit_code=Exit.WRONG_USAGE)
+    if node not in hosts or not hosts[node].is_permitted:
+        raise _obstacle(names[node], hosts.get(node))
+    return node
+
+
+def _obstacle(name: str, host: KnownHost | None) -> DaemonError:
+    if host is None:
+        hint = "greedw status has the details"
+        return DaemonError(f"{name} is not connected", hint=hint, exit_code=Exit.UNREACHABLE)
+    error = programs_forbidden(name)
+    return DaemonError(str(error), hint=error.hint, exit_code=Exit.INCOMPATIBLE)
+
+
+def _listed(host: KnownHost) -> calls.ListedHost:
+    device, attempts = host.report.device, host.report.attempts
+    is_idle = device.is_available and all(one.phase > HostPhase.RUNNING for one in attempts)
+    return calls.ListedHost(host.name, device, host.is_local, is_idle)

@@ -1,0 +1,106 @@
+"""Starts and watches an attempt's supervisor, which outlives the daemon."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from greedw_daemon.checkpoints.files import make_parents
+from greedw_daemon.system.gpus import isolate_gpu
+from greedw_daemon.whole_runs.context import WholeRunContext
+from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.preparation import PreparedRun
+from greedw_daemon.worker.hosting.process import SERVICE_VARIABLES, THREAD_CAPS
+from greedw_p2p.programs.marked_lines import marked
+from greedw_p2p.record import pack
+from greedw_p2p.whole_runs.records import AttemptOutcome, Ending, Goal, RunOrder, as_reason
+
+_MODULE: Final = "greedw_daemon.whole_runs.supervisor"
+_POLL_S: Final = 0.1
+_RECOVERIES_MAX: Final = 3
+_INTERRUPTS_MAX: Final = 100
+
+
+class AttemptProcess:
+    """The supervisor of the running attempt. An earlier daemon may have started it."""
+
+    def __init__(self, order: RunOrder, context: WholeRunContext) -> None:
+        self.files: Final = HostedFiles.of(context.state_dir, order.attempt)
+        self._submission = order.submission
+        self._context = context
+        self._child: subprocess.Popen[bytes] | None = None
+        self._start_error = ""
+
+    def start(self, prepared: PreparedRun) -> None:
+        """Start the command. ``outcome`` reports a failure."""
+        context, environment = self._context, prepared.environment
+        variables = isolate_gpu(environment.resources.device, os.environ)[1]
+        variables |= {name: os.fsdecode(value) for name, value in prepared.credentials.items()}
+        if context.worker_threads:
+            variables |= dict.fromkeys(THREAD_CAPS, str(context.worker_threads))
+        try:
+            make_parents(self.files.path)
+            self.files.released.unlink(missing_ok=True)
+            if environment.warning:
+                text = f"warning: {context.member.name} {environment.warning}"
+                self.files.outputs[1].write_bytes(marked(text))
+            interpreters = environment.resources.interpreter, environment.base
+            self._spawn(prepared.launcher, interpreters, variables)
+        except OSError as error:
+            self._start_error = f"it cannot be started: {error}"
+
+    def pass_requests(self, order: RunOrder) -> None:
+        """Tell the supervisor of a stop and of interrupts. The caller repeats this."""
+        numbers = range(1, min(order.interrupts, _INTERRUPTS_MAX) + 1)
+        stops = [self.files.stop_request] if order.goal is Goal.STOP else []
+        for request in (*map(self.files.interrupt_request, numbers), *stops):
+            with suppress(OSError):
+                request.touch()
+
+    async def outcome(self) -> AttemptOutcome:
+        """Wait for the attempt's end; raises OSError and StateDirError."""
+        if self._start_error or not self.files.path.exists():
+            reason = self._start_error or "the daemon there ended just before its start"
+            return AttemptOutcome(Ending.LOST, as_reason(reason))
+        for recoveries in range(_RECOVERIES_MAX + 1):
+            if recoveries:
+                self._spawn([sys.executable], (), {})
+            while self._is_alive():  # noqa: ASYNC110 - the process may not be a child
+                await asyncio.sleep(_POLL_S)
+            if (outcome := self.files.read_outcome()) is not None:
+                return outcome
+        error = self.files.log.read_text(errors="replace").strip().rpartition("\n")[2]
+        reason = f"its files stay in {self.files.files} there, as they cannot be listed: {error}"
+        return AttemptOutcome(Ending.LOST, as_reason(reason))
+
+    def _is_alive(self) -> bool:
+        if self._child is not None:
+            return self._child.poll() is None
+        if (lock := self.files.lock()) is not None:
+            os.close(lock)
+        return lock is None
+
+    def _spawn(
+        self, launcher: Sequence[str], interpreters: Sequence[str], variables: Mapping[str, str]
+    ) -> None:
+        self._child = None
+        if (lock := self.files.lock()) is None:
+            return
+        inherited = {name: one for name, one in os.environ.items() if name not in SERVICE_VARIABLES}
+        arguments = str(self.files.path), pack(self._submission).hex(), *interpreters
+        try:
+            with self.files.log.open("ab") as log:
+                self._child = subprocess.Popen(  # noqa: S603 - greedw's own module
+                    [*launcher, "-P", "-m", _MODULE, *arguments],
+                    env={**inherited, **variables},
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    pass_fds=(lock,),
+                    start_new_session=True,
+                )
+        finally:
+            os.close(lock)

@@ -1,0 +1,187 @@
+"""The processes of a whole run's command, and their output."""
+
+import fcntl
+import math
+import os
+import select
+import signal
+import struct
+import subprocess
+import termios
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from greedw_daemon.runs import emergency_space
+from greedw_daemon.system.parent_death import die_with_parent
+from greedw_daemon.whole_runs.directories import RUN_MARK, HostedFiles
+from greedw_daemon.whole_runs.path_lists import WholeCommand
+from greedw_daemon.worker.hosting.masking import CredentialMask
+
+STOP_S: Final = 20.0
+"""Time between SIGTERM and SIGKILL, in which a script may save a checkpoint."""
+
+_IDLE_S: Final = 10.0
+_IDLE_CPU_S: Final = 0.3
+"""Background processes continue the run while they compute. Idle ones, such as a server, end."""
+
+_POLL_S: Final = 0.1
+_READ_BYTES: Final = 2**16
+_LAST_READS_MAX: Final = 256
+
+
+class _RecordedStream:
+    """One stream. It is a pseudo-terminal if the user's is a terminal, for progress bars."""
+
+    def __init__(
+        self, path: Path, window: tuple[int, int] | None, credentials: Mapping[str, bytes]
+    ) -> None:
+        self.source, self.sink = os.pipe() if window is None else _open_terminal(window)
+        self.loss = ""
+        self._directory = path.parent
+        self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._mask = CredentialMask()
+        self._mask.add(credentials.items())
+
+    def fileno(self) -> int:
+        return self.source
+
+    def copy(self) -> None:
+        self._write(self._mask.output(os.read(self.source, _READ_BYTES)))
+
+    def finish(self) -> None:
+        self._write(self._mask.rest())
+        with suppress(OSError):
+            os.fsync(self._file)
+
+    def _write(self, data: bytes) -> None:
+        try:
+            while data:
+                data = data[emergency_space.write_output(self._directory, self._file, data) :]
+        except OSError as error:
+            self.loss = f"some output is not recorded: {error.strerror}"
+
+
+class HostedCommand:
+    """One start of a command. ``warnings`` are for the run's closing lines."""
+
+    def __init__(
+        self, files: HostedFiles, command: WholeCommand, credentials: Mapping[str, bytes]
+    ) -> None:
+        self.warnings: list[str] = []
+        self._files = files
+        self._streams = [
+            _RecordedStream(path, command.window if is_terminal else None, credentials)
+            for path, is_terminal in zip(files.outputs, command.terminals, strict=False)
+        ]
+        self._umask = command.umask
+        self._interrupts = 0
+        self._kill_s = math.inf
+
+    @property
+    def is_terminated(self) -> bool:
+        """Whether the processes have been told to end."""
+        return self._kill_s < math.inf
+
+    def run(self, arguments: Sequence[str], directory: str, variables: Mapping[str, str]) -> int:
+        """Return the command's status once its first process has exited; raises OSError."""
+        process = subprocess.Popen(  # noqa: S603 - the owner permits the programs of this member
+            arguments,
+            cwd=directory,
+            env={**variables, RUN_MARK: str(self._files.run)},
+            stdin=subprocess.DEVNULL,
+            stdout=self._streams[0].sink,
+            stderr=self._streams[-1].sink,
+            umask=self._umask,
+            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - there is no thread
+        )
+        while process.poll() is None:
+            self._poll()
+        return process.returncode
+
+    def finish(self) -> None:
+        """Wait for the background processes, and record the rest of the output."""
+        cpu_s: dict[psutil.Process, float] = {}
+        active_s = time.monotonic()
+        while processes := processes_of(self._files):
+            if _have_computed(processes, cpu_s):
+                active_s = time.monotonic()
+            if time.monotonic() > active_s + _IDLE_S and not self.is_terminated:
+                self.warnings.append("its idle background processes were ended")
+                self.terminate()
+            self._files.report_progress("the background processes of its command")
+            scan_s = time.monotonic() + 3 * _POLL_S
+            while time.monotonic() < scan_s:
+                self._poll()
+        for _ in range(_LAST_READS_MAX):
+            self._copy_output(0)
+        for stream in self._streams:
+            stream.finish()
+        self.warnings += {stream.loss for stream in self._streams if stream.loss}
+
+    def terminate(self) -> None:
+        """Send SIGTERM now, and SIGKILL later."""
+        if not self.is_terminated:
+            self._kill_s = time.monotonic() + STOP_S
+            signal_processes(self._files, signal.SIGTERM)
+            signal_processes(self._files, signal.SIGCONT)
+
+    def _poll(self) -> None:
+        self._copy_output(_POLL_S)
+        if self._files.stop_request.exists() or not self._files.path.exists():
+            self.terminate()
+        if self._files.interrupt_request(self._interrupts + 1).exists():
+            self._interrupts += 1
+            signal_processes(self._files, signal.SIGINT)
+        if time.monotonic() > self._kill_s:
+            signal_processes(self._files, signal.SIGKILL)
+
+    def _copy_output(self, timeout_s: float) -> None:
+        for stream in select.select(self._streams, [], [], timeout_s)[0]:
+            stream.copy()
+
+
+def processes_of(files: HostedFiles) -> list[psutil.Process]:
+    """Return a run's live processes, oldest first. The caller leads their session."""
+    found: list[tuple[float, int, psutil.Process]] = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            is_own = os.getsid(process.pid) == os.getpid() != process.pid
+            is_own = is_own or process.environ().get(RUN_MARK) == str(files.run)
+            if is_own and process.status() != psutil.STATUS_ZOMBIE:
+                found.append((process.create_time(), process.pid, process))
+    return [process for _, _, process in sorted(found)]
+
+
+def signal_processes(files: HostedFiles, number: signal.Signals) -> None:
+    """Signal a run's processes. A shell comes first, or it would start its next command."""
+    for process in processes_of(files):
+        with suppress(psutil.Error):
+            process.send_signal(number)
+
+
+def _have_computed(processes: Sequence[psutil.Process], cpu_s: dict[psutil.Process, float]) -> bool:
+    """Return whether a process has used ``_IDLE_CPU_S`` more than ``cpu_s``, and update that."""
+    before = dict(cpu_s)
+    for process in processes:
+        with suppress(psutil.Error):
+            if (used_s := sum(process.cpu_times()[:2])) > cpu_s.get(process, 0) + _IDLE_CPU_S:
+                cpu_s[process] = used_s
+    return cpu_s != before
+
+
+def _open_terminal(window: tuple[int, int]) -> tuple[int, int]:
+    try:
+        source, sink = os.openpty()
+    except OSError:  # a sandbox may have no terminals
+        return os.pipe()
+    settings = termios.tcgetattr(sink)
+    settings[1] &= ~termios.OPOST  # the user's terminal converts the line ends
+    termios.tcsetattr(sink, termios.TCSANOW, settings)
+    fcntl.ioctl(sink, termios.TIOCSWINSZ, struct.pack("4H", *window, 0, 0))
+    return source, sink

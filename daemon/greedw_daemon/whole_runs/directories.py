@@ -1,0 +1,199 @@
+"""The files of whole runs in a state directory. All functions and methods block.
+
+::
+
+    sent/<run>/record                 the origin's ``SentRun``
+               <attempt>/stdout, stderr
+                         results      the host's list
+                         files/       the fetched results, until they are delivered
+                         receipt      the outcome of the delivery, as text
+
+    hosted/queue                      the host's ``HostQueue``
+           <run>.<origin>/files/      the copy of the project; after an attempt, only the results
+                          results     their list
+                          released    marks results that the origin has, and that serve a resume
+                          <attempt>/  the output, and the supervisor's records
+"""
+
+import fcntl
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Self
+
+from greedw_daemon.cluster.state_files import read_file
+from greedw_daemon.whole_runs.path_lists import COMMAND_FILE, PATHS_FILE, PathList, WholeCommand
+from greedw_p2p.errors import MalformedMessageError, StateDirError
+from greedw_p2p.ids import short
+from greedw_p2p.record import RecordT, unpack
+from greedw_p2p.shipping import bundle
+from greedw_p2p.whole_runs.host import HostQueue
+from greedw_p2p.whole_runs.records import AttemptId, AttemptOutcome, StoredBytes, Submission
+from greedw_p2p.whole_runs.sent_run import SentRun
+
+SENT: Final = "sent"
+HOSTED: Final = "hosted"
+QUEUE_FILE: Final = f"{HOSTED}/queue"
+RELEASED_FILE: Final = "released"
+
+RUN_MARK: Final = "_GREEDW_WHOLE_RUN"
+"""The variable with a run's directory, which identifies its processes in any session."""
+
+_ACTIVITY_BYTES: Final = 512
+_ACTIVITY_INTERVAL_S: Final = 0.5
+
+
+class SentFiles:
+    """The origin's files of one attempt."""
+
+    def __init__(self, state_dir: Path, run: str, number: int) -> None:
+        self.state_dir: Final = state_dir
+        self.run: Final = run
+        self.number: Final = number
+        self.path: Final = state_dir / SENT / run / str(number)
+        self.outputs: Final = self.path / "stdout", self.path / "stderr"
+        self.results: Final = self.path / "results"
+        self.files: Final = self.path / "files"
+        self.receipt: Final = self.path / "receipt"
+
+    @classmethod
+    def of(cls, state_dir: Path, run: SentRun) -> Self:
+        """Return the files of a run's current attempt."""
+        return cls(state_dir, run.id, run.order.attempt.number)
+
+    def read_receipt(self) -> str:
+        """Return the outcome of the delivery; empty before it."""
+        return (read_file(self.receipt) or b"").decode(errors="backslashreplace")
+
+
+class HostedFiles:
+    """The host's files of one attempt. Its supervisor holds a lock on ``path``."""
+
+    def __init__(self, path: Path) -> None:
+        self.path: Final = path
+        self.run: Final = path.parent
+        self.state_dir: Final = self.run.parent.parent
+        self.files: Final = self.run / "files"
+        self.results: Final = self.run / "results"
+        self.released: Final = self.run / RELEASED_FILE
+        self.outputs: Final = path / "stdout", path / "stderr"
+        self.outcome: Final = path / "outcome"
+        self.baseline: Final = path / "baseline"
+        self.log: Final = path / "log"
+        self.stop_request: Final = path / "stop"
+        self._activity: Final = path / "activity"
+        self._next_activity_s = 0.0
+
+    @classmethod
+    def of(cls, state_dir: Path, attempt: AttemptId) -> Self:
+        """Return an attempt's files."""
+        run = f"{attempt.run}.{short(attempt.origin)}"
+        return cls(state_dir.resolve() / HOSTED / run / str(attempt.number))
+
+    def interrupt_request(self, number: int) -> Path:
+        """Return the file that asks for one SIGINT. An empty file needs no free block."""
+        return self.path / f"interrupt-{number}"
+
+    def lock(self) -> int | None:
+        """Return a descriptor that holds the lock; None if a supervisor has it. Raises OSError."""
+        descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(descriptor)
+            return None
+        return descriptor
+
+    def read_outcome(self) -> AttemptOutcome | None:
+        """Return the supervisor's outcome, if it has recorded one; raises StateDirError."""
+        return _read_record(self.outcome, AttemptOutcome)
+
+    def output_bytes(self) -> tuple[int, int]:
+        """Return the sizes of the two streams."""
+        return size_of(self.outputs[0]), size_of(self.outputs[1])
+
+    def read_activity(self) -> str:
+        """Return the supervisor's current work; empty while the command runs."""
+        with suppress(OSError):
+            return self._activity.read_bytes().decode(errors="replace").strip()
+        return ""
+
+    def report_activity(self, text: str) -> None:
+        """Overwrite the activity in place, which also works on a full disk."""
+        content = text.encode(errors="replace")[:_ACTIVITY_BYTES].ljust(_ACTIVITY_BYTES)
+        with suppress(OSError):
+            self._activity.touch()
+            with self._activity.open("r+b") as file:
+                file.write(content)
+
+    def report_progress(self, text: str) -> None:
+        """Like ``report_activity``, but at intervals."""
+        if time.monotonic() >= self._next_activity_s:
+            self._next_activity_s = time.monotonic() + _ACTIVITY_INTERVAL_S
+            self.report_activity(text)
+
+
+def sent_record_path(state_dir: Path, run: str) -> Path:
+    """Return the file with a run's ``SentRun``."""
+    return state_dir / SENT / run / "record"
+
+
+def sent_pin_owner(run: str) -> str:
+    """Return the name under which a run pins its two programs on the origin."""
+    return f"sent {run}"
+
+
+def sent_run_ids(state_dir: Path) -> list[str]:
+    """Return the runs that this node has submitted."""
+    return sorted(path.parent.name for path in (state_dir / SENT).glob("*/record"))
+
+
+def read_sent_run(state_dir: Path, run: str) -> SentRun | None:
+    """Return a run's record, or None if it has been removed; raises StateDirError."""
+    return _read_record(sent_record_path(state_dir, run), SentRun)
+
+
+def read_host_queue(state_dir: Path) -> HostQueue:
+    """Return this node's queue; raises StateDirError."""
+    return _read_record(state_dir / QUEUE_FILE, HostQueue) or HostQueue()
+
+
+def program_files(state_dir: Path, program: StoredBytes) -> Path:
+    """Return the directory into which the store has extracted a program."""
+    return state_dir / "programs" / program.digest.hex() / "files"
+
+
+def read_submission(state_dir: Path, submission: Submission) -> tuple[WholeCommand, PathList]:
+    """Return a run's command and project; raises OSError and MalformedMessageError."""
+    paths = _packed_file(state_dir, submission.project, PATHS_FILE)
+    return read_command(state_dir, submission), PathList.decode(paths)
+
+
+def read_command(state_dir: Path, submission: Submission) -> WholeCommand:
+    """Return a run's command; raises OSError and MalformedMessageError."""
+    return unpack(_packed_file(state_dir, submission.command, COMMAND_FILE), WholeCommand)
+
+
+def size_of(path: Path | str) -> int:
+    """Return a file's size; 0 if it is missing."""
+    try:
+        return os.path.getsize(path)
+    except FileNotFoundError:
+        return 0
+
+
+def _packed_file(state_dir: Path, program: StoredBytes, name: str) -> bytes:
+    # The extracted files are not synced, and may be incomplete after a power failure.
+    packed = program_files(state_dir, program).with_name("packed").read_bytes()
+    return bundle.unpack(packed).files.get(name, b"")
+
+
+def _read_record(path: Path, kind: type[RecordT]) -> RecordT | None:
+    try:
+        return None if (packed := read_file(path)) is None else unpack(packed, kind)
+    except MalformedMessageError as error:
+        raise StateDirError(
+            f"{path} is damaged: {error}",
+            hint=f"copy any results out of {path.parent}, delete it, and restart greedwd",
+        ) from error

@@ -1,0 +1,281 @@
+"""The host's side: it stores the queue, and does the work that each attempt's phase needs."""
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from greedw_daemon.checkpoints.files import make_parents
+from greedw_daemon.cluster.state_files import Reserve
+from greedw_daemon.store.local import remove_tree
+from greedw_daemon.system.log_setup import get_logger
+from greedw_daemon.whole_runs.attempt_process import AttemptProcess
+from greedw_daemon.whole_runs.context import (
+    CONTENTS_NAME,
+    GROWING_BYTES,
+    LIST_NAME,
+    STREAM_NAMES,
+    RepeatedWork,
+    WholeRunContext,
+    Work,
+    entries_of,
+    explained,
+    served_as,
+)
+from greedw_daemon.whole_runs.directories import (
+    HOSTED,
+    QUEUE_FILE,
+    RELEASED_FILE,
+    HostedFiles,
+    read_host_queue,
+)
+from greedw_daemon.whole_runs.path_lists import PathList
+from greedw_daemon.whole_runs.preparation import PreparedRun, RunPreparer
+from greedw_p2p.errors import DataSetError, PeerError, StateDirError
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.record import pack
+from greedw_p2p.shipping.manifest import DataStream
+from greedw_p2p.whole_runs.host import HostFacts, HostQueue, advance_queue, next_attempt
+from greedw_p2p.whole_runs.records import (
+    AttemptId,
+    AttemptOutcome,
+    AttemptProgress,
+    Ending,
+    HostDevice,
+    HostedAttempt,
+    HostPhase,
+    HostProgress,
+    HostReport,
+    RunOrder,
+    as_reason,
+)
+
+_EXPIRY_INTERVAL_S: Final = 3600
+
+log = get_logger()
+
+
+class RunHost:
+    """This node's queue. Only ``advance`` changes it."""
+
+    def __init__(self, context: WholeRunContext, wake: Callable[[], None]) -> None:
+        """Read the queue; raises StateDirError."""
+        self.queue = read_host_queue(context.state_dir)
+        self.orders: Final[dict[NodeId, tuple[RunOrder, ...]]] = {}
+        self.stops: Final[set[JobId]] = set()
+        self.work: Final = RepeatedWork(wake)
+        self._context = context
+        self._wake = wake
+        self._preparer = RunPreparer(context)
+        self._prepared: dict[AttemptId, PreparedRun] = {}
+        self._outcomes: dict[AttemptId, AttemptOutcome] = {}
+        self._cleaned: set[AttemptId] = set()
+        self._process: AttemptProcess | None = None
+        self._write_error = ""
+        if (running := self.queue.running) is not None:
+            self._process = AttemptProcess(running.order, context)
+            context.device.whole_run = running.id.run
+
+    async def advance(self) -> None:
+        """Take one step of the state machine."""
+        stops = set(self.stops)
+        is_available = self.queue.running is None and self._take_device()
+        orders = [order for group in self.orders.values() for order in group]
+        facts = HostFacts(
+            orders, stops, self._prepared, self._outcomes, self._cleaned, is_available
+        )
+        queue = advance_queue(self.queue, facts)
+        try:
+            if queue != self.queue:
+                await asyncio.to_thread(self._write, queue)
+                self._adopt(queue)
+        except (OSError, StateDirError) as error:
+            self._write_error = explained(error)
+        else:
+            self._write_error = ""
+            self.stops.difference_update(stops)
+        if (running := self.queue.running) is not None and self._process is not None:
+            self._process.pass_requests(running.order)
+        wanted = {_key_of(attempt): self._work_for(attempt) for attempt in self.queue.attempts}
+        wanted[int(time.monotonic()) // _EXPIRY_INTERVAL_S] = self._expire
+        self.work.keep(wanted)
+
+    def report(self, hardware: HostDevice) -> HostReport:
+        """Return the report for the peers."""
+        context, attempts = self._context, self.queue.attempts
+        device = replace(
+            hardware,
+            allows_members=context.allows_programs(),
+            accepted_bytes=context.data_limits().accepted_bytes,
+            is_limited=context.throttle.percent < 100,
+            user=context.device.other_user,
+        )
+        waiting = (one for one in attempts if one.phase <= HostPhase.QUEUED)
+        stalled = tuple(one.id for one in waiting if _key_of(one) in self.work.errors)
+        return HostReport(device, attempts, stalled)
+
+    def progress(self, origin: NodeId) -> HostProgress:
+        """Return the progress of an origin's attempts."""
+        own = (one for one in self.queue.attempts if one.id.origin == origin)
+        found = {one.id: self._progress_of(one) for one in own if one.id not in self._prepared}
+        for order in self.orders.get(origin, ()) if self._write_error else ():
+            text = as_reason(f"its disk: {self._write_error}")
+            found[order.attempt] = AttemptProgress(order.attempt, text)
+        return HostProgress(tuple(one for one in found.values() if one.is_notable))
+
+    def check_results(self) -> None:
+        """Look for the results again, because the owner may have removed them."""
+        for attempt in self.queue.attempts:
+            if attempt.phase is HostPhase.ENDED:
+                self.work.forget(_key_of(attempt))
+
+    def _progress_of(self, attempt: HostedAttempt) -> AttemptProgress:
+        error = self.work.errors.get(_key_of(attempt))
+        problem = "" if error is None else as_reason(f"a retry after an error: {explained(error)}")
+        if attempt.phase is HostPhase.RUNNING and self._process is not None:
+            files = self._process.files
+            activity = files.read_activity()
+            return AttemptProgress(attempt.id, problem or activity, files.output_bytes())
+        activity = as_reason(self._preparer.activity_of(attempt.id))
+        return AttemptProgress(attempt.id, activity or problem)
+
+    def _take_device(self) -> bool:
+        context = self._context
+        while first := next_attempt(self.queue.attempts, self._prepared):
+            if self._preparer.is_current(first.id, self._prepared[first.id]):
+                break
+            del self._prepared[first.id]
+            self.work.forget(_key_of(first))
+        may_start = context.throttle.percent == 100 and not self._write_error
+        is_granted = context.device.request(first.id.run if first and may_start else None)
+        return is_granted and context.clear_device()
+
+    def _write(self, queue: HostQueue) -> None:
+        path = self._context.state_dir / QUEUE_FILE
+        with suppress(OSError):  # the write reports the cause
+            make_parents(path.parent)
+        Reserve(self._context.state_dir).write_file(path, pack(queue))
+
+    def _adopt(self, queue: HostQueue) -> None:
+        before, self.queue = self.queue.running, queue
+        if before is None and (running := queue.running) is not None:
+            log.info("whole run started", run=running.id.run, of=running.order.submission.machine)
+            self._context.device.whole_run = running.id.run
+            self._process = AttemptProcess(running.order, self._context)
+            self._process.start(self._prepared[running.id])
+        elif before is not None and queue.running is None:
+            log.info("whole run ended", run=before.id.run)
+            self._process = None
+        listed = {one.id for one in queue.attempts}
+        waiting = {one.id for one in queue.attempts if one.phase <= HostPhase.QUEUED}
+        self._preparer.retain(waiting)
+        self._prepared = {one: run for one, run in self._prepared.items() if one in waiting}
+        self._outcomes = {one: end for one, end in self._outcomes.items() if one in listed}
+        self._cleaned &= listed
+        self._wake()
+
+    # -- the work of each phase -------------------------------------------------------------------
+
+    def _work_for(self, attempt: HostedAttempt) -> Work:
+        match attempt.phase:
+            case HostPhase.RECEIVING | HostPhase.QUEUED:
+                return partial(self._prepare, attempt)
+            case HostPhase.RUNNING:
+                return partial(self._watch, attempt.order)
+            case HostPhase.ENDED:
+                return partial(self._keep_results, attempt)
+            case HostPhase.RELEASED:
+                return partial(self._clean, attempt)
+
+    async def _prepare(self, attempt: HostedAttempt) -> None:
+        await self._pin(attempt.order)
+        try:
+            prepared = await self._preparer.prepare(
+                attempt.order, lambda: self._process is not None
+            )
+        except DataSetError as error:
+            if isinstance(error.__cause__, PeerError):
+                raise error.__cause__ from None
+            if attempt.phase is HostPhase.QUEUED:  # its user may be asleep, and relies on it
+                raise
+            self._outcomes[attempt.id] = AttemptOutcome(Ending.REFUSED, explained(error))
+        else:
+            self._prepared[attempt.id] = prepared
+
+    async def _watch(self, order: RunOrder) -> None:
+        assert self._process is not None, "a running attempt has a process"
+        await self._serve_output(order)
+        outcome = await self._process.outcome()
+        if outcome.results is not None:
+            await self._serve_results(order)
+        self._outcomes[order.attempt] = outcome
+
+    async def _keep_results(self, attempt: HostedAttempt) -> None:
+        if attempt.outcome is None or attempt.outcome.results is None:
+            return
+        try:
+            await self._serve_output(attempt.order)
+            await self._serve_results(attempt.order)
+        except FileNotFoundError:
+            reason = "its results were deleted on that machine"
+            self._outcomes[attempt.id] = AttemptOutcome(Ending.EXITED, reason)
+
+    async def _clean(self, attempt: HostedAttempt) -> None:
+        store = self._context.store
+        for name in (*STREAM_NAMES, LIST_NAME, CONTENTS_NAME):
+            store.server.withdraw(*served_as(attempt.order, name))
+        files = HostedFiles.of(self._context.state_dir, attempt.id)
+        if (outcome := attempt.outcome) is not None and outcome.results is not None:
+            await asyncio.to_thread(remove_tree, files.run if outcome.is_success else files.path)
+            with suppress(OSError):
+                files.released.touch()
+        store.release(_pin_owner(attempt.id))
+        self._cleaned.add(attempt.id)
+
+    async def _expire(self) -> None:
+        """Delete the directories that have waited ``keep-data`` days for a resume."""
+        state_dir = self._context.state_dir
+        oldest_s = time.time() - self._context.data_limits().retention_s
+        used = {HostedFiles.of(state_dir, one.id).run.name for one in self.queue.attempts}
+        for marker in list((state_dir / HOSTED).glob(f"[!.]*/{RELEASED_FILE}")):
+            if (run := marker.parent).name not in used and marker.stat().st_mtime < oldest_s:
+                run.rename(run.with_name(f".expired-{run.name}"))
+        for run in list((state_dir / HOSTED).glob(".expired-*")):
+            await asyncio.to_thread(remove_tree, run)
+
+    async def _pin(self, order: RunOrder) -> None:
+        pin = _pin_owner(order.attempt), entries_of(order.submission)
+        await asyncio.to_thread(self._context.store.pin, *pin, is_durable=True)
+
+    async def _serve_output(self, order: RunOrder) -> None:
+        await self._pin(order)
+        files = HostedFiles.of(self._context.state_dir, order.attempt)
+        for name, path in zip(STREAM_NAMES, files.outputs, strict=True):
+            stream = DataStream([(bytes(path), 0, GROWING_BYTES)])
+            self._context.store.server.offer(*served_as(order, name), stream)
+
+    async def _serve_results(self, order: RunOrder) -> None:
+        files = HostedFiles.of(self._context.state_dir, order.attempt)
+        streams = await asyncio.to_thread(_result_streams, files)
+        for name, stream in zip((LIST_NAME, CONTENTS_NAME), streams, strict=True):
+            self._context.store.server.offer(*served_as(order, name), stream)
+
+
+def _result_streams(files: HostedFiles) -> tuple[DataStream, DataStream]:
+    packed = files.results.read_bytes()
+    results = PathList.decode(packed).files()
+    contents = ((os.fsencode(f"{files.files}{name}"), 0, one.nbytes) for name, one in results)
+    return DataStream([(bytes(files.results), 0, len(packed))]), DataStream(contents)
+
+
+def _key_of(attempt: HostedAttempt) -> Hashable:
+    return attempt.id, max(attempt.phase, HostPhase.QUEUED)
+
+
+def _pin_owner(attempt: AttemptId) -> str:
+    return f"hosted {attempt.origin} {attempt.run} {attempt.number}"

@@ -1,0 +1,165 @@
+"""The description of a command, and the lists of a project's files and of a run's results."""
+
+import os
+import stat
+from collections.abc import Callable, Collection, Iterable
+from enum import IntEnum
+from pathlib import Path
+from typing import Annotated, Final, Self
+
+import msgspec
+
+from greedw_daemon.system.file_systems import sync_file_system
+from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.record import Record, unpack
+from greedw_p2p.shipping.manifest import FileContent, hash_file
+
+COMMAND_FILE: Final = ".greedw-command"
+PATHS_FILE: Final = ".greedw-paths"
+"""The main files of a run's two programs."""
+
+RESULTS_DIRECTORY: Final = "greedw-runs"
+"""The directory in a project for the results that stay staged, and for replaced files."""
+
+_SINGLE_SYNCS_MAX: Final = 64
+
+
+class PathKind(IntEnum):
+    """The things that a path can name."""
+
+    ABSENT = 0
+    FILE = 1
+    DIRECTORY = 2
+    LINK = 3
+    OTHER = 4
+    """A special file, or a path that cannot be examined."""
+
+
+class PathState(Record, frozen=True, gc=False):
+    """One path. ``target`` is a link's resolved path; empty if the origin has no such path."""
+
+    path: bytes
+    kind: PathKind = PathKind.ABSENT
+    content: FileContent | None = None
+    target: bytes = b""
+    mode: Annotated[int, msgspec.Meta(ge=0, le=0o777)] = 0
+    modified_ns: Annotated[int, msgspec.Meta(gt=-(2**63), le=2**63 - 1)] = 0
+
+    @classmethod
+    def read(cls, path: str, content_of: Callable[[str], FileContent] = hash_file) -> Self:
+        """Describe a path without following its last link; raises OSError."""
+        encoded = os.fsencode(path)
+        try:
+            status = os.lstat(path)
+        except FileNotFoundError:
+            return cls(encoded)
+        attributes = status.st_mode & 0o777, status.st_mtime_ns
+        if stat.S_ISREG(status.st_mode):
+            return cls(encoded, PathKind.FILE, content_of(path), b"", *attributes)
+        if stat.S_ISDIR(status.st_mode):
+            return cls(encoded, PathKind.DIRECTORY, None, b"", *attributes)
+        if stat.S_ISLNK(status.st_mode):
+            return cls(encoded, PathKind.LINK, None, os.path.realpath(encoded))
+        return cls(encoded, PathKind.OTHER)
+
+    @property
+    def name(self) -> str:
+        """The path as text."""
+        return os.fsdecode(self.path)
+
+    @property
+    def link_text(self) -> str:
+        """A link's target relative to the link, which is valid on both machines."""
+        return os.path.relpath(os.fsdecode(self.target), os.path.dirname(self.name))
+
+    def has_content_of(self, other: "PathState") -> bool:
+        """Compare two states without their paths, times and permissions."""
+        return (self.kind, self.content, self.target) == (other.kind, other.content, other.target)
+
+    def apply_attributes(self, path: str) -> None:
+        """Give a file or a directory this state's permissions and time; raises OSError."""
+        own = stat.S_IRWXU if self.kind is PathKind.DIRECTORY else stat.S_IRUSR
+        os.utime(path, ns=(self.modified_ns, self.modified_ns))
+        os.chmod(path, self.mode | own)
+
+
+class PathList(Record, frozen=True):
+    """Sorted paths. A list of results that ``continues`` includes those of the previous attempt."""
+
+    states: tuple[PathState, ...] = ()
+    continues: bool = False
+
+    @classmethod
+    def decode(cls, packed: bytes) -> Self:
+        """Decode a list from another machine; raises MalformedMessageError."""
+        listed = unpack(packed, cls)
+        previous = b""
+        for state in listed.states:
+            has_paths = _is_plain(state.path) and (not state.target or _is_plain(state.target))
+            is_complete = (state.kind is PathKind.FILE) == (state.content is not None)
+            if not (has_paths and is_complete and state.path > previous):
+                raise MalformedMessageError(f"the file {state.name[:200]!r} is listed wrongly")
+            previous = state.path
+        return listed
+
+    @classmethod
+    def of(cls, states: Iterable[PathState], *, continues: bool = False) -> Self:
+        """Sort states into a list."""
+        return cls(tuple(sorted(states, key=lambda state: state.path)), continues)
+
+    def by_name(self) -> dict[str, PathState]:
+        """Return the states by their paths."""
+        return {state.name: state for state in self.states}
+
+    def files(self) -> list[tuple[str, FileContent]]:
+        """Return the regular files, in the order in which results are sent."""
+        return [(state.name, state.content) for state in self.states if state.content is not None]
+
+
+class WholeCommand(Record, frozen=True):
+    """The parts of a command that ``LaunchSettings`` lacks.
+
+    Attributes:
+        places: the sent paths, by each spelling that the command or its source may use.
+        new_paths: absolute paths in the command that the origin lacks. They are outputs, unless the
+            host has them.
+        terminals: whether each stream is a terminal. A single stream has both kinds of output.
+        window: the terminal's rows and columns.
+    """
+
+    project: bytes
+    working: bytes
+    is_python: bool
+    places: dict[bytes, bytes]
+    new_paths: tuple[bytes, ...]
+    search_path: tuple[bytes, ...]
+    console_scripts: dict[bytes, bytes]
+    terminals: Annotated[tuple[bool, ...], msgspec.Meta(min_length=1, max_length=2)]
+    window: tuple[int, int]
+    umask: int
+    user: int
+    is_detached: bool
+
+
+def sync_paths(paths: Collection[str], top: Path) -> None:
+    """Make files and directories durable, with their parents up to ``top``; raises OSError."""
+    if len(paths) > _SINGLE_SYNCS_MAX:
+        _sync(top, sync_file_system)
+        return
+    chains = ((Path(path), *Path(path).parents) for path in paths)
+    for path in {one for chain in chains for one in chain if one.is_relative_to(top)}:
+        if not path.is_symlink() and (path.is_file() or path.is_dir()):
+            _sync(path, os.fsync)
+
+
+def _sync(path: Path, sync: Callable[[int], None]) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        sync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _is_plain(path: bytes) -> bool:
+    first, *parts = path.split(b"/")
+    return not first and bool(parts) and b"\0" not in path and {b"", b".", b".."}.isdisjoint(parts)

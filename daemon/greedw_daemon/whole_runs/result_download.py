@@ -1,0 +1,134 @@
+"""Copies an attempt's output and results from its host to the origin's state directory.
+
+An interrupted transfer continues after the stored bytes. Only regular files are written, so a
+host's list cannot lead out of the attempt's directory.
+"""
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from greedw_daemon.store.download import DataDownload
+from greedw_daemon.store.server import file_key
+from greedw_daemon.whole_runs.context import (
+    CONTENTS_NAME,
+    GROWING_BYTES,
+    LIST_NAME,
+    STREAM_NAMES,
+    WholeRunContext,
+    served_as,
+    share_text,
+)
+from greedw_daemon.whole_runs.directories import SentFiles, size_of
+from greedw_daemon.whole_runs.path_lists import PathList, sync_paths
+from greedw_p2p.errors import PeerError
+from greedw_p2p.limits import KIB
+from greedw_p2p.shipping.bundle import UNPACKED_BYTES_MAX, digest_of
+from greedw_p2p.shipping.manifest import FileContent, hash_file
+from greedw_p2p.whole_runs.records import StoredBytes
+from greedw_p2p.whole_runs.sent_run import SentRun
+
+_BLOCK_BYTES: Final = 4 * KIB
+
+
+class _MissingPart(NamedTuple):
+    """The end of a file, from ``offset`` on. ``start`` is its position in the served stream."""
+
+    path: Path
+    offset: int
+    start: int
+    nbytes: int
+
+
+class ResultDownload:
+    """One attempt's transfers. Its methods raise PeerError, DataSetError and OSError."""
+
+    def __init__(self, run: SentRun, context: WholeRunContext) -> None:
+        assert run.host is not None, "the attempt has started"
+        self.progress = ""
+        self._order = run.order
+        self._store = context.store
+        self._files = SentFiles.of(context.state_dir, run)
+        fetch = context.store.server.read_offered if run.host == context.me.node else context.fetch
+        self._download = DataDownload(fetch, run.host, is_busy=lambda: False)
+
+    async def copy_output(self, sizes: tuple[int, int]) -> None:
+        """Extend the two streams to these sizes."""
+        for name, path, nbytes in zip(STREAM_NAMES, self._files.outputs, sizes, strict=True):
+            await self._complete(name, [(path, nbytes)], GROWING_BYTES)
+
+    async def copy_results(self, listed: StoredBytes) -> None:
+        """Store and verify the results, and make them durable together with the output."""
+        files = self._files
+        if listed.nbytes > UNPACKED_BYTES_MAX:
+            raise PeerError(f"the list of results has {listed.nbytes:,} bytes, which is too long")
+        await self._complete(LIST_NAME, [(files.results, listed.nbytes)])
+        results = await asyncio.to_thread(self._read_list, listed)
+        await self._complete(CONTENTS_NAME, [(path, one.nbytes) for path, one in results])
+        await asyncio.to_thread(_verify, results)
+        paths = [*(path for path, _ in results), files.results, *files.outputs]
+        await asyncio.to_thread(sync_paths, list(map(str, paths)), files.state_dir)
+
+    def _read_list(self, listed: StoredBytes) -> list[tuple[Path, FileContent]]:
+        packed = self._files.results.read_bytes()
+        if digest_of(packed) != listed.digest:
+            self._files.results.unlink()
+            raise PeerError("the received list of results does not match its digest")
+        results = PathList.decode(packed).files()
+        return [(Path(f"{self._files.files}{name}"), content) for name, content in results]
+
+    async def _complete(self, name: str, files: Sequence[tuple[Path, int]], total: int = 0) -> None:
+        """Fetch the missing ends of some files, which the host serves as one stream."""
+        missing = await asyncio.to_thread(self._missing_parts, files)
+        total = total or sum(nbytes for _, nbytes in files)
+        done = total - sum(part.nbytes for part in missing)
+        ranges: list[tuple[int, int]] = []
+        for part in missing:
+            start = ranges.pop()[0] if ranges and sum(ranges[-1]) == part.start else part.start
+            ranges.append((start, part.start + part.nbytes - start))
+
+        def write(content: memoryview) -> None:
+            nonlocal done
+            self._store.make_room(len(content), is_record=name != CONTENTS_NAME)
+            _write_parts(missing, content)
+            done += len(content)
+            self.progress = share_text(done, total) if name == CONTENTS_NAME else ""
+
+        key = file_key(*served_as(self._order, name))
+        await self._download.run(key, total, ranges, write, lambda: None)
+
+    def _missing_parts(self, files: Sequence[tuple[Path, int]]) -> deque[_MissingPart]:
+        missing = deque[_MissingPart]()
+        start = 0
+        for path, nbytes in files:
+            if (stored := size_of(path)) < nbytes:
+                missing.append(_MissingPart(path, stored, start + stored, nbytes - stored))
+            start += nbytes
+        self._store.make_room(sum(one.nbytes + _BLOCK_BYTES for one in missing), is_record=True)
+        for path, _ in files:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch(0o600)
+        return missing
+
+
+def _write_parts(missing: deque[_MissingPart], content: memoryview) -> None:
+    while content:
+        part = missing.popleft()
+        size = min(len(content), part.nbytes)
+        with part.path.open("r+b") as file:
+            file.seek(part.offset)
+            file.write(content[:size])
+        content = content[size:]
+        if size < part.nbytes:
+            missing.appendleft(part._replace(offset=part.offset + size, nbytes=part.nbytes - size))
+
+
+def _verify(results: Sequence[tuple[Path, FileContent]]) -> None:
+    damaged = [path for path, content in results if hash_file(str(path)) != content]
+    for path in damaged:
+        os.unlink(path)
+    if damaged:
+        raise PeerError(f"the received bytes of {damaged[0].name} do not match its digest")

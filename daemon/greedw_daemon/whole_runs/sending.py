@@ -1,0 +1,218 @@
+"""The origin's side: it stores the runs, and brings their output and results home."""
+
+import asyncio
+import os
+import sys
+from collections.abc import Callable, Collection, Hashable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from greedw_daemon.checkpoints.files import make_parents
+from greedw_daemon.cluster.state_files import Reserve
+from greedw_daemon.jobs.resumption import new_job_id
+from greedw_daemon.store.local import remove_tree
+from greedw_daemon.system.log_setup import get_logger
+from greedw_daemon.whole_runs.context import RepeatedWork, WholeRunContext, Work, entries_of
+from greedw_daemon.whole_runs.directories import (
+    SentFiles,
+    read_command,
+    read_sent_run,
+    sent_pin_owner,
+    sent_record_path,
+    sent_run_ids,
+)
+from greedw_daemon.whole_runs.result_download import ResultDownload
+from greedw_p2p.errors import NO_ROOM_HINT, DaemonError, Exit, StateDirError
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.record import pack
+from greedw_p2p.whole_runs.origin import OriginFacts, advance_runs
+from greedw_p2p.whole_runs.placement import KnownHosts
+from greedw_p2p.whole_runs.records import (
+    ATTEMPTS_MAX,
+    AttemptId,
+    AttemptProgress,
+    RunOrder,
+    Submission,
+)
+from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+
+ENDED_KEPT: Final = 250
+"""Number of ended runs that keep their output, and their project for a resume."""
+
+_DELIVERY_MODULE: Final = "greedw_daemon.whole_runs.delivery"
+_POLL_S: Final = 0.05
+_EXIT_S: Final = 10.0
+_TRANSFERS_MAX: Final = 2
+"""A laptop that wakes after a sweep finds hundreds of results at once."""
+
+log = get_logger()
+
+
+class RunSender:
+    """This node's runs, in order of submission. The caller runs one changing method at a time."""
+
+    def __init__(self, context: WholeRunContext, wake: Callable[[], None]) -> None:
+        self.runs: dict[JobId, SentRun] = {}
+        self.progress: Final[dict[NodeId, dict[AttemptId, AttemptProgress]]] = {}
+        self.work: Final = RepeatedWork(wake)
+        self._context = context
+        self._wake = wake
+        self._downloads: dict[AttemptId, ResultDownload] = {}
+        self._fetched: set[AttemptId] = set()
+        self._write_errors: dict[JobId, DaemonError] = {}
+        self._transfers = asyncio.Semaphore(_TRANSFERS_MAX)
+        self._deliveries = asyncio.Semaphore(_TRANSFERS_MAX)
+        self.read_runs()
+
+    def read_runs(self) -> None:
+        """Read the records, at the start and after a user has removed some."""
+        runs: list[SentRun] = []
+        for name in sent_run_ids(self._context.state_dir):
+            try:
+                runs += filter(None, [read_sent_run(self._context.state_dir, name)])
+            except StateDirError as error:  # its host keeps the results
+                log.warning("whole run not readable", reason=str(error), hint=error.hint)
+        self.runs = {run.id: run for run in sorted(runs, key=lambda run: run.position)}
+
+    @property
+    def open_runs(self) -> list[SentRun]:
+        """The runs that have not ended."""
+        return [run for run in self.runs.values() if run.phase is not SentPhase.ENDED]
+
+    async def submit(
+        self, name: str, submission: Submission, choice: HostChoice, restarts: int
+    ) -> JobId:
+        """Store a run whose two programs are uploaded; raises DaemonError."""
+        context = self._context
+        if len(self.open_runs) >= ATTEMPTS_MAX:
+            raise DaemonError(
+                f"this machine has {ATTEMPTS_MAX:,} runs that have not ended",
+                hint="wait for some of them; greedw jobs lists them",
+                exit_code=Exit.REFUSED,
+            )
+        while (run := new_job_id(name)) in self.runs:
+            pass
+        position = max((one.position for one in self.runs.values()), default=0) + 1
+        order = RunOrder(AttemptId(context.me.node, run, 1), submission)
+        await self.store(SentRun(order, position, choice, restarts))
+        context.data_sets.end_upload(submission.command.digest)
+        context.data_sets.end_upload(submission.project.digest)
+        ended = [one.id for one in self.runs.values() if one.phase is SentPhase.ENDED]
+        for old in ended[:-ENDED_KEPT]:
+            del self.runs[old]
+            context.store.release(sent_pin_owner(old))
+            await asyncio.to_thread(remove_tree, sent_record_path(context.state_dir, old).parent)
+        return run
+
+    async def store(self, run: SentRun) -> None:
+        """Replace a run's record; raises DaemonError."""
+        try:
+            await asyncio.to_thread(self._write, run, self.runs.get(run.id))
+        except (OSError, StateDirError) as error:
+            raise DaemonError(f"the run cannot be recorded: {error}", hint=NO_ROOM_HINT) from error
+        self.runs[run.id] = run
+        self._wake()
+
+    async def advance(self, hosts: KnownHosts, evicted: Collection[NodeId]) -> None:
+        """Take one step of the state machine."""
+        runs = self.open_runs
+        delivering = (run for run in runs if run.phase is SentPhase.DELIVERING)
+        delivered = {run.order.attempt for run in delivering if self._files(run).receipt.exists()}
+        errors: dict[JobId, DaemonError] = {}
+        for run in advance_runs(runs, OriginFacts(hosts, evicted, self._fetched, delivered)):
+            try:
+                if run != self.runs[run.id]:
+                    await self.store(run)
+            except DaemonError as error:
+                errors[run.id] = error
+        self._write_errors = errors
+        started = [run for run in self.open_runs if run.phase >= SentPhase.RUNNING]
+        self._fetched.intersection_update(run.order.attempt for run in started)
+        possible = (run for run in started if run.host in hosts or not run.is_on_host)
+        self.work.keep({_key_of(run): self._work_for(run) for run in possible})
+
+    def progress_of(self, run: SentRun) -> AttemptProgress:
+        """Return the host's newest progress, or that of the transfer of results."""
+        attempt = run.order.attempt
+        if (download := self._downloads.get(attempt)) is not None and download.progress:
+            return AttemptProgress(attempt, f"its results: {download.progress}")
+        known = {} if run.host is None else self.progress.get(run.host, {})
+        return known.get(attempt) or AttemptProgress(attempt)
+
+    def error_of(self, run: SentRun) -> Exception | None:
+        """Return this node's newest failure for a run, unless a transfer has resumed since."""
+        download = self._downloads.get(run.order.attempt)
+        if download is not None and download.progress:
+            return None
+        return self._write_errors.get(run.id) or self.work.errors.get(_key_of(run))
+
+    def _files(self, run: SentRun) -> SentFiles:
+        return SentFiles.of(self._context.state_dir, run)
+
+    def _write(self, run: SentRun, before: SentRun | None) -> None:
+        state_dir, store = self._context.state_dir, self._context.store
+        if before is not None and self._files(before).receipt.exists():
+            remove_tree(self._files(before).files)
+        path = sent_record_path(state_dir, run.id)
+        make_parents(path.parent)
+        Reserve(state_dir).write_file(path, pack(run))
+        if run.is_finished:
+            store.release(sent_pin_owner(run.id))
+        else:
+            store.pin(sent_pin_owner(run.id), entries_of(run.order.submission), is_durable=True)
+
+    def _work_for(self, run: SentRun) -> Work:
+        if run.phase is SentPhase.RUNNING:
+            return partial(self._follow_output, run)
+        return partial(self._fetch if run.phase is SentPhase.FETCHING else self._deliver, run)
+
+    async def _follow_output(self, run: SentRun) -> None:
+        download = ResultDownload(run, self._context)
+        copied = None
+        while True:
+            if (sizes := self.progress_of(run).output_bytes) != copied:
+                await download.copy_output(sizes)
+                copied = sizes
+                self.work.errors.pop(_key_of(run), None)
+            await asyncio.sleep(_POLL_S)
+
+    async def _fetch(self, run: SentRun) -> None:
+        assert run.outcome is not None, "the attempt has ended"
+        assert run.outcome.results is not None, "the attempt has results"
+        async with self._transfers:
+            download = self._downloads[run.order.attempt] = ResultDownload(run, self._context)
+            try:
+                await download.copy_output(run.outcome.output_bytes)
+                await download.copy_results(run.outcome.results)
+            finally:
+                self._downloads.pop(run.order.attempt, None)
+        self._fetched.add(run.order.attempt)
+
+    async def _deliver(self, run: SentRun) -> None:
+        state_dir, submission = self._context.state_dir.absolute(), run.order.submission
+        if (await asyncio.to_thread(read_command, state_dir, submission)).user != os.geteuid():
+            raise DaemonError(
+                "the daemon's user cannot write to the project",
+                hint=f"to deliver the results: greedw run --attach {run.id}",
+            )
+        arguments = state_dir, run.id, str(run.order.attempt.number), pack(submission).hex()
+        async with self._deliveries:
+            process = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-P", "-m", _DELIVERY_MODULE, *arguments),
+                stdin=asyncio.subprocess.DEVNULL,
+                stderr=asyncio.subprocess.PIPE,
+            )
+            try:
+                _, error = await process.communicate()
+            except asyncio.CancelledError:
+                with suppress(TimeoutError):  # it may be between two renames
+                    await asyncio.wait_for(process.wait(), _EXIT_S)
+                raise
+        if process.returncode:
+            reason = error.decode(errors="replace").strip().rpartition("\n")[2]
+            raise DaemonError(reason or "the delivery was killed")
+
+
+def _key_of(run: SentRun) -> Hashable:
+    return run.order.attempt, run.phase

@@ -1,0 +1,233 @@
+"""Connects both sides of whole runs to the peers and to the user's commands.
+
+All its state is on disk or is repeated by a peer, so each incarnation has its own service.
+"""
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import psutil
+
+from greedw_daemon.runs.status import RunStatus
+from greedw_daemon.system.cgroup_limits import processors
+from greedw_daemon.system.failures import report_failure
+from greedw_daemon.system.gpus import gpu_memory_bytes, installed_gpus, uses_gpu
+from greedw_daemon.system.tasks import TaskSet
+from greedw_daemon.whole_runs.context import WholeRunContext, explained
+from greedw_daemon.whole_runs.directories import SentFiles
+from greedw_daemon.whole_runs.hosting import RunHost
+from greedw_daemon.whole_runs.sending import RunSender
+from greedw_daemon.whole_runs.status import ended_status, hosted_statuses, open_status
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.ids import ContentDigest, JobId, MemberId, NodeId
+from greedw_p2p.limits import MIB
+from greedw_p2p.whole_runs import records
+from greedw_p2p.whole_runs.origin import orders_for
+from greedw_p2p.whole_runs.placement import KnownHost
+from greedw_p2p.whole_runs.records import Goal, HostDevice, HostPhase, WholeRunMessage
+from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+
+_BUSY_INTERVAL_S: Final = 0.2
+"""Interval of steps on a host with attempts, and so of the updates of a progress bar."""
+
+_IDLE_INTERVAL_S: Final = 1.0
+_REPEAT_S: Final = 30.0
+_MEMORY_UNIT_BYTES: Final = 1024 * MIB
+"""Equal machines differ by a few pages, which must not decide between them."""
+
+
+class WholeRunService:
+    """The whole runs of one node."""
+
+    def __init__(
+        self,
+        context: WholeRunContext,
+        send: Callable[[MemberId, WholeRunMessage], None],
+        evicted: Iterable[NodeId],
+    ) -> None:
+        """Read the stored runs; raises StateDirError."""
+        self._context = context
+        self._me = context.me.node
+        self._send_to_peer = send
+        self._evicted = evicted
+        self._wake = asyncio.Event()
+        self._changing = asyncio.Lock()
+        self._host = RunHost(context, self._wake.set)
+        self._sender = RunSender(context, self._wake.set)
+        self._hosts: dict[NodeId, KnownHost] = {}
+        self._sent: dict[tuple[NodeId, type], WholeRunMessage] = {}
+        self._repeat_s = 0.0
+        self._tasks = TaskSet()
+        self._tasks.start(self._run(), "whole runs")
+
+    @property
+    def hosts(self) -> dict[NodeId, KnownHost]:
+        """The connected nodes that have sent a report, including this one."""
+        member_of = self._context.mesh.member_of
+        return {n: host for n, host in self._hosts.items() if n == self._me or member_of(n)}
+
+    def programs(self) -> list[ContentDigest]:
+        """Return the commands whose credentials are needed."""
+        hosted = (one for one in self._host.queue.attempts if one.phase <= HostPhase.RUNNING)
+        orders = *(one.order for one in hosted), *(run.order for run in self._sender.open_runs)
+        return [order.submission.command.digest for order in orders]
+
+    def statuses(self) -> list[RunStatus]:
+        """Describe this node's runs, and those on the connected hosts."""
+        others = (run for host in self.hosts.values() for run in hosted_statuses(host, self._me))
+        return [*{run.id: run for run in others}.values(), *map(self.status_of, self._sender.runs)]
+
+    def status_of(self, name: JobId) -> RunStatus:
+        """Describe one of this node's runs; raises DaemonError."""
+        run = self._run_named(name)
+        if run.phase is SentPhase.ENDED:
+            return ended_status(run, SentFiles.of(self._context.state_dir, run).read_receipt())
+        host = None if run.host is None else self.hosts.get(run.host)
+        error = self._sender.error_of(run)
+        problem = "" if error is None else explained(error)
+        return open_status(run, host, self._sender.progress_of(run).waits_for, problem)
+
+    def error_of(self, name: JobId) -> Exception | None:
+        """Return this node's newest failure for a run; raises DaemonError."""
+        return self._sender.error_of(self._run_named(name))
+
+    async def submit(
+        self, name: str, submission: records.Submission, choice: HostChoice, restarts: int
+    ) -> JobId:
+        """Store a new run, and return its id; raises DaemonError."""
+        async with self._changing:
+            return await self._sender.submit(name, submission, choice, restarts)
+
+    async def interrupt(self, name: JobId) -> None:
+        """Send SIGINT to a run's command; raises DaemonError."""
+        async with self._changing:
+            await self._sender.store(self._run_named(name).interrupted())
+
+    async def resume(self, name: JobId) -> None:
+        """Give a stopped or failed run a new attempt; raises DaemonError."""
+        async with self._changing:
+            run = self._run_named(name)
+            if run.phase is not SentPhase.ENDED or run.is_finished:
+                raise DaemonError(
+                    f"the run {name} is {self.status_of(name).state} already",
+                    hint=f"to see its output: greedw run --attach {name}",
+                    exit_code=Exit.REFUSED,
+                )
+            await self._sender.store(run.resumed())
+
+    async def stop(self, name: JobId) -> None:
+        """Stop any node's run, without waiting for its end; raises DaemonError."""
+        await self._stop_own(name)
+        for node, host in self.hosts.items():
+            for attempt in (one.id for one in host.report.attempts if one.id.run == name):
+                self._send(node, records.StopWholeRun(name))
+                self._send(attempt.origin, records.StopWholeRun(name))
+
+    def retry(self) -> None:
+        """Repeat the failed work now, because its cause may be gone."""
+        self._host.work.retry()
+        self._sender.work.retry()
+        self._wake.set()
+
+    async def notice_removals(self) -> None:
+        """Take note of the files that ``greedw clean`` has removed."""
+        async with self._changing:
+            self._sender.read_runs()
+            self._host.check_results()
+        self.retry()
+
+    def peer_connected(self, node: NodeId) -> None:
+        """Repeat all messages to a peer."""
+        self._sent = {key: message for key, message in self._sent.items() if key[0] != node}
+        self.retry()
+
+    def on_message(self, sender: NodeId, message: WholeRunMessage) -> None:
+        """Handle a message of a peer, or of this node's other side."""
+        match message:
+            case records.RunOrders(orders):
+                self._host.orders[sender] = tuple(o for o in orders if o.attempt.origin == sender)
+            case records.HostReport():
+                member = self._context.mesh.member_of(sender) or self._context.member
+                is_local = self._context.is_on_this_machine(sender)
+                self._hosts[sender] = KnownHost(member.name, message, is_local)
+            case records.HostProgress(attempts):
+                self._sender.progress[sender] = {one.attempt: one for one in attempts}
+                return
+            case records.StopWholeRun(run):
+                self._host.stops.add(run)
+                self._tasks.start(self._stop_for_peer(run), f"stop {run}")
+        self._wake.set()
+
+    async def close(self) -> None:
+        """Stop after the current step. The running command continues."""
+        async with self._changing:
+            await self._tasks.close()
+        await self._host.work.close()
+        await self._sender.work.close()
+
+    def _run_named(self, name: JobId) -> SentRun:
+        if name not in self._sender.runs:
+            raise DaemonError(f"there is no run {name} here", hint="greedw jobs lists them")
+        return self._sender.runs[name]
+
+    async def _stop_own(self, name: JobId) -> None:
+        async with self._changing:
+            if (run := self._sender.runs.get(name)) is not None:
+                await self._sender.store(run.with_goal(Goal.STOP))
+
+    async def _stop_for_peer(self, name: JobId) -> None:
+        with suppress(DaemonError):  # the host has the request too
+            await self._stop_own(name)
+
+    async def _run(self) -> None:
+        hardware = await asyncio.to_thread(_hardware, self._context.worker_resources.device)
+        while True:
+            self._wake.clear()
+            try:
+                async with self._changing:
+                    await self._host.advance()
+                    await self._sender.advance(self.hosts, set(self._evicted))
+                self._exchange(self._host.report(hardware))
+            except Exception as error:  # noqa: BLE001 - the next step may succeed
+                report_failure("advancing whole runs", error)
+            is_busy = any(one.phase <= HostPhase.RUNNING for one in self._host.queue.attempts)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_BUSY_INTERVAL_S if is_busy else _IDLE_INTERVAL_S):
+                    await self._wake.wait()
+
+    def _exchange(self, report: records.HostReport) -> None:
+        """Send the messages that have changed."""
+        if time.monotonic() >= self._repeat_s:
+            self._repeat_s = time.monotonic() + _REPEAT_S
+            self._sent.clear()
+        for node in (self._me, *(member.node for member in self._context.mesh.members())):
+            for message in self._messages_for(node, report):
+                if self._sent.get((node, type(message))) != message:
+                    self._sent[node, type(message)] = message
+                    self._send(node, message)
+
+    def _messages_for(self, node: NodeId, report: records.HostReport) -> Sequence[WholeRunMessage]:
+        messages: list[WholeRunMessage] = [report]
+        if self._host.orders.get(node):
+            messages.append(self._host.progress(node))
+        if self._sender.runs and node in self._hosts:
+            orders = orders_for(node, self._hosts[node].report, self._sender.runs.values())
+            messages.append(records.RunOrders(orders))
+        return messages
+
+    def _send(self, node: NodeId, message: WholeRunMessage) -> None:
+        if node == self._me:
+            self.on_message(node, message)
+        elif (member := self._context.mesh.member_of(node)) is not None:
+            self._send_to_peer(member.id, message)
+
+
+def _hardware(device: str) -> HostDevice:
+    has_gpu = uses_gpu(device, os.environ)
+    memory = gpu_memory_bytes(device, os.environ) if has_gpu else psutil.virtual_memory().total
+    rounded = round(memory / _MEMORY_UNIT_BYTES) * _MEMORY_UNIT_BYTES
+    return HostDevice(has_gpu, rounded, processors(), installed_gpus() > 1)

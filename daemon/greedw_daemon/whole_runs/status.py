@@ -1,0 +1,100 @@
+"""Describes whole runs: the origin's from its records, and all others from their hosts' reports."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from greedw_daemon.runs.status import RunStatus, WholeRunDetails
+from greedw_p2p.ids import NodeId
+from greedw_p2p.log.history import RunState
+from greedw_p2p.whole_runs.placement import KnownHost
+from greedw_p2p.whole_runs.records import AttemptId, Ending, Goal, HostPhase, RunOrder
+from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
+
+_SENT_STATES: Final = {
+    SentPhase.UNPLACED: RunState.STARTING,
+    SentPhase.OFFERED: RunState.STARTING,
+    SentPhase.QUEUED: RunState.QUEUED,
+    SentPhase.RUNNING: RunState.RUNNING,
+    SentPhase.FETCHING: RunState.FINISHING,
+    SentPhase.DELIVERING: RunState.FINISHING,
+}
+_HOSTED_STATES: Final = {
+    HostPhase.RECEIVING: RunState.STARTING,
+    HostPhase.QUEUED: RunState.QUEUED,
+    HostPhase.RUNNING: RunState.RUNNING,
+    HostPhase.ENDED: RunState.FINISHING,
+}
+
+
+def open_status(run: SentRun, host: KnownHost | None, activity: str, problem: str) -> RunStatus:
+    """Describe a run that has not ended. ``problem`` is a failure of the origin's own work."""
+    waits_for = ""
+    if problem:
+        waits_for = f"a retry after an error: {problem}"
+    elif run.phase is SentPhase.UNPLACED:
+        waits_for = "a connected machine that may run it"
+    elif host is None and run.is_on_host:
+        purpose = ", to stop it" if run.order.goal is Goal.STOP else ""
+        waits_for = (
+            f"{run.host_name}, which is not connected{purpose}. If that machine is gone for good: "
+            f"greedw evict {run.host}"
+        )
+    elif activity:
+        waits_for = f"{activity} (on {run.host_name})"
+    elif host is not None and run.phase is SentPhase.QUEUED:
+        waits_for = _queue_wait(run.order.attempt, host)
+    details = WholeRunDetails("" if run.host is None else run.host_name)
+    return _status(run.order, _SENT_STATES[run.phase], waits_for, details, is_local=True)
+
+
+def ended_status(run: SentRun, receipt: str) -> RunStatus:
+    """Describe a run that has ended."""
+    assert run.outcome is not None, "an ended run has an outcome"
+    state = RunState.STOPPED if run.outcome.ending is Ending.STOPPED else RunState.FAILED
+    state = RunState.FINISHED if run.is_finished else state
+    lines = *run.outcome.reason.splitlines(), *receipt.splitlines()
+    details = WholeRunDetails(run.host_name, run.outcome.exit_code, lines)
+    return _status(run.order, state, "", details, is_local=True)
+
+
+def hosted_statuses(host: KnownHost, me: NodeId) -> Iterator[RunStatus]:
+    """Describe the runs that a host has from other nodes than this one."""
+    for attempt in host.report.attempts:
+        outcome = attempt.outcome
+        if attempt.id.origin == me or attempt.phase is HostPhase.RELEASED:
+            continue
+        waits_for = _queue_wait(attempt.id, host) if attempt.phase is HostPhase.QUEUED else ""
+        if outcome is not None:
+            waits_for = f"{attempt.order.submission.machine} to fetch its results"
+        if outcome is None or outcome.results is not None:
+            details = WholeRunDetails(host.name, None if outcome is None else outcome.exit_code)
+            state = _HOSTED_STATES[attempt.phase]
+            yield _status(attempt.order, state, waits_for, details, is_local=False)
+
+
+def _queue_wait(attempt: AttemptId, host: KnownHost) -> str:
+    report = host.report
+    if attempt in report.stalled:
+        return f"disk space, packages or credentials on {host.name}"
+    if report.device.is_limited:
+        return f"{host.name}, whose owner limits greedw now (share or pause-load)"
+    running = (one.id.run for one in report.attempts if one.phase is HostPhase.RUNNING)
+    user = next(running, report.device.user)
+    return "" if user in {"", attempt.run} else f"{user}, which uses the device of {host.name}"
+
+
+def _status(
+    order: RunOrder, state: RunState, waits_for: str, details: WholeRunDetails, *, is_local: bool
+) -> RunStatus:
+    submission = order.submission
+    return RunStatus(
+        order.attempt.run,
+        state,
+        submission.command_line,
+        submission.machine,
+        is_local,
+        submission.started_s,
+        waits_for=waits_for,
+        is_closed=state is RunState.FINISHED,
+        whole=details,
+    )

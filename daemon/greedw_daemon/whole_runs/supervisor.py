@@ -1,0 +1,180 @@
+"""The process that copies a run's project, runs its command and lists the results.
+
+It needs no daemon, and inherits the attempt's lock. Its arguments are the attempt's directory, the
+packed ``Submission`` and the interpreters. Without interpreters, it only lists the results of an
+attempt whose supervisor has died.
+"""
+
+import errno
+import os
+import shlex
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from greedw_daemon.cluster.state_files import is_disk_full, write_file
+from greedw_daemon.runs import emergency_space
+from greedw_daemon.whole_runs.command_process import HostedCommand, processes_of, signal_processes
+from greedw_daemon.whole_runs.directories import HostedFiles, program_files, read_submission
+from greedw_daemon.whole_runs.workspace import Workspace
+from greedw_p2p.errors import NO_ROOM_HINT, GreedwError, StateDirError
+from greedw_p2p.record import pack, unpack
+from greedw_p2p.shipping.bundle import digest_of
+from greedw_p2p.shipping.file_layout import METADATA_DIRECTORY
+from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.whole_runs.records import (
+    AttemptOutcome,
+    Ending,
+    StoredBytes,
+    Submission,
+    as_reason,
+)
+
+_NOT_FOUND: Final = 127
+_NOT_EXECUTABLE: Final = 126
+_RETRY_S: Final = 2.0
+_POLL_S: Final = 0.1
+
+
+class _AttemptSupervisor:
+    def __init__(self, files: HostedFiles, submission: Submission) -> None:
+        self._files = files
+        self._command, project = read_submission(files.state_dir, submission)
+        self._program = program_files(files.state_dir, submission.command)
+        self._workspace = Workspace(files, self._command, project)
+        self._working = self._workspace.root + os.fsdecode(self._command.working)
+        self._programs = files.path / "bin"
+
+    def execute(self, python: str, base: str) -> AttemptOutcome:
+        """Run the command with a job environment's interpreter, and that of its base."""
+        files = self._files
+        emergency_space.reserve(files.path)
+        try:
+            launch = LaunchSettings.read(self._program)
+            self._workspace.fill()
+            self._write_programs(python)
+            arguments = self._arguments(launch, python)
+            variables = self._variables(launch, python, base)
+            credentials = {name: os.environb[name.encode()] for name in launch.credential_names}
+            process = HostedCommand(files, self._command, credentials)
+        except (OSError, GreedwError) as error:
+            hint = f"; {NO_ROOM_HINT}" if is_disk_full(error) else ""
+            reason = f"its project cannot be copied: {error}{hint}"
+            return AttemptOutcome(Ending.LOST, as_reason(reason))
+        files.report_activity("")
+        if own := [one for one in self._workspace.own_paths if one in " ".join(arguments)]:
+            process.warnings.append(
+                f"only that machine has {', '.join(own)}; any output stays there"
+            )
+        if files.stop_request.exists():
+            return AttemptOutcome(Ending.STOPPED)
+        signal.signal(signal.SIGTERM, lambda _number, _frame: process.terminate())
+        try:
+            status = process.run(arguments, self._working, variables)
+        except OSError as error:
+            code = _NOT_FOUND if error.errno == errno.ENOENT else _NOT_EXECUTABLE
+            reason = f"{os.path.basename(arguments[0])} cannot be started there: {error.strerror}"
+            return AttemptOutcome(Ending.EXITED, as_reason(reason), code)
+        return self._finish(process, status)
+
+    def _finish(self, process: HostedCommand, status: int) -> AttemptOutcome:
+        is_terminated = process.is_terminated
+        process.finish()
+        if self._files.stop_request.exists() and process.is_terminated:
+            return AttemptOutcome(Ending.STOPPED)
+        if is_terminated:
+            return AttemptOutcome(Ending.LOST, "the system has ended it, as at a shutdown")
+        code = 128 - status if status < 0 else status
+        if status == -signal.SIGKILL:
+            return AttemptOutcome(Ending.LOST, "it was killed, possibly for lack of memory", code)
+        return AttemptOutcome(Ending.EXITED, as_reason("; ".join(process.warnings)), code)
+
+    def recover(self) -> AttemptOutcome:
+        """End the processes that have outlived their supervisor."""
+        while processes_of(self._files):
+            signal_processes(self._files, signal.SIGKILL)
+            time.sleep(_POLL_S)
+        return AttemptOutcome(Ending.LOST, "its processes are gone, as after a reboot")
+
+    def record(self, outcome: AttemptOutcome) -> None:
+        """List the results, and store the outcome as soon as the disk allows it."""
+        files = self._files
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        emergency_space.release(files.path)
+        listed = pack(self._workspace.collect())
+        results = StoredBytes(digest_of(listed), len(listed))
+        if not files.baseline.exists():  # an incomplete copy may have filled the disk
+            self._workspace.remove_unchanged()
+        outcome = replace(outcome, results=results, output_bytes=files.output_bytes())
+        self._write(files.results, listed)
+        self._write(files.outcome, pack(outcome))
+        self._workspace.remove_unchanged()
+
+    def _write(self, path: Path, content: bytes) -> None:
+        while True:
+            try:
+                return write_file(path, content)
+            except StateDirError as error:
+                if not is_disk_full(error):
+                    raise
+            self._files.report_activity(f"disk space for the list of its results: {NO_ROOM_HINT}")
+            time.sleep(_RETRY_S)
+
+    def _write_programs(self, python: str) -> None:
+        """Make ``python`` and the origin's console scripts use the run's interpreter."""
+        wrapper = os.fsencode(f'#!/bin/sh\nexec {shlex.quote(python)} "$@"\n')
+        programs = {
+            os.path.basename(os.fsdecode(name)): b"#!/usr/bin/env python\n" + source
+            for name, source in self._command.console_scripts.items()
+        }
+        self._programs.mkdir(exist_ok=True)
+        for name, content in {**programs, "python": wrapper, "python3": wrapper}.items():
+            (self._programs / name).write_bytes(content)
+            (self._programs / name).chmod(0o700)
+
+    def _arguments(self, launch: LaunchSettings, python: str) -> list[str]:
+        is_python = self._command.is_python
+        first, *rest = (
+            self._workspace.translate(os.fsdecode(word), is_quoted=is_python)
+            for word in launch.arguments
+        )
+        if os.path.basename(launch.arguments[0]) in self._command.console_scripts:
+            first = str(self._programs / os.path.basename(first))
+        if is_python:
+            return [python, first, *rest]
+        local = os.path.join(self._working, first)
+        return [local if os.path.isfile(local) else first, *rest]
+
+    def _variables(self, launch: LaunchSettings, python: str, base: str) -> dict[str, str]:
+        variables = os.environ | {
+            name: self._workspace.translate(os.fsdecode(value), is_quoted=True)
+            for name, value in launch.variables.items()
+        }
+        programs = [str(self._programs), os.path.dirname(python), os.path.dirname(base)]
+        modules = [self._workspace.root + os.fsdecode(one) for one in self._command.search_path]
+        if (metadata := self._program / METADATA_DIRECTORY).exists():
+            modules.append(str(metadata))
+        if modules := [*modules, *filter(None, [os.environ.get("PYTHONPATH")])]:
+            variables["PYTHONPATH"] = os.pathsep.join(modules)
+        if "HF_TOKEN" in launch.credential_names:
+            # huggingface_hub.login() would save the token in the cache, over that of the owner.
+            variables["HF_TOKEN_PATH"] = str(self._files.path / "token")
+        variables["PATH"] = os.pathsep.join([*programs, *os.get_exec_path(variables)])
+        return variables | {"PWD": self._working, "PYTHONUNBUFFERED": "1"}
+
+
+def main(directory: str, submission: str, *interpreters: str) -> None:
+    """Supervise one attempt."""
+    # The command would inherit a signal that the daemon's starter has ignored.
+    signal.signal(signal.SIGINT, lambda _number, _frame: None)
+    files = HostedFiles(Path(directory))
+    supervisor = _AttemptSupervisor(files, unpack(bytes.fromhex(submission), Submission))
+    supervisor.record(supervisor.execute(*interpreters) if interpreters else supervisor.recover())
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,51 @@
+"""The choice of hosts for ``--on any``."""
+
+from greedw_p2p.whole_runs.origin import OriginFacts, advance_runs
+from greedw_p2p.whole_runs.placement import KnownHost
+from greedw_p2p.whole_runs.records import (
+    AttemptId,
+    HostDevice,
+    HostReport,
+    RunOrder,
+    StoredBytes,
+    Submission,
+)
+from greedw_p2p.whole_runs.sent_run import HostChoice, SentRun
+
+SUBMISSION = Submission(StoredBytes(), StoredBytes(), "train.py", "laptop", 0)
+
+
+def hosts_of(count, choice, **devices):
+    hosts = {n: KnownHost(n, HostReport(one), n == "laptop") for n, one in devices.items()}
+    orders = (RunOrder(AttemptId("laptop", f"run-{n}", 1), SUBMISSION) for n in range(count))
+    runs = [SentRun(order, n, choice) for n, order in enumerate(orders)]
+    return [run.host for run in advance_runs(runs, OriginFacts(hosts, (), (), ()))]
+
+
+def test_each_gpu_gets_a_run_before_any_gets_two_and_the_largest_comes_first():
+    gpus = {name: HostDevice(has_gpu=True, memory_bytes=n) for name, n in (("a", 8), ("b", 24))}
+    laptop = HostDevice(memory_bytes=64)
+    assert hosts_of(4, HostChoice(needs_gpu=True), laptop=laptop, **gpus) == ["b", "a", "b", "a"]
+
+
+def test_forbidding_limited_and_excluded_hosts_are_passed_over():
+    closed = HostDevice(allows_members=False)
+    others = {"a": closed, "b": HostDevice(is_limited=True), "c": HostDevice()}
+    assert hosts_of(2, HostChoice(without=("c",)), laptop=closed, **others) == ["laptop"] * 2
+
+
+def test_device_with_a_job_comes_after_a_free_one():
+    desk = HostDevice(memory_bytes=64, user="job")
+    assert hosts_of(2, HostChoice(), laptop=HostDevice(), desk=desk) == ["laptop", "desk"]
+
+
+def test_moved_run_that_its_new_host_refuses_waits_for_its_first_host():
+    order = RunOrder(AttemptId("laptop", "run", 3), SUBMISSION)
+    run = SentRun(order, 0, HostChoice(), refusals=(("laptop", "no torch"),), left_host="desk")
+    hosts = {"laptop": KnownHost("laptop", HostReport(HostDevice()))}
+    assert advance_runs([run], OriginFacts(hosts, (), (), ())) == [run]
+    assert advance_runs([run], OriginFacts(hosts, ["desk"], (), ()))[0].outcome.reason == "no torch"
+
+
+def test_run_waits_while_its_named_host_is_absent():
+    assert hosts_of(1, HostChoice("desk"), laptop=HostDevice()) == [None]
