@@ -6,20 +6,17 @@ same steps. Importing this module does not import PyTorch.
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol, SupportsFloat, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsFloat, TypeVar
+
+if TYPE_CHECKING:
+    from torch.nn import Module
+    from torch.optim import Optimizer
+    from torch.optim.lr_scheduler import LRScheduler
 
 __all__ = ["Step", "train"]
 
-_ModelT = TypeVar("_ModelT")
+_ModelT = TypeVar("_ModelT", bound="Module")
 _BatchT = TypeVar("_BatchT")
-
-
-class _Stepping(Protocol):
-    """A PyTorch optimizer or learning rate scheduler."""
-
-    def step(self) -> object: ...
-
-    def state_dict(self) -> dict[str, Any]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,12 +35,12 @@ class Step:
 def train(
     model: _ModelT,
     loader: Iterable[_BatchT],
-    optimizer: _Stepping,
+    optimizer: "Optimizer",
     loss_fn: Callable[[_ModelT, _BatchT], SupportsFloat | tuple[SupportsFloat, SupportsFloat]],
     *,
     epochs: int | None = None,
     steps: int | None = None,
-    scheduler: _Stepping | None = None,
+    scheduler: "LRScheduler | None" = None,
     scheduler_interval: Literal["step", "epoch"] = "step",
     accumulate: int = 1,
     clip_norm: float = 0.0,

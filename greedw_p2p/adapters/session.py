@@ -15,10 +15,11 @@ from greedw_p2p.program_errors import ProgramError
 if TYPE_CHECKING:  # a launcher needs none of these, and most import PyTorch
     from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
     from greedw_p2p.adapters.libraries.private_names import RunKind
-    from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe
+    from greedw_p2p.adapters.recipes.recipe import Recipe
     from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
     from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
     from greedw_p2p.programs.program import Batch
+    from greedw_p2p.pytorch.tensors import Optimizer
 
 
 class ResumePoint(NamedTuple):

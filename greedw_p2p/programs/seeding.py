@@ -82,8 +82,8 @@ def seed_device() -> None:
 
 def seed_unused_devices() -> None:
     """Give the latest seed to the GPUs that are not initialized yet, which would draw their own."""
-    if (torch := sys.modules.get("torch")) is not None:
-        _seed_imported_torch(torch)
+    if sys.modules.get("torch") is not None:
+        _seed_imported_torch()
 
 
 def seed_future_generators() -> None:
@@ -111,8 +111,9 @@ def _entropy(bits: int) -> int:
 
 def _seed_torch() -> None:
     # torch.manual_seed takes 130 times as long, because it queries every kind of device.
-    torch: Any = sys.modules.get("torch")
-    if torch is not None:
+    if sys.modules.get("torch") is not None:
+        import torch  # noqa: PLC0415
+
         torch.default_generator.manual_seed(_SEED_STATE.seed)
         if torch.cuda.is_initialized():
             for generator in torch.cuda.default_generators:
@@ -120,6 +121,9 @@ def _seed_torch() -> None:
         seed_device()
 
 
-def _seed_imported_torch(torch: Any) -> None:  # noqa: ANN401
+def _seed_imported_torch(_module: object = None) -> None:
+    import torch  # noqa: PLC0415
+
     if not _SEED_STATE.has_real_entropy:
-        torch.manual_seed(_SEED_STATE.seed)  # includes GPUs that are initialized later
+        # This includes GPUs that are initialized later.
+        torch.manual_seed(_SEED_STATE.seed)  # pyright: ignore[reportUnknownMemberType]

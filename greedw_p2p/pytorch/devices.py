@@ -13,10 +13,10 @@ from greedw_p2p.program_errors import ProgramError, is_out_of_memory
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.seeding import add_device_generator, seed_device
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import Module, is_lazy, torch
 from greedw_p2p.sizes import format_size
 
-Device = Any
+Device = torch.device
 
 _GPU_TYPES: Final = ("cuda", "xpu", "mps")
 """The device types that ``auto`` tries, in order. AMD's GPUs also have the type ``cuda``."""
@@ -110,8 +110,11 @@ def _select_automatically(host: ProgramHost) -> Device:
 def available_types() -> list[str]:
     """Return the types of the devices that PyTorch finds, including a plug-in's accelerator."""
     names = [name for name in _GPU_TYPES if torch.get_device_module(name).is_available()]
-    if torch.accelerator.is_available():
-        names.append(torch.accelerator.current_accelerator().type)
+    if (
+        torch.accelerator.is_available()
+        and (gpu := torch.accelerator.current_accelerator()) is not None
+    ):
+        names.append(gpu.type)
     return list(dict.fromkeys(names))
 
 
@@ -135,7 +138,7 @@ def _activate(name: str, host: ProgramHost) -> Device:
         return torch.device("cpu")
     module = torch.get_device_module(device)
     # Set the device before creating a tensor, or CUDA would also allocate a context on GPU 0.
-    if device.index is not None and hasattr(module, "set_device"):
+    if name != device.type and hasattr(module, "set_device"):
         module.set_device(device.index)
     device = _run_kernel(device)
     include_in_seeding(device)
@@ -179,7 +182,7 @@ def _first_line(error: object) -> str:
     return str(error).strip().partition("\n")[0].removesuffix(".") or type(error).__name__
 
 
-def place_model(program: Program, model: Any, device: Device) -> Any:  # noqa: ANN401
+def place_model(program: Program, model: Module, device: Device) -> Module:
     """Move a model to a device. A model that was loaded with a ``device_map`` stays where it is.
 
     Raises:
@@ -195,7 +198,7 @@ def place_model(program: Program, model: Any, device: Device) -> Any:  # noqa: A
         if not is_out_of_memory(error):
             raise
         tensors = (*model.parameters(), *model.buffers())
-        size = sum(tensor.nbytes for tensor in tensors if not torch.nn.parameter.is_lazy(tensor))
+        size = sum(tensor.nbytes for tensor in tensors if not is_lazy(tensor))
         raise ProgramError(
             f"the model's {format_size(size)} do not fit in the free memory of "
             f"{describe_device(device)}",

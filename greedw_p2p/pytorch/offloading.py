@@ -19,7 +19,7 @@ from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.programs.weight_file import WEIGHT_FILE, StoredPiece
 from greedw_p2p.pytorch.devices import Device
 from greedw_p2p.pytorch.tensor_watch import unwatch, watch
-from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, private_torch, torch
 from greedw_p2p.snapshot import PIECE_BYTES, no_progress
 
 _EXIT_WAIT_S: Final = 5.0
@@ -75,7 +75,7 @@ class OffloadedTensors:
         module = torch.get_device_module(self._device)
         module.synchronize()  # another stream may still read the memory
         on_progress()
-        with torch._C.DisableTorchFunction():  # noqa: SLF001
+        with private_torch._C.DisableTorchFunction():  # noqa: SLF001
             found, frozen = self._search()
             frozen_bytes = sum(found[key][0].untyped_storage().nbytes() for key in frozen)
             for key, tensors in found.items():
@@ -103,7 +103,7 @@ class OffloadedTensors:
     def _restore_storage_of(
         self, used: Tensor, on_progress: Callable[[], None] = no_progress
     ) -> None:
-        with torch._C.DisableTorchFunction():  # noqa: SLF001
+        with private_torch._C.DisableTorchFunction():  # noqa: SLF001
             key = self._key_of(used)
             storage, nbytes, content, tensors = self._offloaded[key]
             _allocate(storage, nbytes, on_progress)
@@ -145,16 +145,16 @@ class OffloadedTensors:
     def _key_of(self, tensor: Tensor) -> int:
         """Return the identity of a tensor's storage; 0 if it cannot be offloaded."""
         kind: Any = type(tensor)
-        is_wrapper = kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+        is_wrapper = kind.__torch_dispatch__ is not private_torch.Tensor.__torch_dispatch__
         if is_wrapper or tensor.device != self._device or tensor.layout != torch.strided:
             return 0
         try:
             storage = tensor.untyped_storage()
         except RuntimeError:  # a tensor of torch.func has none
             return 0
-        return int(storage._cdata) if storage.resizable() else 0  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        return int(storage._cdata) if storage.resizable() else 0  # noqa: SLF001
 
-    def _bytes_of(self, storage: object) -> Tensor:
+    def _bytes_of(self, storage: torch.UntypedStorage) -> Tensor:
         return torch.empty(0, dtype=torch.uint8, device=self._device).set_(storage)
 
 

@@ -74,7 +74,9 @@ def read_into(
         on_piece()
 
 
-def read_tensor(snapshot: Snapshot, name: str, on_piece: OnPiece, device: object) -> Tensor:
+def read_tensor(
+    snapshot: Snapshot, name: str, on_piece: OnPiece, device: torch.device | str
+) -> Tensor:
     """Return an array as a new tensor on a device; raises CheckpointError."""
     entry = snapshot.arrays[name]
     dtype = getattr(torch, _TORCH_NAMES[entry.dtype])
@@ -85,7 +87,7 @@ def read_tensor(snapshot: Snapshot, name: str, on_piece: OnPiece, device: object
 
 def _split(tensor: Tensor) -> tuple[Tensor, ...]:
     elements = PIECE_BYTES // tensor.element_size()
-    return tuple(tensor.view(-1).split(elements)) if tensor.numel() else ()  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
+    return tuple(tensor.view(-1).split(elements)) if tensor.numel() else ()
 
 
 def _bytes_of(piece: Tensor) -> memoryview:

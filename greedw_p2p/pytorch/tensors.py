@@ -6,16 +6,19 @@ from enum import Enum, auto
 from functools import cache
 from typing import Any, Final
 
+import torch as torch
 from torch import Tensor as Tensor
 from torch import dtype
+from torch.nn import Module as Module
+from torch.optim import Optimizer as Optimizer
 
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
-from greedw_p2p.pytorch.variables import torch as torch
 from greedw_p2p.pytorch.variables import variables_of
 
-Module = Any
+private_torch: Final[Any] = torch
+"""The untyped access to private names, which ``private_names.py`` checks in each run instead."""
 
 _ATTRIBUTE_ELEMENTS_MAX: Final = 2**22
 """A larger tensor that is neither a parameter nor a persistent buffer is treated as data or a
@@ -110,10 +113,10 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
     """
     slots, shapes = (
         list(module_slots(model, "")),
-        {p.shape for p in model.parameters() if not torch.nn.parameter.is_lazy(p)},
+        {p.shape for p in model.parameters() if not is_lazy(p)},
     )
     for variable in variables_of(program, model):
-        value, kind = variable.value, type(variable.value)  # pyright: ignore[reportUnknownVariableType]
+        value, kind = variable.value, type(variable.value)
         where = variable.owner, variable.key, value
         if issubclass(kind, torch.nn.Module):
             if value is not model:
@@ -161,6 +164,11 @@ def module_slots(root: Module, prefix: str) -> Iterator[TensorSlot]:
                 yield TensorSlot(name, role, module, key, tensor, is_in_model=not prefix)
 
 
+def is_lazy(value: object) -> bool:
+    """Return whether a value is a tensor that a lazy module has not created yet."""
+    return issubclass(type(value), private_torch.nn.parameter.UninitializedTensorMixin)
+
+
 def floats_of(tensor: Tensor) -> Floats:
     """Return a float32 numpy copy of a tensor."""
     copy: Floats = tensor.detach().to("cpu", torch.float32, copy=True).numpy()
@@ -175,7 +183,7 @@ def are_same(one: Tensor, other: Tensor) -> bool:
 
 
 @cache
-def widest_float(device: object) -> dtype:
+def widest_float(device: torch.device) -> dtype:
     """Return float64, or float32 for a device that lacks it, such as Apple's GPUs."""
     try:
         torch.zeros(1, dtype=torch.float64, device=device)

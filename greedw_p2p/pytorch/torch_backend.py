@@ -128,7 +128,7 @@ class TorchBackend:
         self._written_by_scoring: set[TensorSlot] = set()
         for number, slot in enumerate(dry_run.trained):
             hook = partial(self._on_grad_accumulated, number)
-            slot.tensor.register_post_accumulate_grad_hook(hook)  # pyright: ignore[reportUnknownMemberType]
+            slot.tensor.register_post_accumulate_grad_hook(hook)
         # One backward pass finds the gradients that are accumulated in several parts.
         self._backward(self._forward(dry_run.batch, seed)[0], 1.0, None)
         self.state.guard.check()

@@ -44,7 +44,7 @@ def upload(target: Tensor, source: Tensor) -> None:
     _copy_in_pieces(_stream_of(target.device).start_upload, target, source)
 
 
-def to_device(values: Tensor, device: Any) -> Tensor:  # noqa: ANN401
+def to_device(values: Tensor, device: torch.device) -> Tensor:
     """Return a vector on a device; the same object if it is there already."""
     if not values.is_cpu or torch.device(device).type == "cpu":
         return values.to(device)
@@ -72,7 +72,7 @@ def _pieces_of(vector: Tensor) -> Iterator[slice]:
 
 
 class _CopyStream:
-    def __init__(self, device: Any) -> None:  # noqa: ANN401
+    def __init__(self, device: torch.device) -> None:
         self._device = device
         self._module: Any = torch.get_device_module(device)
         self._is_usable = device.type != "cpu" and hasattr(self._module, "Stream")

@@ -9,13 +9,10 @@ from dataclasses import dataclass
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
-import torch as _torch
+import torch
 
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.type_guards import attributes_of, is_mapping
-
-torch: Any = _torch
-"""Typed as ``Any`` because its private and optional names differ between releases."""
 
 _DEPTH_MAX: Final = 4
 _ITEMS_MAX: Final = 1024
@@ -59,7 +56,7 @@ class _Item:
         self._container[self._key] = value
 
 
-def variables_of(program: Program, model: Any) -> list[Variable]:  # noqa: ANN401
+def variables_of(program: Program, model: torch.nn.Module) -> list[Variable]:
     """Return the variables under unique names, the model's first. Data sets are left out."""
     by_name: dict[str, Variable] = {}
     seen = {id(model), id(program.train), id(program.held_out)}

@@ -98,7 +98,7 @@ def test_text_cnn_loss_and_gradient_match_pytorch() -> None:
                 torch.from_numpy(text_cnn_in_torch_layout(name, own[name]).astype(np.float64))
             )
     batch = torch.from_numpy(tokens.reshape(SAMPLES, words).astype(np.int64))
-    hidden = torch_hidden(torch, embedding, filters, batch) * torch.from_numpy(kept)
+    hidden = torch_hidden(embedding, filters, batch) * torch.from_numpy(kept)
     targets = torch.from_numpy(labels.astype(np.int64))
     loss = torch.nn.functional.cross_entropy(last(hidden), targets, reduction="sum")
     loss.backward()

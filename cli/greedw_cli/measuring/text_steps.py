@@ -1,8 +1,10 @@
 """TextCNN training steps in greedw and PyTorch, used only by ``greedw bench kernels``."""
 
-import importlib
+# Some of PyTorch's functions have no annotations.
+# pyright: reportUnknownMemberType=false
+
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -73,11 +75,12 @@ def _greedw_step(texts: TextSet, tokens: Tokens, labels: Labels) -> Callable[[],
 
 def _torch_step(texts: TextSet, tokens: Tokens, labels: Labels, threads: int) -> Callable[[], None]:
     """Return PyTorch's step function in its fastest form, with SparseAdam and fused Adam."""
-    torch = cast("Any", importlib.import_module("torch"))
+    import torch  # noqa: PLC0415
+
     torch.manual_seed(SEED)
     embedding, filters, last = torch_text_cnn(texts.tokens, DIMENSION, len(texts.classes))
     dense = [*filters.parameters(), *last.parameters()]
-    optimizers = (
+    optimizers: tuple[torch.optim.Optimizer, ...] = (
         torch.optim.SparseAdam(embedding.parameters(), lr=ADAM_LEARNING_RATE),
         torch.optim.Adam(dense, lr=ADAM_LEARNING_RATE, fused=True),
     )
@@ -88,23 +91,26 @@ def _torch_step(texts: TextSet, tokens: Tokens, labels: Labels, threads: int) ->
     def step() -> None:
         for optimizer in optimizers:
             optimizer.zero_grad(set_to_none=True)
-        hidden = torch_hidden(torch, embedding, filters, batch)
+        hidden = torch_hidden(embedding, filters, batch)
         logits = last(functions.dropout(hidden, 0.5))
         functions.cross_entropy(logits, targets).backward()
         for optimizer in optimizers:
             optimizer.step()
 
-    return with_threads(torch, threads, step)
+    return with_threads(threads, step)
 
 
 def torch_text_cnn(words: int, dimension: int, classes: int) -> tuple[Any, Any, Any]:
     """Return the embedding, the convolutions and the output layer as PyTorch modules."""
-    nn = cast("Any", importlib.import_module("torch")).nn
+    from torch import nn  # noqa: PLC0415
+
     filters = nn.ModuleList([nn.Conv1d(dimension, MAPS, width) for width in WIDTHS])
     return nn.Embedding(words, dimension, sparse=True), filters, nn.Linear(HIDDEN, classes)
 
 
-def torch_hidden(torch: Any, embedding: Any, filters: Any, tokens: Any) -> Any:  # noqa: ANN401
+def torch_hidden(embedding: Any, filters: Any, tokens: Any) -> Any:  # noqa: ANN401
     """Return the max-pooled convolution features of equal-length texts, shape (n, 300)."""
+    import torch  # noqa: PLC0415
+
     rows = embedding(tokens).transpose(1, 2)
     return torch.cat([torch.relu(one(rows)).amax(2) for one in filters], 1)

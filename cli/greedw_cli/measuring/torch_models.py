@@ -1,12 +1,14 @@
 """PyTorch equivalents of the built-in models, used only by ``greedw bench kernels``.
 
-PyTorch is not a dependency of greedw, so it is imported dynamically and is untyped here.
+PyTorch is not a dependency of greedw, so each function imports it.
 """
 
-import importlib
+# Some of PyTorch's functions have no annotations.
+# pyright: reportUnknownMemberType=false
+
 from collections.abc import Callable, Sequence
 from itertools import cycle
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,13 +24,15 @@ Batch = tuple[NDArray[np.float32], NDArray[np.uint8]]
 def torch_version() -> str | None:
     """Return the installed PyTorch version, or None if PyTorch is not installed."""
     try:
-        return str(cast("Any", importlib.import_module("torch")).__version__)
+        import torch  # noqa: PLC0415
     except ImportError:
         return None
+    return str(torch.__version__)
 
 
-def with_threads(torch: Any, threads: int, step: Callable[[], None]) -> Callable[[], None]:  # noqa: ANN401
+def with_threads(threads: int, step: Callable[[], None]) -> Callable[[], None]:
     """Wrap a PyTorch step so that it uses ``threads`` threads, whatever the previous step used."""
+    import torch  # noqa: PLC0415
 
     def wrapped_step() -> None:
         if torch.get_num_threads() != threads:
@@ -50,7 +54,8 @@ def torch_step(
 
     It uses ``channels_last`` for convolutions, and fused SGD.
     """
-    torch = cast("Any", importlib.import_module("torch"))
+    import torch  # noqa: PLC0415
+
     torch.manual_seed(1)
     model = torch_model(kind)
     # Copy the images, because PyTorch requires writable memory.
@@ -71,12 +76,13 @@ def torch_step(
         torch.nn.functional.cross_entropy(model(batch), targets).backward()
         optimizer.step()
 
-    return with_threads(torch, threads, step)
+    return with_threads(threads, step)
 
 
 def torch_model(kind: str) -> Any:  # noqa: ANN401
     """Return the model as a ``torch.nn.Module`` with PyTorch's default initialization."""
-    nn = cast("Any", importlib.import_module("torch")).nn
+    from torch import nn  # noqa: PLC0415
+
     if kind == MNIST_2NN:
         return nn.Sequential(
             nn.Linear(_SIDE * _SIDE, 200), nn.ReLU(), nn.Linear(200, 200), nn.ReLU(),

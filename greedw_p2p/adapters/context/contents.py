@@ -90,7 +90,7 @@ def items_of(container: Any) -> Iterable[Any]:  # noqa: ANN401
 
 def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401, PLR0911
     """Return the items of a container, or the attributes of any other object."""
-    kind: Any = type(value)  # pyright: ignore[reportUnknownVariableType]
+    kind: Any = type(value)
     if kind is dict:
         return dict(value)
     if _has_only_attributes(kind):
@@ -153,7 +153,7 @@ def _slots_of(kind: type) -> tuple[str, ...]:
 
 def set_part(owner: Any, key: Any, value: object) -> None:  # noqa: ANN401
     """Set an attribute or an item, or remove it if the value is ``MISSING``."""
-    kind: Any = type(owner)  # pyright: ignore[reportUnknownVariableType]
+    kind: Any = type(owner)
     if is_a(owner, dict) and value is MISSING:
         owner.pop(key, None)
     elif is_a(owner, dict | list | deque):
@@ -312,7 +312,7 @@ class _DigestPickler(pickle.Pickler):
             content = digest_of(obj, arrays=self.arrays)
         elif is_a(obj, SCALARS):
             content = repr(obj)
-        elif is_a(obj, (*CONTAINERS, SimpleNamespace)) or dataclasses.is_dataclass(type(obj)):  # pyright: ignore[reportUnknownArgumentType]
+        elif is_a(obj, (*CONTAINERS, SimpleNamespace)) or dataclasses.is_dataclass(type(obj)):
             content = parts_of(obj)
         elif is_a(obj, UserDict):  # such as the output of a tokenizer
             content = attributes_of(obj).get("data")

@@ -22,10 +22,10 @@ def claim_before_first_model(may_claim: Callable[[], bool]) -> None:
 class _FirstUse:
     def __init__(self, may_claim: Callable[[], bool]) -> None:
         self._may_claim, self._is_pending = may_claim, True
-        self._torch: Any = None
 
-    def watch_modules(self, torch: Any) -> None:  # noqa: ANN401
-        self._torch = torch
+    def watch_modules(self, _module: object) -> None:
+        import torch  # noqa: PLC0415 - the script has imported it
+
         if (apply := getattr(torch.nn.Module, "_apply", None)) is None:
             return  # a training call reports it
 
@@ -45,6 +45,8 @@ class _FirstUse:
 
     def watch_device_maps(self, module: Any) -> None:  # noqa: ANN401
         """Take the turn before transformers measures the free memory for a ``device_map``."""
+        import torch  # noqa: PLC0415 - the script has imported it
+
         resolve: Any = getattr(module, "_get_device_map", None)
 
         def claim_and_resolve(
@@ -58,7 +60,7 @@ class _FirstUse:
                 [0] if isinstance(device_map, str) else (device_map or dict[str, int]()).values()
             ):
                 with suppress(RuntimeError, AssertionError):  # "disk", or there is no GPU
-                    self._note(self._torch.empty(0, device=name).device)
+                    self._note(torch.empty(0, device=name).device)
             return resolve(model, device_map, *args, **more)
 
         if resolve is not None:

@@ -106,7 +106,7 @@ class _Histories:
         visited: dict[int, object] = {}
 
         def shortened(one: Any, path: KeyPath) -> object:  # noqa: ANN401
-            limit = _SEARCHED_LENGTHS.get(type(one))  # pyright: ignore[reportUnknownArgumentType]
+            limit = _SEARCHED_LENGTHS.get(type(one))
             if limit is None or len(path) > _DEPTH_MAX:
                 return one
             if (identity := id(one)) in visited:

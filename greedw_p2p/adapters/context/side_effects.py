@@ -19,7 +19,7 @@ from greedw_p2p.programs.seeding import (
     set_entropy_state,
 )
 from greedw_p2p.programs.type_guards import attributes_of
-from greedw_p2p.pytorch.tensors import Module, torch
+from greedw_p2p.pytorch.tensors import Module, Optimizer, torch
 
 _DEPTH_MAX: Final = 3
 """Depth to which the lists and dicts in an object's attributes are restored."""
@@ -99,7 +99,7 @@ def preserved(module: Module, owners: Iterable[object] = ()) -> Generator[None]:
 
 
 @contextmanager
-def same_groups(optimizer: Any) -> Generator[None]:  # noqa: ANN401
+def same_groups(optimizer: Optimizer) -> Generator[None]:
     """Keep an optimizer's parameter groups the same objects, because a script may refer to them."""
     groups = optimizer.param_groups
     yield
@@ -154,7 +154,7 @@ def _undo_actions(value: Any, depth: int, empty: list[Any]) -> Iterator[Callable
             return
         for item in content.values() if is_a(value, dict) else content:
             # Most items are numbers, or the dozen empty tables of hooks that each module has.
-            kind: Any = type(item)  # pyright: ignore[reportUnknownVariableType]
+            kind: Any = type(item)
             if kind in _TABLES and not item and depth < _DEPTH_MAX:
                 empty.append(item)
             elif kind is torch.Tensor or issubclass(kind, _RESTORED):

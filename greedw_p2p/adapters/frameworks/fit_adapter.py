@@ -23,7 +23,11 @@ from greedw_p2p.adapters.frameworks.lightning_restart import (
     reuse_log_versions,
     run_kind_of,
 )
-from greedw_p2p.adapters.frameworks.lightning_values import LightningValues, loss_in
+from greedw_p2p.adapters.frameworks.lightning_values import (
+    LightningModule,
+    LightningValues,
+    loss_in,
+)
 from greedw_p2p.adapters.frameworks.member_outputs import dummy_loggers, silence_lightning
 from greedw_p2p.adapters.frameworks.order_start import observe_loader, resume_loader
 from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks
@@ -44,7 +48,7 @@ from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError, TrainerSettingError
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
-from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 
 _CALLBACK_CLASS: Final = "GreedwCallback"
 _UNSUPPORTED_CALLBACKS: Final = frozenset(
@@ -97,7 +101,7 @@ def install(session: ScriptSession, package: Package) -> None:
     package.Trainer.fit = fit_as_job
 
 
-def _check_supported(trainer: LightningTrainer, module: Module) -> None:
+def _check_supported(trainer: LightningTrainer, module: LightningModule) -> None:
     if not module.automatic_optimization:
         raise NeedsRanksError(
             "the module uses manual optimization, as in a GAN, which needs --ranks",
@@ -138,7 +142,11 @@ class _FitAdapter:
     """The replaced methods of one module and its trainer, and their recipe."""
 
     def __init__(
-        self, session: ScriptSession, trainer: LightningTrainer, module: Module, package: Package
+        self,
+        session: ScriptSession,
+        trainer: LightningTrainer,
+        module: LightningModule,
+        package: Package,
     ) -> None:
         self._session, self._trainer, self._module = session, trainer, module
         self._own_step, self._own_save = module.training_step, trainer.save_checkpoint
@@ -165,7 +173,7 @@ class _FitAdapter:
         self._awaits_backward = False
         self._scaler: Any = None
         self._position, self._has_read_step = BatchPosition(0, 0), False
-        self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
+        self._clocked_class = self._with_clock(type(trainer))
         self._values: Final = LightningValues(module, self._step_at)
         self._sigterm_handler: Final = signal.getsignal(signal.SIGTERM)
         self._restore_signal: Callable[[], object] = lambda: None
@@ -409,7 +417,7 @@ class _FitAdapter:
         def backward(factor: float) -> None:
             with torch.enable_grad():
                 if (own := self._loss(batch, BatchPosition(step, index))) is not None:
-                    recipe.scaled(own * factor).backward()  # pyright: ignore[reportUnknownMemberType]
+                    recipe.scaled(own * factor).backward()
 
         def skip_backward(gradient: Tensor) -> None:
             factor, self._awaits_backward = float(gradient), False

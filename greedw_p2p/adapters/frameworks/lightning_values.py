@@ -38,7 +38,9 @@ from greedw_p2p.adapters.values.value_trials import (
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
-from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
+
+LightningModule = Any
 
 _LOGGED: Final = "the logged value "
 _OUTPUT: Final = "the output "
@@ -80,7 +82,9 @@ class _Site:
 class LightningValues(StepValues):
     """Repeats in the user's process what ``training_step`` records on the members."""
 
-    def __init__(self, module: Module, own_step: Callable[[Batch, BatchPosition], object]) -> None:
+    def __init__(
+        self, module: LightningModule, own_step: Callable[[Batch, BatchPosition], object]
+    ) -> None:
         """``own_step`` calls the script's ``training_step`` at a position."""
         self._module, self._own_step = module, own_step
         self._metrics = MetricStates(module)

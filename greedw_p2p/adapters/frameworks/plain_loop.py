@@ -15,15 +15,13 @@ import msgspec
 
 from greedw_p2p.adapters.frameworks.order_start import resume_sampler
 from greedw_p2p.adapters.libraries.private_names import RunKind
-from greedw_p2p.adapters.loaders.loader_layers import base_of
-from greedw_p2p.adapters.loaders.reading import Loader
+from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.loaders.seeded_epochs import SeededEpoch
 from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
 from greedw_p2p.adapters.recipes.recipe import (
     BatchPosition,
     Loss,
-    Optimizer,
     PeriodicScheduler,
     Recipe,
     repeatable_schedulers,
@@ -46,7 +44,7 @@ from greedw_p2p.programs.host import print_note, print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.programs.type_guards import is_pair
-from greedw_p2p.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.pytorch.tensors import Module, Optimizer, Tensor, torch
 
 _VARIABLES: Final = "variables"
 _OPTIMIZER: Final = "optimizer"

@@ -21,7 +21,8 @@ from greedw_p2p.adapters.frameworks.trainer_values import TrainerValues
 from greedw_p2p.adapters.guards.gradient_access import skipping_absent
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks
-from greedw_p2p.adapters.loaders.reading import Loader, check_loader
+from greedw_p2p.adapters.loaders.loader_layers import Loader
+from greedw_p2p.adapters.loaders.reading import check_loader
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.recipes.loss_scale import LossScale
 from greedw_p2p.adapters.recipes.recipe import (
@@ -334,7 +335,7 @@ class _TrainerAdapter:
             periods |= {int(steps)} if strategy == "steps" else set()
             periods |= {epoch} if strategy == "epoch" else set()
         for callback in self._trainer.callback_handler.callbacks:
-            hook = getattr(type(callback), "on_epoch_end", None)  # pyright: ignore[reportUnknownArgumentType]
+            hook = getattr(type(callback), "on_epoch_end", None)
             if hook is not None and not hook.__module__.startswith("transformers."):
                 periods.add(epoch)
         has_scaler = self._trainer.accelerator.scaler is not None

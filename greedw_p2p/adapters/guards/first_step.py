@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.context.failed_checks import CheckError
 from greedw_p2p.adapters.context.noise import NOISE_FACTOR
-from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Optimizer, Recipe
+from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Recipe
 from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch
@@ -24,7 +24,7 @@ from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.model.loss_terms import count_uses
 from greedw_p2p.pytorch.summaries import projection
-from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.tensors import Optimizer, Tensor, torch
 
 _TOLERANCE: Final = 2e-3
 """The relative error of the gradient that is accepted in addition to the noise."""
@@ -78,7 +78,7 @@ def check_first_step(
 
     with _enlarged_gradients(recipe), recipe.undoing(), ExitStack() as hooks:
         for parameter in recipe.trained:
-            hooks.enter_context(parameter.register_post_accumulate_grad_hook(record_norm))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
+            hooks.enter_context(parameter.register_post_accumulate_grad_hook(record_norm))
         batches = compute(recipe.optimizer)
     expected = _Gradient(_pop_gradients(recipe), math.hypot(*norms.values()))
     if projection(recipe.trained) != weights:
@@ -136,9 +136,9 @@ def _own_gradient(
             if is_pair(loss):  # a sum over tokens could overflow in half precision
                 weights.append(float(loss[1]))
                 divisor = divisor or (weights[-1] or 1) * len(batches)
-                recipe.scaled(loss[0] * (factor / divisor)).backward()  # pyright: ignore[reportUnknownMemberType]
+                recipe.scaled(loss[0] * (factor / divisor)).backward()
             else:
-                recipe.scaled(loss * (factor * recipe.batch_factor(len(batches)))).backward()  # pyright: ignore[reportUnknownMemberType]
+                recipe.scaled(loss * (factor * recipe.batch_factor(len(batches)))).backward()
     for parameter in recipe.trained:
         if parameter.grad is not None:
             parameter.grad *= (divisor / (sum(weights) or 1) if divisor else 1) / factor
@@ -177,4 +177,4 @@ def _difference(one: Tensor | None, other: Tensor | None) -> Tensor | None:
 
 def _norm(tensors: Sequence[Tensor | None]) -> float:
     dense = (t.to_dense() if t.is_sparse else t for t in tensors if t is not None)
-    return math.hypot(*(float(tensor.float().norm()) for tensor in dense))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
+    return math.hypot(*(float(tensor.float().norm()) for tensor in dense))

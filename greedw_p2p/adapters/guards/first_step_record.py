@@ -24,7 +24,7 @@ from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.weight_averages import tensors_of
 from greedw_p2p.programs.type_guards import attributes_of
-from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.tensors import Tensor, is_lazy, torch
 
 _THREAD_STATE: Final = frozenset(
     {"collections.deque", "concurrent.Future", "queue.Queue", "threading.Event"}
@@ -74,7 +74,7 @@ class FirstStepRecord:
 
     def complete(self, call: ObservedCall, earlier: list[InputChange]) -> None:
         """Record the values after the first call."""
-        if any(map(torch.nn.parameter.is_lazy, self._trained)):  # the script has skipped its batch
+        if any(map(is_lazy, self._trained)):  # the script has skipped its batch
             return
         call.compare()
         trained = set(map(id, self._trained))
@@ -169,8 +169,7 @@ class FirstStepRecord:
 def _recorded_inputs(recipe: Recipe, unchanged: Iterable[Input]) -> StepInputs:
     """Record the inputs, without hashing some data again. A lazy tensor has no values yet."""
     inputs = StepInputs(recipe.search, with_data=False)
-    lazy = torch.nn.parameter.UninitializedTensorMixin
-    inputs.inputs = [one for one in inputs.inputs if not is_a(one.value, lazy)]
+    inputs.inputs = [one for one in inputs.inputs if not is_lazy(one.value)]
     inputs.record_data({id(one.value): one for one in unchanged}, may_fork=True)
     return inputs
 

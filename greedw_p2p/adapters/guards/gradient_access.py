@@ -19,7 +19,7 @@ from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.errors import Cause
 from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.tensors import Tensor, private_torch, torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 USES_GRADIENTS: Final = "the step's own code uses gradients"
@@ -145,8 +145,8 @@ class _Interceptor:
         self._is_installed = is_needed
 
     def _property_for(self, own: Any) -> property:  # noqa: ANN401
-        frame_at = sys._getframe  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        unwatched = torch._C.DisableTorchFunctionSubclass  # noqa: SLF001
+        frame_at = sys._getframe  # noqa: SLF001
+        unwatched = private_torch._C.DisableTorchFunctionSubclass  # noqa: SLF001
 
         def intercepted(method: Callable[..., Any]) -> Callable[..., Any]:
             def access(*arguments: Any) -> Any:  # noqa: ANN401
@@ -215,7 +215,7 @@ def refusing_gradients() -> Generator[None]:
     uses: list[Tensor] = []
 
     def note(parameter: Tensor) -> None:
-        is_absent = parameter.requires_grad and torch.Tensor.grad.__get__(parameter) is None
+        is_absent = parameter.requires_grad and private_torch.Tensor.grad.__get__(parameter) is None
         if is_absent and not uses and current_accessor() is Accessor.SCRIPT:
             uses.append(parameter)
 

@@ -13,10 +13,9 @@ from greedw_p2p.adapters.guards.gradient_access import (
     note_parameters,
     stop_listening,
 )
-from greedw_p2p.adapters.recipes.recipe import Optimizer
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.pytorch.tensor_watch import unwatch, watch
-from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.tensors import Optimizer, Tensor, torch
 
 GRADIENTS: Final = "the gradients"
 

@@ -14,13 +14,7 @@ from greedw_p2p.adapters.context.contents import is_a, parts_of
 from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.adapters.inputs.input_records import name_of
 from greedw_p2p.adapters.inputs.input_rules import class_of
-from greedw_p2p.adapters.recipes.recipe import (
-    Optimizer,
-    PeriodicScheduler,
-    Recipe,
-    Scheduler,
-    step_schedulers,
-)
+from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler, Recipe, Scheduler, step_schedulers
 from greedw_p2p.adapters.recipes.recipe_summary import are_close
 from greedw_p2p.adapters.recipes.scheduler_state import (
     copy_owned,
@@ -31,7 +25,7 @@ from greedw_p2p.adapters.recipes.scheduler_state import (
 )
 from greedw_p2p.adapters.recipes.scheduler_variables import SchedulerVariables
 from greedw_p2p.adapters.recipes.used_settings import Groups, numeric_settings
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import Optimizer, torch
 
 
 class PlannedSchedule:

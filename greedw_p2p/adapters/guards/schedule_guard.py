@@ -10,7 +10,7 @@ from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule
 from greedw_p2p.adapters.recipes.used_settings import differing_setting, fingerprints_of
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import private_torch
 
 SCHEDULE_REMEDY: Final = (
     "To train on the cluster, compute the rate only from the step's number and the scheduler's "
@@ -78,7 +78,7 @@ class ScheduleGuard:
 
     def check(self) -> str:
         """Check the settings for the current step."""
-        with torch._C.DisableTorchFunction():  # noqa: SLF001 - the parameters may be watched
+        with private_torch._C.DisableTorchFunction():  # noqa: SLF001 - the parameters may be watched
             is_refrozen = list(map(attrgetter("requires_grad"), self._parameters)) != self._flags
         if is_refrozen:
             return "frozen or unfrozen a parameter"

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.inputs.shared_ranges import SharedRanges
 from greedw_p2p.programs.host import print_warning
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import private_torch, torch
 
 _WAIT_S: Final = 120.0
 _POLL_S: Final = 0.01
@@ -23,7 +23,7 @@ def wait_for_readers(data: Sequence[object]) -> None:
     """Wait for all prefetched batches, if worker processes would see a write to this data."""
     if not (data and _may_be_shared(data)):
         return
-    kind = torch.utils.data.dataloader._MultiProcessingDataLoaderIter
+    kind = private_torch.utils.data.dataloader._MultiProcessingDataLoaderIter
     iterators = [one for one in gc.get_objects() if issubclass(type(one), kind)]
     deadline_s = time.monotonic() + _WAIT_S
     while any(map(_is_busy, iterators)):

@@ -7,10 +7,9 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import private_torch
 
-_NATIVE: Final[Any] = torch._C  # noqa: SLF001
-dict_version: Final[Callable[[object], int]] = _NATIVE._dynamo.guards.dict_version  # noqa: SLF001
+dict_version: Final[Callable[[object], int]] = private_torch._C._dynamo.guards.dict_version  # noqa: SLF001
 
 _TRIALS: Final = 100
 """The interpreter specializes an assignment after fewer executions."""

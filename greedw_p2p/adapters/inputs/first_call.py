@@ -18,7 +18,7 @@ from greedw_p2p.adapters.inputs.input_records import InputChange, assign
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor
 from greedw_p2p.pytorch.devices import Device
-from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.tensors import Tensor, is_lazy, torch
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class FirstCall:
     def run(self, setting: FirstCallSetting) -> None:
         """Make the call, and undo what each step changes."""
         self.is_done = True
-        is_lazy = any(map(torch.nn.parameter.is_lazy, setting.optimized))
+        has_lazy = any(map(is_lazy, setting.optimized))
         with setting.preserving():
             first = ObservedCall(setting.search, setting.optimized)
             with first.observing():
@@ -66,7 +66,7 @@ class FirstCall:
 
         is_same = is_repeated(setting.device, repeat, loss)
         # An initialization that draws random numbers gives the later layers other ones.
-        has_drawn = is_lazy or not torch.equal(draws, torch.get_rng_state())
+        has_drawn = has_lazy or not torch.equal(draws, torch.get_rng_state())
         if is_same or (kept.variables and has_drawn):
             self.has_written_statistics = kept.has_statistics
         else:

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from greedw_p2p.adapters.context.own_code import is_only_reported, own_code
 from greedw_p2p.adapters.context.side_effects import assigned, preserved
 from greedw_p2p.programs.type_guards import attributes_of
-from greedw_p2p.pytorch.tensors import flatten_arguments, intercepting, torch
+from greedw_p2p.pytorch.tensors import Module, flatten_arguments, intercepting, private_torch, torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 RETURNS_UPDATES: Final = "_greedw_returns_updates"
@@ -76,7 +76,7 @@ def watching_metrics(uses: list[MetricUse], *, is_dry_run: bool) -> Generator[No
         yield
 
 
-def _get_attribute(metric: object, name: str) -> object:
+def _get_attribute(metric: Module, name: str) -> object:
     value = object.__getattribute__(metric, name)
     if torch.compiler.is_dynamo_compiling() or (watch := _ACTIVE.get()) is None:
         return value
@@ -97,7 +97,7 @@ class _MetricWatch:
         self._created: Final = set[int]()
         self._is_in_call = False
 
-    def access(self, metric: object, name: str, value: Any) -> object:  # noqa: ANN401
+    def access(self, metric: Module, name: str, value: Any) -> object:  # noqa: ANN401
         """Note the read of an attribute, and return its value for the caller."""
         package = _package_of(next(_callers()))
         if package in GREEDW_MODULES or (self._is_in_call and package == "torchmetrics"):
@@ -118,7 +118,7 @@ class _MetricWatch:
 
     def _call(
         self,
-        metric: object,
+        metric: Module,
         name: str,
         method: Callable[..., Any],
         /,
@@ -144,7 +144,7 @@ class _MetricWatch:
         """Return a class for the tensors that depend on a metric's earlier batches."""
 
         def apply(kind: type, function: Any, _: object, args: Any = (), kwargs: Any = None) -> Any:  # noqa: ANN401
-            with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001
+            with private_torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001
                 result = function(*args, **(kwargs or {}))
                 tensors: list[Any] = list(filter(torch.is_tensor, flatten_arguments(result)))
                 has_gradient = any(one.requires_grad for one in tensors)

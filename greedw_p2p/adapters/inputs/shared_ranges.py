@@ -22,7 +22,7 @@ from greedw_p2p.adapters.context.contents import (
     is_mapped,
     parts_of,
 )
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import Tensor, torch
 
 _DEPTH_MAX: Final = 5
 _SAMPLED_ITEMS: Final = 8
@@ -64,7 +64,7 @@ class SharedRanges:
         return all(self.is_private(one, depth + 1) for one in first)
 
 
-def _is_pageable(tensor: Any) -> bool:  # noqa: ANN401
+def _is_pageable(tensor: Tensor) -> bool:
     if not (is_dense(tensor) and tensor.is_cpu):
         return False
     return not (torch.cuda.is_initialized() and tensor.is_pinned())

@@ -43,7 +43,7 @@ from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.unread_variables import UnreadSelection, key_of
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
-from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, torch
+from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, is_lazy, torch
 
 NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
 _TENSOR_TABLES: Final = ("_buffers", "_parameters")
@@ -71,7 +71,7 @@ class ObservedCall:
         # A view of a module's tensor, as in a state_dict, changes with that tensor.
         found = [i for i in found if _is_registered(i) or memory_of(i.value) not in owned]
         found.sort(key=lambda one: one.value.numel())
-        elements = sum(one.numel() for one in trained if not torch.nn.parameter.is_lazy(one))
+        elements = sum(one.numel() for one in trained if not is_lazy(one))
         room = max(_BACKUP_ELEMENTS_MIN, 2 * elements)
         self.backups: Final = dict[Input, Any]()
         for one in found:

@@ -16,13 +16,12 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.side_effects import assigned
-from greedw_p2p.adapters.loaders.loader_layers import base_of
+from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
 from greedw_p2p.adapters.loaders.order_record import Reading
 from greedw_p2p.adapters.loaders.sampler_state import SamplerState
 from greedw_p2p.adapters.loaders.sampler_watch import SamplerWatch
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import private_torch, torch
 
-Loader = Any
 LoaderIterator = Any
 
 
@@ -75,7 +74,7 @@ class LoaderHooks:
     @contextmanager
     def installed(self) -> Generator[None]:
         """Return the context in which the hooks are active."""
-        base = torch.utils.data.dataloader._BaseDataLoaderIter
+        base = private_torch.utils.data.dataloader._BaseDataLoaderIter
         own = {name: getattr(base, name) for name in ("__init__", "_reset", "_next_index")}
 
         def create(iterator: LoaderIterator, loader: Loader) -> None:

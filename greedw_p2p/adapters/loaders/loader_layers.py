@@ -23,6 +23,7 @@ from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import are_same, torch
 
 Loader = Any
+"""A DataLoader, or a wrapper of any class."""
 
 _EPOCH_BATCHES: Final = 8
 """The length of the epochs with which a loader is verified."""
@@ -36,7 +37,7 @@ _WRAPPERS_MAX: Final = 4
 def wrapped_loader(loader: Loader, depth: int = _WRAPPERS_MAX) -> Loader | None:
     """Return the only loader among a wrapper's attributes; None if this is not a wrapper."""
     kind = torch.utils.data.DataLoader
-    if not depth or is_a(loader, kind) or not hasattr(type(loader), "__iter__"):  # pyright: ignore[reportUnknownArgumentType]
+    if not depth or is_a(loader, kind) or not hasattr(type(loader), "__iter__"):
         return None
     found = {
         id(value): value

@@ -18,7 +18,7 @@ from greedw_p2p.adapters.loaders.recorded_rows import RecordingDataset
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import attributes_of
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import private_torch, torch
 
 _CONTAINERS: Final = (dict, list, OrderedDict, defaultdict, deque)
 
@@ -172,7 +172,7 @@ class _Worker:
 
     @contextmanager
     def _running(self, attributes: _PrivateAttributes) -> Generator[None]:
-        module = torch.utils.data._utils.worker  # noqa: SLF001
+        module = private_torch.utils.data._utils.worker  # noqa: SLF001
         seed = torch.initial_seed()
         info = module.WorkerInfo(id=0, num_workers=1, seed=seed, dataset=self._dataset)
         with attributes.installed(), assigned(module, _worker_info=info):
@@ -221,7 +221,7 @@ def worker_collate(loader: Any) -> Callable[[list[Any]], Batch]:  # noqa: ANN401
 
 def iterate_without_processes(loader: Any) -> Any:  # noqa: ANN401
     """Return an iterator of a DataLoader that does the work of its workers in this process."""
-    new_iterator = torch.utils.data.dataloader._SingleProcessDataLoaderIter  # noqa: SLF001
+    new_iterator = private_torch.utils.data.dataloader._SingleProcessDataLoaderIter  # noqa: SLF001
     if not loader.num_workers:
         return new_iterator(loader)
     with assigned(loader, num_workers=0, timeout=0):

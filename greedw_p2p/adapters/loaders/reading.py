@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.own_code import is_own_module
-from greedw_p2p.adapters.loaders.loader_layers import LoaderLayer, base_of, layers_of
+from greedw_p2p.adapters.loaders.loader_layers import Loader, LoaderLayer, base_of, layers_of
 from greedw_p2p.adapters.loaders.loader_workers import (
     iterate_without_processes,
     worker_collate,
@@ -19,8 +19,6 @@ from greedw_p2p.programs.generators import ProgramGenerators, discarding_new_gen
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch
-
-Loader = Any
 
 _LOADER_OPTIONS: Final = (
     "collate_fn", "multiprocessing_context", "num_workers", "pin_memory", "prefetch_factor",
@@ -99,7 +97,7 @@ def collate_of(loader: Loader) -> Callable[[list[Any]], Batch]:
     return (lambda samples: _apply(layers, collate(samples))) if layers else collate
 
 
-def read_batches(loader: Loader, batches: Iterable[Sequence[int]]) -> Iterator[Batch]:
+def read_batches(loader: Loader, batches: Iterable[list[int]]) -> Iterator[Batch]:
     """Read the batches with these sample indices, with a loader's settings."""
     base, layers = base_of(loader), layers_of(loader)
     options = {name: getattr(base, name) for name in _LOADER_OPTIONS}

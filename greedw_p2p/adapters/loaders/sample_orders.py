@@ -15,10 +15,10 @@ from numpy.typing import NDArray
 
 from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.context.own_code import is_own_module
-from greedw_p2p.adapters.loaders.loader_layers import base_of
+from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
 from greedw_p2p.adapters.loaders.order_record import EpochRecord, OrderRecord, Presets, Reading
 from greedw_p2p.adapters.loaders.order_replay import OrderReplay, ReplayStart
-from greedw_p2p.adapters.loaders.reading import Loader, check_loader
+from greedw_p2p.adapters.loaders.reading import check_loader
 from greedw_p2p.adapters.loaders.sampler_state import SCRIPT, SHARED, SamplerState, differing
 from greedw_p2p.adapters.loaders.sampler_watch import SamplerWatch
 from greedw_p2p.program_errors import ProgramError
@@ -143,7 +143,7 @@ class SamplerOrders:
         sampler = self._own.sampler
         if sampler.__class__ is not torch.utils.data.BatchSampler:
             return 0
-        return int(min(len(sampler.sampler), self._batches * sampler.batch_size))
+        return int(min(len(self._own.sampler.sampler), self._batches * sampler.batch_size))
 
     @cached_property
     def _drawn_samples(self) -> int:

@@ -313,7 +313,7 @@ class ScriptProgram(AdmittedProgram):
         def find_labels() -> None:
             batch, position = next(self._recipe.dry_run_batches(size=2))
             if torch.is_tensor(loss := self._recipe.loss(copy_batch(batch), position)):
-                self._find_labels(batch, cast("Tensor", loss))
+                self._find_labels(batch, loss)
 
         with self._recipe.dry_run():
             attempt(find_labels)  # it only adds a candidate, and the inspection tests each one
@@ -560,7 +560,7 @@ class _Clipping:
         self.norm = torch.tensor(state["norm"], device="cpu") if state else None
 
 
-class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
+class _Schedule(torch.optim.lr_scheduler.LRScheduler):
     """Steps a script's schedulers at their intervals, as a part of ``optimizer()``.
 
     The base class only marks it as a scheduler, which local SGD advances by all machines' steps.
@@ -577,7 +577,7 @@ class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
             return {}
         return fingerprints_of(self.optimizer.param_groups, self.steps_done)
 
-    def step(self) -> None:
+    def step(self, epoch: int | None = None) -> None:
         self._used_settings = self.next_settings()
         self.steps_done += 1
         step_schedulers(self._schedulers, self.steps_done)
@@ -587,8 +587,8 @@ class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
         used = {"used_settings": self._used_settings} if self._used_settings else {}
         return {"steps_done": self.steps_done, "schedulers": states, **used}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.steps_done = state["steps_done"]
-        self._used_settings = state.get("used_settings", {})
-        for (scheduler, _), stored in zip(self._schedulers, state["schedulers"], strict=True):
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.steps_done = state_dict["steps_done"]
+        self._used_settings = state_dict.get("used_settings", {})
+        for (scheduler, _), stored in zip(self._schedulers, state_dict["schedulers"], strict=True):
             load_scheduler_state(scheduler, stored)

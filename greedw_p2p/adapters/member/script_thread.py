@@ -18,10 +18,7 @@ from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.loaders.reading import disable_loader_workers
-from greedw_p2p.adapters.recipes.recipe import (
-    Optimizer,
-    Recipe,
-)
+from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import (
     ScriptLaunch,
 )
@@ -33,7 +30,7 @@ from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.pytorch.devices import disable_cuda_graphs
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import Optimizer, torch
 from greedw_p2p.shipping.launch import original_projects
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE, SCALE_MIN
-from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.tensors import Tensor, private_torch
 
 _SCALES: Final = tuple(2.0**exponent for exponent in range(19, 0, -3))
 _MARGIN: Final = 64
@@ -45,12 +45,12 @@ class LossScale:
             return None if gradient is None else gradient / scale
 
         def begin(gradient: Tensor) -> Tensor:
-            hooks = _Hooks(one.register_hook(unscale) for one in parameters if one.requires_grad)  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
-            torch.autograd.Variable._execution_engine.queue_callback(hooks.remove_all)  # noqa: SLF001
+            hooks = _Hooks(one.register_hook(unscale) for one in parameters if one.requires_grad)
+            private_torch.autograd.Variable._execution_engine.queue_callback(hooks.remove_all)  # noqa: SLF001
             return gradient * scale
 
         if scale != 1 and loss.requires_grad:
-            loss.register_hook(begin)  # pyright: ignore[reportUnknownMemberType]
+            loss.register_hook(begin)
         return loss
 
 

@@ -69,7 +69,7 @@ def compute_gradient(
             loss, total = found[0] / (weight or 1.0), total * factor
         else:
             loss = found / divisor
-        recipe.scaled(loss).backward()  # pyright: ignore[reportUnknownMemberType]
+        recipe.scaled(loss).backward()
         total += float(loss.detach())
     recipe.clip()
     return total

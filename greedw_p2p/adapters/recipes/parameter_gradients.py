@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 
 from greedw_p2p.adapters.context.own_code import module_of
-from greedw_p2p.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.pytorch.tensors import Module, Tensor, private_torch, torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 
@@ -14,7 +14,7 @@ def gradient_norm(loss: Tensor, model: Module, optimized: Sequence[Tensor]) -> f
     norms: list[Tensor] = []
 
     def measure(parameter: Tensor) -> None:
-        with torch._C.DisableTorchFunction():  # noqa: SLF001 - the checks' modes are slow
+        with private_torch._C.DisableTorchFunction():  # noqa: SLF001 - the checks' modes are slow
             gradient = parameter.grad
             parameter.grad = None
             if gradient is not None:
@@ -30,19 +30,19 @@ def gradient_norm(loss: Tensor, model: Module, optimized: Sequence[Tensor]) -> f
                 stack.callback(setattr, parameter, "grad", parameter.grad)
                 parameter.grad = None
                 if key in trained:
-                    stack.enter_context(parameter.register_post_accumulate_grad_hook(measure))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
+                    stack.enter_context(parameter.register_post_accumulate_grad_hook(measure))
         if loss.requires_grad:
-            loss.backward()  # pyright: ignore[reportUnknownMemberType]
+            loss.backward()
     return math.hypot(*map(float, norms))
 
 
 def gradient_hooks(parameters: Sequence[Tensor]) -> list[object]:
     """Return the hooks on the gradients of some parameters, except greedw's."""
-    with torch._C.DisableTorchFunction():  # noqa: SLF001 - the parameters may be watched
+    with private_torch._C.DisableTorchFunction():  # noqa: SLF001 - the parameters may be watched
         tables = [
             table
             for one in parameters
-            for table in (one._backward_hooks, one._post_accumulate_grad_hooks)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+            for table in (one._backward_hooks, one._post_accumulate_grad_hooks)  # noqa: SLF001
             if table
         ]
     hooks = (hook for table in tables for hook in table.values())

@@ -8,6 +8,8 @@ from functools import cached_property, partial
 from itertools import starmap
 from typing import Any, Final, NamedTuple, cast
 
+from torch.optim.swa_utils import AveragedModel
+
 from greedw_p2p.adapters.context.contents import (
     ARRAYS,
     SCALARS,
@@ -39,8 +41,8 @@ from greedw_p2p.adapters.inputs.step_writes import (
 )
 from greedw_p2p.adapters.inputs.tensor_undo import undoing_tensor_writes
 from greedw_p2p.adapters.inputs.unread_variables import StepReach
-from greedw_p2p.adapters.loaders.loader_layers import base_of
-from greedw_p2p.adapters.loaders.reading import Loader, collate_of, dataset_of, global_generators
+from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
+from greedw_p2p.adapters.loaders.reading import collate_of, dataset_of, global_generators
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.recipes.loss_scale import LossScale
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks, gradient_norm
@@ -57,10 +59,9 @@ from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.offloading import claim_device
 from greedw_p2p.pytorch.state.program_optimizer import averaging_obstacle
 from greedw_p2p.pytorch.summaries import checksum
-from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Module, Optimizer, Tensor, flatten_arguments, torch
 
-Optimizer = Any
-Scheduler = Any
+Scheduler = torch.optim.lr_scheduler.LRScheduler
 Loss = Tensor | tuple[Tensor, float]
 """A batch's loss, or ``(sum, weight)`` if a step divides all its sums by all its weights."""
 
@@ -316,7 +317,7 @@ class Recipe:
         ):
             vars(self).pop(name, None)
 
-    def weight_averages(self) -> list[tuple[int, Module, Module]]:
+    def weight_averages(self) -> list[tuple[int, AveragedModel, Module]]:
         """Return the number, the average and the model of those that a step does not use."""
         if not (found := list(averages_of(self.optimized))):
             return []
@@ -339,7 +340,7 @@ class Recipe:
             return steps_done % rule.period == rule.phase
         return self.framework_averages()[id(self.average_of(rule)[0])](steps_done)
 
-    def average_of(self, rule: AverageRule) -> tuple[Module, Module]:
+    def average_of(self, rule: AverageRule) -> tuple[AveragedModel, Module]:
         """Return a rule's average and its model; raises ProgramError."""
         for number, average, model in averages_of(self.optimized):
             if number == rule.number:
@@ -600,7 +601,7 @@ class Recipe:
                 "the optimizer updates a tensor that is not a parameter",
                 hint="wrap it in torch.nn.Parameter",
             )
-        parts = {"loss": torch.nn.ParameterList(others)} if others else {}
+        parts: dict[str, Module] = {"loss": torch.nn.ParameterList(others)} if others else {}
         if (outside := self.writes.outside_of(self.model)) is not None:
             parts["outside"] = outside
         return torch.nn.ModuleDict({"model": self.model, **parts}) if parts else self.model

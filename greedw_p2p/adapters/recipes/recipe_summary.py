@@ -19,7 +19,7 @@ from greedw_p2p.adapters.recipes.checked_outcome import (
     compute_outcome,
     first_outcome_difference,
 )
-from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe
+from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.sample_undo import dry_reading
 from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule
 from greedw_p2p.adapters.recipes.step_values import OUTCOME
@@ -33,7 +33,7 @@ from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 from greedw_p2p.pytorch.devices import describe_device
 from greedw_p2p.pytorch.summaries import summarize
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import Optimizer, torch
 from greedw_p2p.record import Record, pack, unpack
 
 _HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")

@@ -53,7 +53,7 @@ _WITHOUT_NAMES: Final[Any] = (*CONTAINERS, CellType, FunctionType, MethodType, p
 """Code uses the parts of these without naming them."""
 
 
-def scheduler_roots(schedulers: Sequence[Scheduler]) -> dict[str, object]:
+def scheduler_roots(schedulers: Sequence[Scheduler]) -> dict[str, Scheduler]:
     """Return the schedulers by their names in paths and messages."""
     return {f"scheduler {n + 1}" if n else "the scheduler": s for n, s in enumerate(schedulers)}
 

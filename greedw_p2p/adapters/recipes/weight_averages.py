@@ -5,6 +5,8 @@ that rule. A member applies the update for a step just before the next optimizer
 therefore lacks its own step's update, which the script makes itself.
 """
 
+from __future__ import annotations
+
 import copy
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -13,9 +15,10 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:  # this module is imported during the import of PyTorch
-    from greedw_p2p.pytorch.tensors import Tensor
+    from torch import Tensor
+    from torch.nn import Module
+    from torch.optim.swa_utils import AveragedModel
 
-Module = Any
 
 _CREATED: Final[list[tuple[Callable[[], Any], Callable[[], Any]]]] = []
 """Weak references to each average of this process and to its model, in the order of creation."""
@@ -43,20 +46,22 @@ def track_averages(_session: object, module: Any) -> None:  # noqa: ANN401
         return
 
     @wraps(initialize)
-    def initialize_and_record(average: Module, model: Module, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
+    def initialize_and_record(
+        average: AveragedModel, model: Module, *args: object, **kwargs: object
+    ) -> None:
         initialize(average, model, *args, **kwargs)
-        if type(average).update_parameters is update_or_defer:  # pyright: ignore[reportUnknownMemberType]
+        if type(average).update_parameters is update_or_defer:
             _CREATED.append((weakref.ref(average), weakref.ref(model)))
 
     @wraps(update)
-    def update_or_defer(average: Module, model: Module) -> None:
+    def update_or_defer(average: AveragedModel, model: Module) -> None:
         if (intercept := INTERCEPTORS.get(id(average))) is None or not intercept(model):
             update(average, model)
 
     kind.__init__, kind.update_parameters = initialize_and_record, update_or_defer
 
 
-def averages_of(parameters: Sequence["Tensor"]) -> Iterator[tuple[int, Module, Module]]:
+def averages_of(parameters: Sequence[Tensor]) -> Iterator[tuple[int, AveragedModel, Module]]:
     """Yield the number, the average and the model of each average of some of these parameters."""
     known = set(map(id, parameters))
     for number, references in enumerate(_CREATED):
@@ -69,7 +74,7 @@ class AverageUpdates:
     """A member's copy of one average, as a part of ``optimizer()``."""
 
     def __init__(
-        self, average: Module, model: Module, is_due: Callable[[int], bool], first_step: int
+        self, average: AveragedModel, model: Module, is_due: Callable[[int], bool], first_step: int
     ) -> None:
         # The job checks that the script's own objects stay unchanged.
         self._average, self._model, self._is_due = copy.deepcopy(average), model, is_due
@@ -86,7 +91,9 @@ class AverageUpdates:
     def apply_pending(self) -> None:
         """Make the update for the previous step, whose weights the model still has."""
         if (buffers := self._buffers) is not None:
-            source = SimpleNamespace(parameters=self._model.parameters, buffers=buffers.__iter__)
+            source: Any = SimpleNamespace(
+                parameters=self._model.parameters, buffers=buffers.__iter__
+            )
             self._average.update_parameters(source)
         self._buffers = None
 
@@ -101,12 +108,12 @@ class AverageUpdates:
         load_average(self._average, state["tensors"])
 
 
-def tensors_of(average: Module) -> list["Tensor"]:
+def tensors_of(average: AveragedModel) -> list[Tensor]:
     """Return an average's parameters and buffers."""
     return [*average.parameters(), *average.buffers()]
 
 
-def load_average(average: Module, tensors: Sequence["Tensor"]) -> None:
+def load_average(average: AveragedModel, tensors: Sequence[Tensor]) -> None:
     """Load the values of ``tensors_of``."""
     for target, values in zip(tensors_of(average), tensors, strict=True):
         target.detach().copy_(values)

@@ -5,7 +5,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial, wraps
-from importlib import import_module
 from itertools import islice
 from typing import Any, Final
 
@@ -19,7 +18,8 @@ _PARAMETERS_WATCHED: Final = 4
 
 def watch_backward(before: Callable[[list[Any]], None]) -> Callable[[], None]:
     """Call a function with a few parameters of each backward pass. Return the hook's removal."""
-    torch = import_module("torch")
+    import torch  # noqa: PLC0415 - the script has imported it
+
     # Both backward() and grad() call this function. PyTorch's compiler knows those two by their
     # identity, so they must not be replaced.
     if (run := getattr(torch.autograd, name := "_engine_run_backward", None)) is None:
@@ -70,15 +70,17 @@ class UpdateCounter:
 
 def _is_capturing() -> bool:
     """Return whether a CUDA graph is being captured, which reading a value would invalidate."""
-    cuda = import_module("torch").cuda
+    import torch  # noqa: PLC0415 - the script has imported it
+
     with suppress(RuntimeError):  # a build without CUDA
-        return bool(cuda.is_initialized() and cuda.is_current_stream_capturing())
+        return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
     return False
 
 
 def _parameters_of(outputs: object) -> Iterator[Any]:
     """Yield the dense parameters that the outputs of a backward pass depend on, nearest first."""
-    torch = import_module("torch")
+    import torch  # noqa: PLC0415 - the script has imported it
+
     tensors = outputs if is_list_or_tuple(outputs) else ()
     pending, seen = deque[Any](getattr(one, "grad_fn", None) for one in tensors), set[object]()
     while pending:

@@ -110,7 +110,9 @@ class LoopObserver:
             attempt(self._record, module_name(frame), frame.f_code.co_name, frame)
 
     def _record(self, module: str, function: str, frame: FrameType) -> None:
-        torch, arguments = sys.modules["torch"], frame.f_locals
+        import torch  # noqa: PLC0415 - the script has imported it
+
+        arguments = frame.f_locals
         owner: Any = arguments.get("self")
         self.rank_library = self.rank_library or _RANK_LIBRARIES.get(module, "")
         match module, function:
@@ -143,7 +145,9 @@ def live_objects(kind: type) -> list[Any]:
 
 def schedulers_of(optimizer: object) -> list[Any]:
     """Return an optimizer's PyTorch schedulers, except the parts of a composite one."""
-    schedulers = live_objects(sys.modules["torch"].optim.lr_scheduler.LRScheduler)
+    import torch  # noqa: PLC0415 - the script has imported it
+
+    schedulers = live_objects(torch.optim.lr_scheduler.LRScheduler)
     own = [one for one in schedulers if attributes_of(one).get("optimizer") is optimizer]
     values = [value for one in own for value in attributes_of(one).values()]
     parts = [part for value in values if is_list_or_tuple(value) for part in value]

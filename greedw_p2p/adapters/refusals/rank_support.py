@@ -60,7 +60,8 @@ class RankVariableWatch:
 
         has_read = any(map(is_relevant, tuple(self._readers)))
         tests_launcher = any(map(is_relevant, tuple(self._testers)))
-        torch = sys.modules["torch"]
+        import torch  # noqa: PLC0415 - the script has imported it
+
         if not torch.distributed.is_available():
             return RankSupport.NONE
         if torch.distributed.is_initialized():

@@ -20,7 +20,7 @@ from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.limits import SNAPSHOT_WRITE_BYTES_PER_US
-from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, is_lazy, torch
 
 _FREE_S: Final = 1.0
 _FRACTION: Final = 0.01
@@ -102,7 +102,7 @@ class SavingSchedule:
 
 def expected_bytes(recipe: Recipe) -> int:
     """Return the size of the state. An optimizer that has none yet is assumed to be like Adam."""
-    sized = (one for one in recipe.trained if not torch.nn.parameter.is_lazy(one))
+    sized = (one for one in recipe.trained if not is_lazy(one))
     weights = sum(one.numel() * one.element_size() for one in sized)
     moments: Any = flatten_arguments(list(recipe.optimizer.state.values()))
     known = sum(one.numel() * one.element_size() for one in moments if torch.is_tensor(one))

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Final
 import numpy as np
 
 from greedw_p2p.adapters.context.side_effects import same_groups
-from greedw_p2p.adapters.recipes.recipe import Optimizer, Recipe, named_tensors
+from greedw_p2p.adapters.recipes.recipe import Recipe, named_tensors
 from greedw_p2p.adapters.recipes.sample_undo import restoring_samples
 from greedw_p2p.adapters.recipes.scheduler_state import load_scheduler_state, scheduler_state
 from greedw_p2p.adapters.recipes.weight_averages import averages_of, load_average, tensors_of
@@ -24,7 +24,7 @@ from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.pytorch.state.paged_state import clear_moments, is_paged, page_moments
 from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
 from greedw_p2p.pytorch.state.state_tree import decode_tree, split_tree
-from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.tensors import Optimizer, Tensor, torch
 
 _TREES: Final = "trees"
 
@@ -136,11 +136,11 @@ def _read(path: Path) -> Any:  # noqa: ANN401
     return load_plain(path, map_location="cpu", mmap=True)
 
 
-def load_plain(source: Path | BinaryIO, **options: object) -> Any:  # noqa: ANN401
+def load_plain(source: Path | BinaryIO, **options: Any) -> Any:  # noqa: ANN401
     """Load PyTorch's and numpy's plain data, without executing code from the file."""
     numpy_builders = (one.__reduce__()[0] for one in (np.zeros(1), np.float64()))
     dtypes = (np.dtype(code).__class__ for code in "?bhilBHILefd")
-    needed = {bytes, PosixPath, np.ndarray, np.dtype, *numpy_builders, *dtypes}
+    needed: set[Any] = {bytes, PosixPath, np.ndarray, np.dtype, *numpy_builders, *dtypes}
     # Leaving the context would also remove the classes that the script itself has allowed.
     with torch.serialization.safe_globals([*needed - {*torch.serialization.get_safe_globals()}]):
         return torch.load(source, weights_only=True, **options)

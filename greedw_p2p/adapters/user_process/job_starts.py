@@ -43,7 +43,7 @@ from greedw_p2p.errors import Cause, GreedwError
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_note, print_warning
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import is_lazy
 
 
 class JobStarts:
@@ -178,8 +178,8 @@ class JobStarts:
     def _start(self, *, has_trained: bool) -> None:
         recipe, run = self.recipe, self._run
         # A member may have drawn other random numbers before its lazy modules draw theirs.
-        is_lazy = any(map(torch.nn.parameter.is_lazy, recipe.optimized))
-        needs_state = has_trained or is_lazy or recipe.settings.first_step > 0
+        has_lazy = any(map(is_lazy, recipe.optimized))
+        needs_state = has_trained or has_lazy or recipe.settings.first_step > 0
         if not run.prefers_own_steps or recipe.settings.first_step == recipe.settings.steps:
             self.follow(self._submit(*self._examine_now(needs_state=needs_state)))
             return

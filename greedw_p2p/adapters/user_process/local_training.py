@@ -8,7 +8,6 @@ loop first takes ``OBSERVED_STEPS`` further steps, which show the remedy.
 import atexit
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from importlib import import_module
 from typing import Any, Final
 
 from greedw_p2p.adapters.refusals.backward_passes import (
@@ -71,15 +70,16 @@ class LocalTrainingDetector:
         if not self._is_in_step:
             self._hooks.close()
 
-    def _install(self, torch: Any) -> None:  # noqa: ANN401
+    def _install(self, _module: object) -> None:
         if self._is_allowed():
             return
-        optimizers = import_module("torch.optim.optimizer")
+        from torch import compiler  # noqa: PLC0415
+        from torch.optim.optimizer import register_optimizer_step_pre_hook  # noqa: PLC0415
 
         def before_step(optimizer: object, *_: object) -> None:
-            torch.compiler.disable(self._before_step)(optimizer)  # the step may be compiled
+            compiler.disable(self._before_step)(optimizer)  # the step may be compiled
 
-        self._hooks.enter_context(optimizers.register_optimizer_step_pre_hook(before_step))
+        self._hooks.enter_context(register_optimizer_step_pre_hook(before_step))
         self._hooks.callback(watch_backward(self._before_backward))
 
     def _before_backward(self, parameters: list[Any]) -> None:
@@ -166,5 +166,6 @@ class LocalTrainingDetector:
 
 
 def _world_size() -> int:
-    distributed = import_module("torch.distributed")
+    from torch import distributed  # noqa: PLC0415
+
     return int(distributed.get_world_size()) if distributed.is_initialized() else 1

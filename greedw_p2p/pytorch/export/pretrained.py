@@ -17,8 +17,11 @@ from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.type_guards import attributes_of
-from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, torch
+from greedw_p2p.pytorch.tensors import Module, Tensor, are_same, is_lazy, torch
 from greedw_p2p.pytorch.variables import variables_of
+
+PretrainedModel = Any
+"""A model of transformers or PEFT, which the type checkers do not read."""
 
 _ADAPTER_CLASSES: Final = {"peft.PeftModel"}
 _MODEL_CLASSES: Final = {"transformers.PreTrainedModel", *_ADAPTER_CLASSES}
@@ -49,7 +52,7 @@ def save_pretrained(
         ProgramError: the library fails to save or load the model.
     """
     path = _saved_path(program, model)
-    saved = model.get_submodule(path)
+    saved: PretrainedModel = model.get_submodule(path)
     is_adapter = _is_instance(saved, _ADAPTER_CLASSES)
     with program.wrap_errors("save_pretrained() of the model", _FILE_HINT):
         saved.save_pretrained(str(directory))
@@ -111,7 +114,7 @@ def _saved_path(program: Program, model: Module) -> str:
     return paths[0]
 
 
-def _load_adapters(untrained: Module, directory: Path) -> Module:
+def _load_adapters(untrained: PretrainedModel, directory: Path) -> Module:
     """Load the saved adapters onto the base model of an untrained ``PeftModel``."""
     for name, config in untrained.peft_config.items():
         source = str(directory if name == "default" else directory / name)
@@ -122,13 +125,13 @@ def _load_adapters(untrained: Module, directory: Path) -> Module:
     return untrained
 
 
-def _tensor_at(module: Module, name: str) -> Tensor | None:
+def _tensor_at(module: Module | None, name: str) -> Tensor | None:
     """Return the initialized tensor with a dotted name, or None."""
     try:
         value = attrgetter(name)(module)
     except AttributeError:
         return None
-    is_tensor = isinstance(value, torch.Tensor) and not torch.nn.parameter.is_lazy(value)
+    is_tensor = isinstance(value, torch.Tensor) and not is_lazy(value)
     return value if is_tensor else None
 
 

@@ -20,6 +20,7 @@ from greedw_p2p.pytorch.tensors import (
     Role,
     Tensor,
     TensorSlot,
+    is_lazy,
     slots_of,
     torch,
 )
@@ -169,7 +170,7 @@ def restore(
     for stored in file.tensors:
         owner, key = attribute(stored.name)
         current: Any = getattr(owner, key, None)
-        if torch.nn.parameter.is_lazy(current):
+        if is_lazy(current):
             current.materialize(stored.shape)
         elif (
             stored.name not in slot_names

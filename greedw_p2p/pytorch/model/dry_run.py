@@ -29,6 +29,7 @@ from greedw_p2p.pytorch.tensors import (
     Role,
     Tensor,
     TensorSlot,
+    is_lazy,
     slots_of,
     torch,
 )
@@ -44,7 +45,7 @@ def listed_parameters(
     """
     tensors: list[Tensor] = []
 
-    def key_of(member: Tensor) -> int:
+    def key_of(member: object) -> int:
         if not isinstance(member, torch.Tensor) or not member.is_leaf:
             raise ProgramError(
                 f"param_groups() in {program.name} lists a {type(member).__name__} that is not a"
@@ -129,9 +130,9 @@ class ModelDryRun:
 
     def _materialize(self) -> bool:
         """Materialize lazy modules, and return whether the program defines one itself."""
-        is_lazy = torch.nn.parameter.is_lazy
+        is_lazy = is_lazy
         lazy = [m for m in self.model.modules() if any(map(is_lazy, m.parameters(recurse=False)))]
-        is_own = any(self._program.is_own(type(part)) for part in lazy)  # pyright: ignore[reportUnknownArgumentType]
+        is_own = any(self._program.is_own(type(part)) for part in lazy)
         if lazy:
             with self.modes.evaluating(), torch.no_grad():
                 self.loss(self.batch, self._seed)

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, torch
+from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, private_torch, torch
 
 _RANDOM_LAYERS: Final = ("Dropout", "MultiheadAttention", "RNN", "LSTM", "GRU", "RReLU")
 _RANDOM_FUNCTIONS: Final = {
@@ -80,7 +80,7 @@ class FixedDraws:
         self._recording.is_usable &= self._draw_count == len(self._recording.draws)
 
     def _must_disable(self, module: Module) -> bool:
-        names = [k.__name__ for k in type(module).__mro__ if k.__module__.startswith("torch.nn.")]  # pyright: ignore[reportUnknownArgumentType]
+        names = [k.__name__ for k in type(module).__mro__ if k.__module__.startswith("torch.nn.")]
         names.append(getattr(module, "original_name", ""))
         if names[-1] in {"RNN", "LSTM", "GRU"} and not getattr(module, "dropout", True):
             return False  # a scripted one could only be put into evaluation mode
@@ -154,7 +154,7 @@ class FixedDraws:
         This calls the autograd engine directly, because the public functions disable interception
         until they return.
         """
-        engine = torch.autograd.Variable._execution_engine  # noqa: SLF001
+        engine = private_torch.autograd.Variable._execution_engine  # noqa: SLF001
         arguments = (loss,), (torch.ones_like(loss),), False, False, ()
         with intercepting(self._call):
             engine.run_backward(*arguments, allow_unreachable=True, accumulate_grad=True)

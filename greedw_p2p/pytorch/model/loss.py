@@ -20,7 +20,9 @@ from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 class LossFunction:
     """A program's loss function, bound to one model."""
 
-    def __init__(self, program: Program, model: Module, device: Any, precision: Precision) -> None:  # noqa: ANN401
+    def __init__(
+        self, program: Program, model: Module, device: torch.device, precision: Precision
+    ) -> None:
         self._program: Final = program
         self._model: Final = model
         self._device: Final = device
@@ -100,7 +102,7 @@ class LossFunction:
         """Compute the gradients of a loss."""
         with self._wrap_errors("the gradient of loss()"), self._program.guarding_step():
             if loss.requires_grad:
-                loss.backward()  # pyright: ignore[reportUnknownMemberType]
+                loss.backward()
 
     def correct(self, batch: Batch, samples: int) -> int:
         """Return the number of correct predictions, or 0 if ``correct()`` is not defined."""

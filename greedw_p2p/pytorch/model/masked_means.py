@@ -13,6 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from torch.utils.weak import WeakIdKeyDictionary
+
 from greedw_p2p.programs.batches import BatchSlice, leaves_of_batch
 from greedw_p2p.programs.observations import LossStructure
 from greedw_p2p.programs.program import IGNORED_LABEL, Batch, Program
@@ -68,7 +70,7 @@ class _Trace:
 
     def __init__(self, program: Program, batch: Batch, samples: int) -> None:
         self._directory, self._samples = f"{program.directory}{os.sep}", samples
-        self._origins: Any = torch.utils.weak.WeakIdKeyDictionary()
+        self._origins: Any = WeakIdKeyDictionary()
         self._read: set[_Count] = set()
         """The counts that the program's own code has read as Python values."""
 

@@ -88,7 +88,7 @@ class ModuleModes:
 
 
 def _is_pretrained(module: Module) -> bool:
-    is_loadable = hasattr(type(module), "from_pretrained")  # pyright: ignore[reportUnknownArgumentType]
+    is_loadable = hasattr(type(module), "from_pretrained")
     return is_loadable and not module.training and any(p.requires_grad for p in module.parameters())
 
 

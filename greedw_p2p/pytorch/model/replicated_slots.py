@@ -10,7 +10,7 @@ from typing import Final
 
 from greedw_p2p.program_errors import ProgramError, UnsupportedError
 from greedw_p2p.pytorch.model.write_detection import DetectedWrites
-from greedw_p2p.pytorch.tensors import Role, TensorSlot, are_same, torch
+from greedw_p2p.pytorch.tensors import Role, TensorSlot, are_same, private_torch
 
 BATCH_COUNTER: Final = "num_batches_tracked"
 _STATISTICS: Final = {"running_mean", "running_var"}
@@ -33,12 +33,13 @@ def is_statistic(slot: TensorSlot) -> bool:
 
 def is_of_batch_norm(slot: TensorSlot) -> bool:
     """Return whether a tensor is a statistic of one of PyTorch's own batch normalization layers."""
-    return is_statistic(slot) and isinstance(slot.owner, torch.nn.modules.batchnorm._BatchNorm)  # noqa: SLF001
+    kind = private_torch.nn.modules.batchnorm._BatchNorm  # noqa: SLF001
+    return is_statistic(slot) and isinstance(slot.owner, kind)
 
 
 def is_normalization(module: object) -> bool:
     """Return whether a module is one of PyTorch's batch or instance normalization layers."""
-    return isinstance(module, torch.nn.modules.batchnorm._NormBase)  # noqa: SLF001
+    return isinstance(module, private_torch.nn.modules.batchnorm._NormBase)  # noqa: SLF001
 
 
 def replicated_slots(writes: DetectedWrites, trained: Sequence[TensorSlot]) -> list[TensorSlot]:

@@ -213,7 +213,7 @@ def _trace_call(slots: list[TensorSlot], call: LossRunner) -> _CallTrace:
                     is_read.setdefault(
                         by_tensor[id(value)][0], position > 0 or name not in _OVERWRITES
                     )
-        return result  # pyright: ignore[reportUnknownVariableType]
+        return result
 
     def snapshot() -> list[object]:
         versions = [alias._version for _, alias in aliases if alias._version]  # noqa: SLF001
@@ -259,7 +259,7 @@ def _program_values(program: Program, model: Module) -> dict[str, object]:
     """Return the numbers and arrays in the variables that the program itself defines."""
     kinds = int, float, np.ndarray, torch.Tensor
     own = (variable for variable in variables_of(program, model) if variable.is_own)
-    return {v.name: v.value for v in own if issubclass(type(v.value), kinds)}  # pyright: ignore[reportUnknownArgumentType]
+    return {v.name: v.value for v in own if issubclass(type(v.value), kinds)}
 
 
 def _is_unchanged(slot: TensorSlot, values: Tensor) -> bool:

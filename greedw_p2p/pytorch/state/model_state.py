@@ -175,7 +175,7 @@ class ModelState:
                 else:  # a view would keep the whole copy in memory
                     bits = bits._replace(rest=bits.rest.clone())
             parts += bits.parts()
-        return xxhash.xxh3_128_digest(torch.cat(parts).cpu().numpy())
+        return xxhash.xxh3_128_digest(torch.cat(parts).cpu().numpy().data)
 
     def _pieces(self) -> Iterator[memoryview]:
         position = 0

@@ -27,7 +27,7 @@ from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.state.paged_state import clear_moments, load_moments, page_moments
 from greedw_p2p.pytorch.state.state_tree import decode_tree, encode_tree
 from greedw_p2p.pytorch.tensor_io import Placement, array_of, pieces_of, read_tensor
-from greedw_p2p.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.pytorch.tensors import Module, Optimizer, Tensor, torch
 from greedw_p2p.reduction.parts import HeldOutLoss
 from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
 
@@ -373,7 +373,7 @@ class ProgramOptimizer:
 
 
 @contextmanager
-def _scaled_rates(optimizer: Any, scale: float) -> Generator[None]:  # noqa: ANN401
+def _scaled_rates(optimizer: Optimizer, scale: float) -> Generator[None]:
     """Multiply Adam's learning rates, without changing the decoupled weight decay per step."""
     originals: list[tuple[dict[str, Any], dict[str, Any]]] = []
     for group in optimizer.param_groups:
@@ -397,11 +397,11 @@ def _depends_on_loss(part: object) -> bool:
     return isinstance(part, torch.optim.lr_scheduler.ReduceLROnPlateau)
 
 
-def _parameters_of(optimizer: Any) -> Sequence[Tensor]:  # noqa: ANN401
+def _parameters_of(optimizer: Optimizer) -> Sequence[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def load_optimizer(optimizer: Any, state: dict[str, Any], *, keeps_rates: bool) -> None:  # noqa: ANN401
+def load_optimizer(optimizer: Optimizer, state: dict[str, Any], *, keeps_rates: bool) -> None:
     """Load a state, keeping this machine's options, callables and optionally learning rates."""
     groups: list[dict[str, Any]] = []
     for own, stored in zip(optimizer.param_groups, state["param_groups"], strict=True):

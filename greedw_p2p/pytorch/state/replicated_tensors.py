@@ -18,7 +18,7 @@ from greedw_p2p.pytorch.model.replicated_slots import (
     is_statistic,
     resize_error,
 )
-from greedw_p2p.pytorch.tensors import Module, Tensor, TensorSlot, torch
+from greedw_p2p.pytorch.tensors import Tensor, TensorSlot, torch
 
 _EXACT_INTEGER_MAX: Final = 2**24
 """float32 represents every integer up to this value."""
@@ -62,7 +62,7 @@ class ReplicatedTensors:
             if slot.tensor.is_floating_point() and slot.tensor.element_size() < 4
         ]
         self._expected = {s for s in self._slots if s in dry_run.writes.written or is_statistic(s)}
-        self._statistics: Final[dict[Module, dict[str, slice]]] = {}
+        self._statistics: Final[dict[torch.nn.BatchNorm1d, dict[str, slice]]] = {}
         for slot, span in self._spans.items():
             if is_statistic(slot) and is_normalization(slot.owner):
                 self._statistics.setdefault(slot.owner, {})[slot.key] = span

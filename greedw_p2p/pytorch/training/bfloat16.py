@@ -44,7 +44,11 @@ class _PackingSink(VectorSink):
     """Receives each bucket in a temporary tensor, and packs it before reporting it."""
 
     def __init__(
-        self, packed: Bfloat16Layout, device: object, vector: Floats, ready: Callable[[int], None]
+        self,
+        packed: Bfloat16Layout,
+        device: torch.device,
+        vector: Floats,
+        ready: Callable[[int], None],
     ) -> None:
         parts: dict[int, Tensor] = {}
 

@@ -203,7 +203,7 @@ class BuiltInOptimizer:
             snapshot.require_array(name, "F32", (self._state.flat.elements,))
         self._moments = [read_tensor(snapshot, n, on_piece, self._state.device) for n in names]
         if self._counts_steps:
-            self._step_counts = list(map(int, self._moments[0][self._count_indices()].tolist()))  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
+            self._step_counts = list(map(int, self._moments[0][self._count_indices()].tolist()))
 
     def _zeros(self) -> Tensor:
         elements = self._state.flat.elements

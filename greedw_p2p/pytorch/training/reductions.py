@@ -33,14 +33,14 @@ class VectorSink:
     def __init__(
         self,
         flat: FlatLayout,
-        device: object,
+        device: torch.device,
         vector: Floats,
         ready: Callable[[int], None],
         write: WriteSum = write_scaled,
     ) -> None:
         self.next_bucket, self.flat, self.write = 0, flat, write
         self._device, self._vector, self._ready = device, torch.from_numpy(vector), ready
-        self._is_on_host = torch.device(device).type == "cpu"
+        self._is_on_host = device.type == "cpu"
         self._copies: deque[Wait] = deque()
         """The copies of the newest buckets, which have not been reported."""
 
@@ -135,7 +135,7 @@ class FixedPointSink:
         """Return a bucket that has had a value out of range since the last call, or None."""
         fits, self._fits = self._fits, []
         if fits and not isinstance(fits[0], bool):
-            stacked = torch.stack(fits)
+            stacked = torch.stack([one for one in fits if isinstance(one, Tensor)])
             fits = list[Tensor | bool]() if stacked.all() else stacked.tolist()
         return fits.index(False) % len(self._state.flat.buckets) if False in fits else None
 
@@ -174,7 +174,7 @@ def split_result(
             continue
         first, arrays = flat.slice_of(bucket).start, flat.bucket_arrays[bucket]
         indices = torch.from_numpy(flat.metadata_indices[bucket][: len(arrays) + 1] - first)
-        *counts, weight = cast("list[float]", values[indices].tolist())  # pyright: ignore[reportUnknownMemberType]
+        *counts, weight = cast("list[float]", values[indices].tolist())
         if not any(counts):
             continue
         moved = to_device(values, state.device)

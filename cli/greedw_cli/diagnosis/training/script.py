@@ -4,6 +4,9 @@ It writes ``result.json`` and ``update.npy``, the change of its weights, to the 
 Only dropout draws random numbers during the training, so other runs differ only by rounding.
 """
 
+# Some of PyTorch's functions have no annotations.
+# pyright: reportUnknownMemberType=false
+
 import argparse
 import importlib
 import json
@@ -12,15 +15,16 @@ import statistics
 import time
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self, cast
 
 import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.utils.data import DataLoader, Dataset
 
 import greedw
 
-torch: Any = importlib.import_module("torch")
-Tensor = Any
-Model = Any
 Samples = list[dict[str, Tensor]]
 
 STEPS: Final = 12
@@ -45,12 +49,12 @@ _QUANTIZER: Final = "bitsandbytes"
 """With a literal in the import, members would need this package for all cases."""
 
 
-class _Attention(torch.nn.Module):  # type: ignore[misc]
+class _Attention(torch.nn.Module):
     def __init__(self, width: int, dropout: float) -> None:
-        torch.nn.Module.__init__(self)
+        super().__init__()
         self.embedding = torch.nn.Embedding(TOKENS, width)
         self.head = torch.nn.Linear(width, TOKENS)
-        options = {"activation": "gelu", "batch_first": True, "norm_first": True}
+        options: dict[str, Any] = {"activation": "gelu", "batch_first": True, "norm_first": True}
         self.layers = torch.nn.Sequential(
             *(
                 torch.nn.TransformerEncoderLayer(width, 4, 4 * width, dropout, **options)
@@ -83,11 +87,11 @@ class _Demanding(_Attention):
         return output
 
 
-class _Recurrent(torch.nn.Module):  # type: ignore[misc]
+class _Recurrent(torch.nn.Module):
     """An LSTM whose outputs are summed in bfloat16. CUDA adds them in a varying order."""
 
     def __init__(self, width: int) -> None:
-        torch.nn.Module.__init__(self)
+        super().__init__()
         self.embedding = torch.nn.Embedding(TOKENS, width)
         self.head = torch.nn.Linear(width, TOKENS)
         self.lstm = torch.nn.LSTM(width, width, batch_first=True)
@@ -99,11 +103,11 @@ class _Recurrent(torch.nn.Module):  # type: ignore[misc]
         return {"loss": torch.nn.functional.cross_entropy(self.head(sums.float()), labels[:, 0])}
 
 
-class _Quantized(torch.nn.Module):  # type: ignore[misc]
+class _Quantized(torch.nn.Module):
     """Frozen layers of 8 and 4 bits between trained ones. The move to a device quantizes them."""
 
     def __init__(self, width: int) -> None:
-        torch.nn.Module.__init__(self)
+        super().__init__()
         layers: Any = importlib.import_module(_QUANTIZER).nn
         self.embedding = torch.nn.Embedding(TOKENS, width)
         self.head = torch.nn.Linear(width, TOKENS)
@@ -115,7 +119,7 @@ class _Quantized(torch.nn.Module):  # type: ignore[misc]
         self.base.requires_grad_(requires_grad=False)
         self.norm = torch.nn.LayerNorm(width)
 
-    def train(self, mode: bool = True) -> Model:
+    def train(self, mode: bool = True) -> Self:
         torch.nn.Module.train(self, mode)
         self.base.train()  # on some CPUs, an evaluation would repack the weights for inference
         return self
@@ -149,7 +153,7 @@ def _must_end(step: int, options: argparse.Namespace) -> bool:
     return bool(step == options.last_step)
 
 
-def _train_with_trainer(model: Model, options: argparse.Namespace) -> _Log:
+def _train_with_trainer(model: Module, options: argparse.Namespace) -> _Log:
     transformers: Any = importlib.import_module("transformers")
     log = _Log()
 
@@ -194,21 +198,23 @@ def _train_with_trainer(model: Model, options: argparse.Namespace) -> _Log:
 
 
 def _device() -> str:
-    has_gpu = torch.accelerator.is_available()
-    return str(torch.accelerator.current_accelerator().type) if has_gpu else "cpu"
+    gpu = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+    return "cpu" if gpu is None else gpu.type
 
 
-def _train_with_loop(model: Model, options: argparse.Namespace) -> _Log:
+def _train_with_loop(model: Module, options: argparse.Namespace) -> _Log:
     device = _device()
     dtype = None if options.precision == "float32" else getattr(torch, options.precision)
 
-    def loss_fn(module: Model, batch: dict[str, Tensor]) -> Tensor:
+    def loss_fn(module: Module, batch: dict[str, Tensor]) -> Tensor:
         with torch.autocast(batch["tokens"].device.type, dtype, enabled=dtype is not None):
-            return module(**batch)["loss"]
+            loss: Tensor = module(**batch)["loss"]
+        return loss
 
     model.to(device)
-    model = torch.compile(model) if options.compile else model
-    loader = torch.utils.data.DataLoader(_samples(STEPS * ACCUMULATE * BATCH), BATCH)
+    model = cast("Module", torch.compile(model)) if options.compile else model
+    samples = cast("Dataset[dict[str, Tensor]]", _samples(STEPS * ACCUMULATE * BATCH))
+    loader = DataLoader(samples, BATCH)
     held_out = torch.utils.data.default_collate(_samples(BATCH))
     optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, eps=EPSILON)
     log = _Log()
@@ -233,7 +239,7 @@ def _train_with_loop(model: Model, options: argparse.Namespace) -> _Log:
     return log
 
 
-def _train_with_ranks(model: Model, options: argparse.Namespace) -> _Log:
+def _train_with_ranks(model: Module, options: argparse.Namespace) -> _Log:
     """Divide each batch among the ranks, so that their number does not change the result."""
     distributed = torch.distributed
     kind = _device()
@@ -248,7 +254,7 @@ def _train_with_ranks(model: Model, options: argparse.Namespace) -> _Log:
         rank, ranks = distributed.get_rank(), distributed.get_world_size()
         device_ids = None if kind == "cpu" else [local_rank]
         model = torch.nn.parallel.DistributedDataParallel(model, device_ids)
-    model = torch.compile(model) if options.compile else model
+    model = cast("Module", torch.compile(model)) if options.compile else model
     optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, eps=EPSILON)
     log = _Log()
     for _ in range(STEPS):
@@ -270,7 +276,7 @@ def _train_with_ranks(model: Model, options: argparse.Namespace) -> _Log:
     return log
 
 
-def _model(options: argparse.Namespace) -> Model:
+def _model(options: argparse.Namespace) -> Module:
     if options.long:
         sample_s = _SAMPLE_S if options.slow else 0.0
         return _Demanding(options.width, options.batch_bytes // BATCH, sample_s)
@@ -281,12 +287,12 @@ def _model(options: argparse.Namespace) -> Model:
     return _Attention(options.width, options.dropout)
 
 
-def _weights(model: Model) -> Tensor:
+def _weights(model: Module) -> Tensor:
     trained = (tensor for tensor in model.parameters() if tensor.requires_grad)
     return torch.cat([tensor.detach().cpu().flatten() for tensor in trained])
 
 
-def _other_bytes(model: Model) -> int:
+def _other_bytes(model: Module) -> int:
     """Return the device's used memory outside this process's allocator; 0 if it is unknown."""
     module = torch.get_device_module(next(model.parameters()).device)
     try:
