@@ -3,9 +3,11 @@
 import importlib.machinery
 import importlib.util
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from types import ModuleType
 from typing import Any
+
+from greedw_p2p import patches
 
 
 def after_import(name: str, callback: Callable[[Any], object]) -> None:
@@ -23,6 +25,22 @@ def before_import(name: str, callback: Callable[[], object]) -> None:
     """Call a function before a module's code runs, unless it has been imported already."""
     if name not in sys.modules:
         _hook_of(name).before.append(callback)
+
+
+def remove_hooks_of(sources: Container[str]) -> None:
+    """Restore the patches that some modules have made, and cancel their callbacks."""
+
+    def stays(callback: object) -> bool:
+        return getattr(callback, "func", callback).__module__ not in sources
+
+    for patch in reversed(patches.active()):
+        if patch.source in sources:
+            patch.restore()
+    for hook in [one for one in sys.meta_path if isinstance(one, _Hook)]:
+        hook.before = list(filter(stays, hook.before))
+        hook.after = list(filter(stays, hook.after))
+        if not (hook.before or hook.after):
+            sys.meta_path.remove(hook)
 
 
 def _hook_of(name: str) -> "_Hook":

@@ -27,7 +27,10 @@ _observers: Final[list[Callable[["AttributePatch", int], None]]] = []
 
 
 class MissingAttributeError(AttributeError):
-    """The attribute to replace does not exist, as after a library has renamed it."""
+    """The attribute to replace does not exist, as after a library has renamed it.
+
+    ``obj`` is its owner.
+    """
 
 
 class AttributePatch:
@@ -49,7 +52,9 @@ class AttributePatch:
         self.original: Any = _stored(owner, name)
         if self.original is _ABSENT:
             raise MissingAttributeError(
-                f"greedw cannot replace {self.target}, which this release of the library lacks"
+                f"greedw cannot replace {self.target}, which this release of the library lacks",
+                name=name,
+                obj=owner,
             )
         was_own = name in _variables(owner)
         setattr(owner, name, value)

@@ -83,17 +83,24 @@ UNREGISTERED = {
     "the registry": {("patches.py", "setattr"), ("patches.py", "delattr")},
     "greedw's own objects": {
         ("local_cluster.py", "setattr"), ("mutant.py", "setattr"), ("tasks.py", "setattr"),
-        ("kernels.py", "LOOPS.provide"),
+        ("kernels.py", "LOOPS.provide"), ("loop_variables.py", "setattr"),
+        ("step_writes.py", "vars(module)['_buffers']"),
     },
-    "data": {("interceptor.py", "setattr")},
+    "data, such as a script's variables, tensors and gradients": {
+        ("contents.py", "delattr"), ("contents.py", "setattr"), ("first_step_record.py", "setattr"),
+        ("fixed_draws.py", "setattr"), ("generators.py", "setattr"), ("interceptor.py", "setattr"),
+        ("job_follower.py", "setattr"), ("metric_watch.py", "setattr"),
+        ("parameter_gradients.py", "setattr"), ("saving.py", "setattr"),
+        ("tensor_undo.py", "setattr"), ("tensors.py", "setattr"), ("trainer_values.py", "setattr"),
+    },
     "short-lived objects, which the registry would keep alive": {
         ("import_hooks.py", "loader.exec_module"), ("spawning.py", "process.join"),
+        ("loader_hooks.py", "fetcher.fetch"), ("loader_hooks.py", "iterator._next_data"),
+        ("loader_workers.py", "fetcher.fetch"),
     },
 }  # fmt: skip
 """The assignments that look like patches of a library, and need no ``patches.replace``."""
 
-NOT_YET_REGISTERED = ("adapters", "analysis", "programs", "pytorch")
-"""The library's packages whose patches have not moved to the registry yet."""
 
 VAGUE_NAMES = {
     "base", "common", "helper", "helpers", "manager", "misc", "shared", "stuff", "tools", "util",
@@ -521,8 +528,7 @@ def test_only_the_system_package_makes_linux_only_calls() -> None:
 @pytest.mark.boundary
 @pytest.mark.slow
 def test_libraries_are_patched_only_through_the_registry() -> None:
-    exempt = python_files(*(f"greedw_p2p/{name}" for name in NOT_YET_REGISTERED))
-    files = set(python_files(*PACKAGES, "cli/greedw")).difference(exempt)
+    files = python_files(*PACKAGES, "cli/greedw")
     found = {(path.name, what) for path in files for _, what in unregistered_patches(parsed(path))}
     assert found == set().union(*UNREGISTERED.values())
 

@@ -6,7 +6,7 @@ same steps. Importing this module does not import PyTorch.
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsFloat, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, SupportsFloat, TypeVar
 
 if TYPE_CHECKING:
     from torch.nn import Module

@@ -16,10 +16,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.device_use import claim_before_first_model
 from greedw_p2p.adapters.context.invocation import EntryPointKind, is_installed
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession
-from greedw_p2p.import_hooks import after_import, before_import
+from greedw_p2p.import_hooks import after_import, before_import, remove_hooks_of
 from greedw_p2p.interception.audit_events import on_audit_event
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.seeding import (
@@ -70,6 +71,13 @@ def install_adapters(session: ScriptSession) -> None:
         after_import(name, partial(install, *adapter))
 
 
+def remove_adapters() -> None:
+    """Undo ``install_adapters``, and the hooks of ``seed_script``."""
+    SESSIONS.clear()
+    adapters = (adapter for adapter, _ in _ADAPTERS.values())
+    remove_hooks_of({__name__, seed_future_generators.__module__, *adapters})
+
+
 def seed_script(seed: int) -> None:
     """Make a script's set-up draw the same numbers in the user's process and on the members."""
     seed_future_generators()
@@ -102,7 +110,7 @@ def _separate_library_entropy(seed: int, module: Any) -> None:  # noqa: ANN401
             return own(bits)
         return sources.setdefault(name, random.Random(f"{seed} {name}")).getrandbits(bits)  # noqa: S311
 
-    module.bit_generator.randbits = entropy
+    patches.replace(module.bit_generator, "randbits", entropy)
 
 
 def run_on_member(session: ScriptSession, launch: "ScriptLaunch", directory: Path) -> None:

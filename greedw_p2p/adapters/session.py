@@ -111,7 +111,8 @@ class ScriptSession:
         After an obstacle, the call continues as under ``python``, if the run allows that.
         """
         try:
-            yield
+            with self._libraries.checking_patches() if self._libraries else nullcontext():
+                yield
         except Exception as error:
             # Other errors of greedw concern the user's options, or a restart's files.
             is_obstacle = isinstance(error, ProgramError) or not isinstance(error, GreedwError)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.import_hooks import after_import
 
 
@@ -99,7 +100,9 @@ def _seed_numpy(module: ModuleType) -> None:
 
 
 def _replace_entropy(module: ModuleType) -> None:
-    module.bit_generator.randbits = _entropy  # the source of SeedSequence(None) and default_rng()
+    # This is the source of SeedSequence(None) and default_rng().
+    if module.bit_generator.randbits is not _entropy:
+        patches.replace(module.bit_generator, "randbits", _entropy)
 
 
 def _entropy(bits: int) -> int:

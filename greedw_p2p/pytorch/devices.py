@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.program_errors import ProgramError, is_out_of_memory
@@ -259,14 +260,15 @@ def disable_cuda_graphs() -> None:
 
 def _disable_inductor_graphs(config: Any) -> None:  # noqa: ANN401
     # Only a forced value takes precedence over a mode such as "reduce-overhead".
-    config._config["triton.cudagraphs"].env_value_force = False  # noqa: SLF001
+    with suppress(patches.MissingAttributeError):  # PyTorch 2.6 has no such value
+        patches.replace(config._config["triton.cudagraphs"], "env_value_force", value=False)  # noqa: SLF001
 
 
 def _disable_graph_backend(backend: Any) -> None:  # noqa: ANN401
     def unchanged(model: object, _inputs: object) -> object:
         return model
 
-    backend.cudagraphs = unchanged
+    patches.replace(backend, "cudagraphs", unchanged)
 
 
 def device_hint(error: BaseException, device: Device) -> str:

@@ -9,6 +9,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.libraries import library_checks
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.libraries.private_names import (
@@ -55,7 +56,7 @@ def imitate(monkeypatch):
 
 def imitate_transformers(imitate, version, methods=TRAINER_METHODS):
     imitate("transformers", __version__=version)
-    imitate("transformers.modeling_utils", _get_device_map=print)
+    imitate("transformers.modeling_utils", _get_device_map=print, caching_allocator_warmup=print)
     imitate("transformers.trainer", Trainer=type("Trainer", (), dict.fromkeys(methods)))
 
 
@@ -160,6 +161,15 @@ def test_moved_module_is_reported_although_its_hook_never_runs(tmp_path, monkeyp
 def test_scripts_own_module_with_the_name_of_a_library_is_accepted(imitate):
     imitate("lightning")
     LibraryCheck(RunKind.RANKS).check_imported()
+
+
+def test_failed_patch_of_a_name_without_a_row_gives_the_librarys_release(imitate):
+    imitate_transformers(imitate, "9.1.0")
+    trainer = object_of("transformers.trainer", "Trainer")
+    check = LibraryCheck(RunKind.TRAINER, "a")
+
+    with pytest.raises(ProgramError, match=r"9\.1\.0 on a lacks log"), check.checking_patches():
+        patches.replace(trainer, "log", print)
 
 
 def test_function_without_a_used_parameter_counts_as_missing():

@@ -83,20 +83,24 @@ def test_training_has_pythons_bits_and_none_of_greedws_hooks(command, arguments,
 
 @pytest.mark.usefixtures("fork_scripts")
 @pytest.mark.parametrize(
-    "arguments",
+    ("arguments", "saves_states"),
     [
-        "lightning state",
-        "lightning iterator",
-        "lightning stores",
-        "lightning average",
-        "lightning then-stream",
-        "trainer iterator",
-        "trainer two-passes",
+        ("lightning state", True),
+        ("lightning iterator", False),
+        ("lightning stores", False),
+        ("lightning average", True),
+        ("lightning then-stream", False),
+        ("trainer iterator", False),
+        ("trainer two-passes", False),
     ],
 )
-def test_obstacle_that_shows_after_the_first_step_leaves_pythons_bits(command, arguments):
+def test_obstacle_that_shows_after_the_first_step_leaves_pythons_bits(
+    command, arguments, saves_states
+):
     found, expected = run_beside_python(command, arguments, RANKS)
-    # greedw's hooks still save the states for a restart.
+    # Hooks on the loader and the step stay only to save the states for a restart.
+    hooks = found.splitlines()[-3]
+    assert ("_next_index" in hooks, "training_step" in hooks) == (saves_states, saves_states)
     assert found.splitlines()[-2:] == expected.splitlines()[-2:]
 
 

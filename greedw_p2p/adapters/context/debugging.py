@@ -6,10 +6,11 @@ import getpass
 import pdb
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
+from greedw_p2p import patches
 from greedw_p2p.programs.host import print_warning
 
 MEMBER_VARIABLES: Final = {
@@ -23,30 +24,28 @@ MEMBER_VARIABLES: Final = {
 }
 """The environment of a script on a member, which libraries read when they are imported."""
 
-_DEBUGGER: Final[Any] = pdb.Pdb
+_BREAKPOINTS: Final = (sys, "breakpointhook"), (pdb.Pdb, "set_trace")
 """The class is patched, because a script may have imported ``pdb.set_trace`` by name."""
 
 
 def disable_interaction() -> None:
     """Make breakpoints do nothing and prompts fail, for the rest of a member's process."""
-    sys.breakpointhook = _DEBUGGER.set_trace = _ignore
-    builtins.input = getpass.getpass = _refuse_input
+    for owner, name in _BREAKPOINTS:
+        patches.replace(owner, name, _ignore)
+    patches.replace(builtins, "input", _refuse_input)
+    patches.replace(getpass, "getpass", _refuse_input)
 
 
 @contextmanager
 def without_breakpoints() -> Generator[None]:
     """Ignore breakpoints during a check, whose samples and weights are not those of a step."""
-    hooks, trace = (sys.breakpointhook, _DEBUGGER.set_trace), sys.gettrace()
-    if sys.breakpointhook is not _ignore:
-        sys.breakpointhook = _DEBUGGER.set_trace = _ignore_with_warning
-    if is_debugged := isinstance(getattr(trace, "__self__", None), bdb.Bdb):
-        sys.settrace(None)
-    try:
+    with ExitStack() as stack:
+        for owner, name in () if sys.breakpointhook is _ignore else _BREAKPOINTS:
+            stack.enter_context(patches.replace(owner, name, _ignore_with_warning))
+        if isinstance(getattr(sys.gettrace(), "__self__", None), bdb.Bdb):
+            stack.callback(sys.settrace, sys.gettrace())
+            sys.settrace(None)
         yield
-    finally:
-        sys.breakpointhook, _DEBUGGER.set_trace = hooks
-        if is_debugged:
-            sys.settrace(trace)
 
 
 def _ignore(*_: object, **__: object) -> None:

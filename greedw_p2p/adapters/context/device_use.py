@@ -8,22 +8,37 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.failed_checks import attempt
-from greedw_p2p.import_hooks import after_import
+from greedw_p2p.import_hooks import after_import, remove_hooks_of
 
 
-def claim_before_first_model(may_claim: Callable[[], bool]) -> None:
+def claim_before_first_model(may_claim: Callable[[], bool]) -> "FirstDeviceUse":
     """Take the turn when the first parameter reaches a device, if ``may_claim`` then agrees."""
-    first_use = _FirstUse(may_claim)
+    first_use = FirstDeviceUse(may_claim)
     after_import("torch", first_use.watch_modules)
     after_import("transformers.modeling_utils", first_use.watch_device_maps)
+    return first_use
 
 
-class _FirstUse:
+class FirstDeviceUse:
+    """The hooks that see a model's move to a device."""
+
     def __init__(self, may_claim: Callable[[], bool]) -> None:
         self._may_claim, self._is_pending = may_claim, True
+        self._remove_parameter_hook: Callable[[], None] = lambda: None
+
+    def remove_unless_needed(self) -> None:
+        """Remove the hooks of an undistributed run, unless it may still have to wait for a GPU."""
+        import torch  # noqa: PLC0415 - the script has imported it
+
+        # An unsupported release may lack this function.
+        if not (self._is_pending and attempt(lambda: torch.accelerator.is_available())):  # noqa: PLW0108
+            self._remove_parameter_hook()
+            remove_hooks_of({__name__})
 
     def watch_modules(self, _module: object) -> None:
+        """Take the turn when a parameter is created on a device, or moved there."""
         import torch  # noqa: PLC0415 - the script has imported it
 
         if (apply := getattr(torch.nn.Module, "_apply", None)) is None:
@@ -40,8 +55,9 @@ class _FirstUse:
         def on_parameter(_module: object, _name: str, parameter: Any) -> None:  # noqa: ANN401
             self._note(parameter.device)
 
-        torch.nn.Module._apply = claim_and_apply  # noqa: SLF001
-        torch.nn.modules.module.register_module_parameter_registration_hook(on_parameter)
+        patches.replace(torch.nn.Module, "_apply", claim_and_apply)
+        hook = torch.nn.modules.module.register_module_parameter_registration_hook(on_parameter)
+        self._remove_parameter_hook = hook.remove
 
     def watch_device_maps(self, module: Any) -> None:  # noqa: ANN401
         """Take the turn before transformers measures the free memory for a ``device_map``."""
@@ -64,10 +80,11 @@ class _FirstUse:
             return resolve(model, device_map, *args, **more)
 
         if resolve is not None:
-            module._get_device_map = claim_and_resolve  # noqa: SLF001
+            patches.replace(module, "_get_device_map", claim_and_resolve)
         # It would put the whole model into one segment of the allocator, and any tensor that stays
         # on the device between two turns would keep that segment reserved.
-        module.caching_allocator_warmup = _skip
+        with suppress(patches.MissingAttributeError):  # a training call reports it
+            patches.replace(module, "caching_allocator_warmup", _skip)
 
     def _note(self, device: Any) -> None:  # noqa: ANN401
         if self._is_pending and device.type not in {"cpu", "meta"}:

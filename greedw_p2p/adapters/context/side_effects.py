@@ -5,12 +5,13 @@ import operator
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
 import numpy as np
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.programs.seeding import (
     entropy_state,
@@ -110,7 +111,7 @@ def same_groups(optimizer: Optimizer) -> Generator[None]:
 
 @contextmanager
 def assigned(owner: object, **values: object) -> Generator[None]:
-    """Set attributes of an object for the duration of the context."""
+    """Set variables of an object for the context. A library's functions need ``patches``."""
     attributes = attributes_of(owner)
     before = {name: attributes[name] for name in values if name in attributes}
     attributes.update(values)
@@ -122,10 +123,8 @@ def assigned(owner: object, **values: object) -> Generator[None]:
         attributes.update(before)
 
 
-def followed_by(
-    owner: object, name: str, action: Callable[..., None]
-) -> AbstractContextManager[None]:
-    """Return a context in which ``action`` runs after a method, with the same arguments."""
+def followed_by(owner: object, name: str, action: Callable[..., None]) -> patches.AttributePatch:
+    """Make ``action`` run after a method, with the same arguments."""
     method = getattr(owner, name)
 
     def call(*args: object, **kwargs: object) -> object:
@@ -133,7 +132,7 @@ def followed_by(
         action(*args, **kwargs)
         return result
 
-    return assigned(owner, **{name: call})
+    return patches.replace(owner, name, call)
 
 
 def _undo_actions(value: Any, depth: int, empty: list[Any]) -> Iterator[Callable[[], object]]:  # noqa: ANN401

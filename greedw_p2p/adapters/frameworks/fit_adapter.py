@@ -14,6 +14,7 @@ from functools import partial, wraps
 from importlib import import_module
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.contents import version_of
 from greedw_p2p.adapters.context.side_effects import assigned, followed_by
 from greedw_p2p.adapters.frameworks.lightning_restart import (
@@ -98,7 +99,7 @@ def install(session: ScriptSession, package: Package) -> None:
                 adapter.remote_training.finish()
             session.release()
 
-    package.Trainer.fit = fit_as_job
+    patches.replace(package.Trainer, "fit", fit_as_job)
 
 
 def _check_supported(trainer: LightningTrainer, module: LightningModule) -> None:
@@ -205,11 +206,11 @@ class _FitAdapter:
         settings = self._settings()
         self._scaler = getattr(trainer.precision_plugin, "scaler", None)
         if self._scaler is not None:  # the members scale the loss
-            stored = {
-                name: getattr(self._scaler, name) for name in ("state_dict", "load_state_dict")
-            }
-            passive = {"scaler": None, **stored}
-            self.replacements.enter_context(assigned(trainer.precision_plugin, **passive))
+            plugin = trainer.precision_plugin
+            self.replacements.enter_context(assigned(plugin, scaler=None))
+            for name in "state_dict", "load_state_dict":
+                stored = getattr(self._scaler, name)
+                self.replacements.enter_context(patches.replace(plugin, name, stored))
         for owner in (self._module, trainer.datamodule):
             getattr(owner, "hparams", None)  # its first use, as for a checkpoint, creates it
         epoch = settings.steps_per_epoch
@@ -247,8 +248,11 @@ class _FitAdapter:
             self._restore_signal = partial(signal.signal, signal.SIGTERM, own)
         self._session.watch_optimizer(optimizer)
         methods = {"training_step": self._training_step, "__getstate__": self._state_of_module}
-        self.replacements.enter_context(assigned(self._module, **methods))
-        self.replacements.enter_context(assigned(trainer, save_checkpoint=self._save_checkpoint))
+        for name, method in methods.items():
+            self.replacements.enter_context(patches.replace(self._module, name, method))
+        self.replacements.enter_context(
+            patches.replace(trainer, "save_checkpoint", self._save_checkpoint)
+        )
         if not self._session.is_member:  # the strategy's hook is the last one
             start = partial(self._after_train_start, self._recipe)
             self.replacements.enter_context(followed_by(trainer.strategy, "on_train_start", start))
@@ -341,6 +345,8 @@ class _FitAdapter:
     def _on_batch_end(self, *_: object) -> None:
         if self.remote_training is not None:
             self.remote_training.end_step(self._trainer.global_step)
+            if not self.remote_training.needs_hooks:
+                self.replacements.close()
         self.restarts.complete_epoch_means()
         self._values.remove_incomplete()
         if not self._trainer.is_last_batch:  # a restart would end the epoch a second time

@@ -9,6 +9,7 @@ import json
 from contextlib import ExitStack
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.side_effects import assigned, followed_by
 from greedw_p2p.adapters.recipes.recipe import Recipe, class_names
 from greedw_p2p.adapters.restart.checkpoint import (
@@ -57,9 +58,11 @@ class TrainerRestarts:
             return
         arguments = {"eval_on_start": False, "restore_callback_states_from_checkpoint": False}
         replacements.enter_context(assigned(trainer.args, **arguments))
-        replacements.enter_context(assigned(trainer, _load_from_checkpoint=_ignore))
+        replacements.enter_context(patches.replace(trainer, "_load_from_checkpoint", _ignore))
         if self._state["is_finished"]:
-            replacements.enter_context(assigned(trainer, set_initial_training_values=no_epochs))
+            replacements.enter_context(
+                patches.replace(trainer, "set_initial_training_values", no_epochs)
+            )
         for name, owner in self._log_owners().items():  # the default is named after the time
             owner.logging_dir = self._state["log_directories"].get(name, owner.logging_dir)
 

@@ -14,7 +14,8 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.side_effects import assigned, followed_by
+from greedw_p2p import patches
+from greedw_p2p.adapters.context.side_effects import followed_by
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.recipes.recipe import Recipe, class_names
@@ -60,7 +61,7 @@ def reuse_log_versions(package: Package, checkpoint: RestartCheckpoint) -> None:
         def next_version(logger: Any, own: Any = kind._get_next_version) -> Any:  # noqa: ANN401
             return versions[key] if (key := _key_of(logger)) in versions else own(logger)
 
-        kind._get_next_version = next_version
+        patches.replace(kind, "_get_next_version", next_version)
     warnings.filterwarnings("ignore", "(Experiment logs|Checkpoint) directory .* is not empty")
 
 
@@ -105,7 +106,7 @@ class FitRestarts:
         for callback in trainer.checkpoint_callbacks if self._replaceable else ():
             if hasattr(callback, "file_exists"):
                 exists = partial(self._file_exists, callback.file_exists)
-                replacements.enter_context(assigned(callback, file_exists=exists))
+                replacements.enter_context(patches.replace(callback, "file_exists", exists))
         if not state:
             return
         restore_optimizer_settings(recipe, state["optimizer"])

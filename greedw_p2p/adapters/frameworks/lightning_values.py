@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.adapters.context.side_effects import assigned
+from greedw_p2p import patches
 from greedw_p2p.adapters.recipes.recipe import BatchPosition, Recipe
 from greedw_p2p.adapters.recipes.step_values import (
     BatchValues,
@@ -121,7 +121,7 @@ class LightningValues(StepValues):
             if options.get("batch_size") is not None:
                 record(f"{key} batch size", scalar_or_none(options["batch_size"]))
 
-        with self._metrics.recording(), assigned(self._module, log=log):
+        with self._metrics.recording(), patches.replace(self._module, "log", log):
             try:
                 yield
                 for path, items in self._lists():

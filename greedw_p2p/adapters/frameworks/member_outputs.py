@@ -10,6 +10,7 @@ from functools import wraps
 from importlib import import_module
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.script_device import allow_cpu
 from greedw_p2p.adapters.recipes.recipe import class_names
 from greedw_p2p.adapters.session import ScriptSession
@@ -37,7 +38,7 @@ def install_arguments(session: ScriptSession, module: Package) -> None:
         allow_cpu(arguments)
         finish(arguments)
 
-    module.TrainingArguments.__post_init__ = adapt_and_finish
+    patches.replace(module.TrainingArguments, "__post_init__", adapt_and_finish)
 
 
 def silence_lightning(trainer: LightningTrainer, package: Package) -> None:

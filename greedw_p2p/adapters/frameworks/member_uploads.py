@@ -3,10 +3,11 @@
 A member would upload the weights of a training that it has skipped.
 """
 
-import sys
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.session import ScriptSession
 
 _CHANGES: Final = (
@@ -25,25 +26,22 @@ class _Commit(str):
 
 def install_hub(session: ScriptSession, module: Any) -> None:  # noqa: ANN401
     """On a member, replace the calls of ``huggingface_hub`` that change a repository."""
-    if session.is_member:
-        for name, function in (dict.fromkeys(_CHANGES, _skip) | {"create_repo": _name}).items():
-            setattr(module.HfApi, name, staticmethod(function))
-            _replace_everywhere(name, getattr(module, name, None), function)
+    if not session.is_member:
+        return
+    functions: list[patches.AttributePatch] = []
+    for name, function in (dict.fromkeys(_CHANGES, _skip) | {"create_repo": _name}).items():
+        with suppress(patches.MissingAttributeError):  # the script cannot call it either
+            patches.replace(module.HfApi, name, staticmethod(function))
+            functions.append(patches.replace(module, name, function))
+    patches.rebind_imports(*functions)  # a worker imports libraries before the script
 
 
 def install_transformers(session: ScriptSession, module: Any) -> None:  # noqa: ANN401
     """On a member, skip ``push_to_hub``, which also reads the repository."""
     kinds = [module.PushToHubMixin] if session.is_member else []
     for kind in kinds:  # some subclasses have a copy of the method
-        kind.push_to_hub = _skip
+        patches.replace(kind, "push_to_hub", _skip)
         kinds += kind.__subclasses__()
-
-
-def _replace_everywhere(name: str, own: object, function: object) -> None:
-    """Replace a function, also in the libraries that a worker has imported before the script."""
-    for module in tuple(sys.modules.values()):
-        if own is not None and getattr(module, "__dict__", {}).get(name) is own:
-            setattr(module, name, function)
 
 
 def _skip(*_: object, **__: object) -> object:

@@ -11,8 +11,8 @@ from contextlib import ExitStack
 from functools import partial, wraps
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.debugging import without_breakpoints
-from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrainer, TrainerRestarts
 from greedw_p2p.adapters.frameworks.order_start import observe_loader, resume_loader
 from greedw_p2p.adapters.frameworks.trainer_loss import TrainerLoss
@@ -84,7 +84,8 @@ def install(session: ScriptSession, module: Package) -> None:
         trainer.add_callback(adapter.callback)
         try:
             with adapter.replacements:
-                adapter.replace_methods()
+                with session.preparing(adapter.remove_hooks):
+                    adapter.replace_methods()
                 return train(trainer, resume_from_checkpoint, *args, **kwargs)
         finally:
             adapter.remove_callback()
@@ -93,7 +94,7 @@ def install(session: ScriptSession, module: Package) -> None:
             adapter.use_own_scalers(are_used=True)
             session.release()
 
-    module.Trainer.train = train_as_job
+    patches.replace(module.Trainer, "train", train_as_job)
 
 
 def _check_supported(trainer: HuggingFaceTrainer) -> None:
@@ -146,17 +147,18 @@ class _TrainerAdapter:
     def replace_methods(self) -> None:
         """Replace the trainer's methods until ``replacements`` is closed."""
         operations = OperationCounter(self._trainer, self._is_outdated)
-        methods = assigned(
-            self._trainer,
-            training_step=self.training_step,
-            log=self._values.log,
-            floating_point_ops=operations.count,
-        )
-        self.replacements.enter_context(methods)
+        methods = {
+            "training_step": self.training_step,
+            "log": self._values.log,
+            "floating_point_ops": operations.count,
+            "_load_scaler": self._stored_scaler.load,
+            "_save_scaler": self._stored_scaler.save,
+        }
+        for name, method in methods.items():
+            self.replacements.enter_context(patches.replace(self._trainer, name, method))
         accelerator = self._trainer.accelerator
         clip = skipping_absent(accelerator.clip_grad_norm_, self._is_outdated)
-        self.replacements.enter_context(assigned(accelerator, clip_grad_norm_=clip))
-        self.replacements.enter_context(self._stored_scaler.installed())
+        self.replacements.enter_context(patches.replace(accelerator, "clip_grad_norm_", clip))
         self._restarts.prepare(self.replacements)
 
     def remove_callback(self) -> None:
@@ -164,7 +166,8 @@ class _TrainerAdapter:
         handler = self._trainer.callback_handler
         handler.callbacks = [one for one in handler.callbacks if one is not self.callback]
 
-    def _remove_hooks(self) -> None:
+    def remove_hooks(self) -> None:
+        """Return the trainer to the script."""
         self.remove_callback()
         self.replacements.close()
         self.use_own_scalers(are_used=True)
@@ -184,8 +187,9 @@ class _TrainerAdapter:
             return loss if self._recipe is None else self._recipe.scaled(loss)
 
         scaler = torch.amp.GradScaler(enabled=False)
-        scaler.state_dict, scaler.load_state_dict = own.state_dict, own.load_state_dict
-        scaler.scale = scale
+        vars(scaler).update(
+            scale=scale, state_dict=own.state_dict, load_state_dict=own.load_state_dict
+        )
         return scaler
 
     def _follow(self, recipe: Recipe) -> None:
@@ -215,7 +219,7 @@ class _TrainerAdapter:
             self._has_begun = True
             model.train()
             if self.remote_training is None:
-                with self._session.preparing(self._remove_hooks):
+                with self._session.preparing(self.remove_hooks):
                     self._follow(self._recipe)
             else:
                 with self._session.checking(), without_breakpoints():
@@ -259,7 +263,7 @@ class _TrainerAdapter:
             self._loss_error += error
 
     def _on_train_begin(self, *_: object, train_dataloader: Loader, **__: object) -> None:
-        with self._session.preparing(self._remove_hooks):
+        with self._session.preparing(self.remove_hooks):
             self._create_recipe(train_dataloader)
 
     def _create_recipe(self, train_dataloader: Loader) -> None:
@@ -315,6 +319,8 @@ class _TrainerAdapter:
         if self.remote_training is None:
             return
         self.remote_training.end_step(self._trainer.state.global_step)
+        if not self.remote_training.needs_hooks:
+            self.replacements.close()
         if self.remote_training.requested_checkpoint():
             self._trainer.control.should_save = True  # among the script's other checkpoints
 

@@ -17,6 +17,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.context.noise import is_repeated
 from greedw_p2p.adapters.context.side_effects import assigned
@@ -226,7 +227,7 @@ class TrainerLoss:
             assigned(trainer.state, global_step=step, epoch=epoch),
             self._watching_step(),
             self._values.recording(),
-            assigned(trainer.accelerator, backward=capture),
+            patches.replace(trainer.accelerator, "backward", capture),
             assigned(trainer, current_gradient_accumulation_steps=batches),
         ):
             self._own_step(trainer.model_wrapped, copy_batch(batch), items)

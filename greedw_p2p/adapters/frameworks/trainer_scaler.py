@@ -4,7 +4,7 @@ The trainer fails to load it on a CPU, where it has no scaler, and if it is empt
 wrote it.
 """
 
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from typing import Any, Final
 
 from greedw_p2p.adapters.context.side_effects import assigned
@@ -25,18 +25,16 @@ class StoredScaler:
         """The scale of the trainer's scaler, or else that of the loaded checkpoint."""
         return (self._trainer.accelerator.scaler or self).state_dict().get("scale")
 
-    def installed(self) -> AbstractContextManager[None]:
-        """Return a context in which the trainer uses this object."""
-        return assigned(self._trainer, _load_scaler=self._load, _save_scaler=self._save)
-
-    def _load(self, checkpoint: str | None) -> None:
+    def load(self, checkpoint: str | None) -> None:
+        """Replace the trainer's ``_load_scaler``."""
         accelerator = self._trainer.accelerator
         with assigned(accelerator, scaler=self):
             self._own_load(checkpoint)
         if self._state and accelerator.scaler is not None:
             accelerator.scaler.load_state_dict(self._state)
 
-    def _save(self, directory: str) -> None:
+    def save(self, directory: str) -> None:
+        """Replace the trainer's ``_save_scaler``."""
         accelerator = self._trainer.accelerator
         is_needed = self._state and self._trainer.args.fp16 and accelerator.scaler is None
         with assigned(accelerator, scaler=self) if is_needed else nullcontext():

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrainer
@@ -110,7 +111,7 @@ class TrainerValues(StepValues):
         exact = attributes_of(model).get("_original_forward")
         if exact is None:
             return run()
-        with assigned(model, forward=exact):
+        with patches.replace(model, "forward", exact):
             trials = attempt(run)
         # Kernels such as FlashAttention reject float32.
         return run() if isinstance(trials, Unknown) else trials

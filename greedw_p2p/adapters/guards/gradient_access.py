@@ -15,6 +15,7 @@ from enum import Enum, auto
 from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.errors import Cause
@@ -131,18 +132,17 @@ class _Interceptor:
     def __init__(self) -> None:
         self.has_watched_parameters = False
         self._framework_frame: FrameType | None = None
-        self._is_installed = False
+        self._patches: Final[list[patches.AttributePatch]] = []
 
     def update(self) -> None:
         """Replace or restore the parameters' attributes, after a change of their users."""
         self._framework_frame = None
         is_needed = bool(_LISTENERS) or self.has_watched_parameters
-        for name in () if is_needed == self._is_installed else _ATTRIBUTES:
-            if is_needed:
-                setattr(torch.nn.Parameter, name, self._property_for(getattr(torch.Tensor, name)))
-            else:
-                delattr(torch.nn.Parameter, name)
-        self._is_installed = is_needed
+        while self._patches and not is_needed:
+            self._patches.pop().restore()
+        for name in _ATTRIBUTES if is_needed and not self._patches else ():
+            intercepted = self._property_for(getattr(torch.Tensor, name))
+            self._patches.append(patches.replace(torch.nn.Parameter, name, intercepted))
 
     def _property_for(self, own: Any) -> property:  # noqa: ANN401
         frame_at = sys._getframe  # noqa: SLF001

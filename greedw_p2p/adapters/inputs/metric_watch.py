@@ -18,6 +18,7 @@ from functools import cache, partial
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.own_code import is_only_reported, own_code
 from greedw_p2p.adapters.context.side_effects import assigned, preserved
 from greedw_p2p.programs.type_guards import attributes_of
@@ -68,9 +69,9 @@ def watching_metrics(uses: list[MetricUse], *, is_dry_run: bool) -> Generator[No
     base: Any = getattr(sys.modules.get(_BASE_MODULE), "Metric", None)
     with ExitStack() as stack:
         if base is not None and base.__getattribute__ is not _get_attribute:
-            base.__getattribute__ = _get_attribute
+            patch = patches.replace(base, "__getattribute__", _get_attribute)
             if is_dry_run:  # members keep the hook, because each change visits all subclasses
-                stack.callback(delattr, base, "__getattribute__")
+                stack.enter_context(patch)
         token = _ACTIVE.set(_MetricWatch(uses, stack, undoes=is_dry_run))
         stack.callback(_ACTIVE.reset, token)
         yield

@@ -14,11 +14,13 @@ import inspect
 import platform
 import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
 from functools import partial
 from importlib.machinery import PathFinder
 from typing import Any, Final, NoReturn
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.libraries.private_names import (
     LIBRARIES,
     PRIVATE_NAMES,
@@ -83,6 +85,19 @@ class LibraryCheck:
             for row in self._rows
             if _is_instance(value, row.owner) and _applies(row) and not _has_path(value, row)
         )
+
+    @contextmanager
+    def checking_patches(self) -> Generator[None]:
+        """Report a name that the registry cannot replace, also a public one without a row."""
+        try:
+            yield
+        except patches.MissingAttributeError as error:
+            owner = error.obj
+            classes = (owner if isinstance(owner, type) else type(owner)).__mro__
+            for module in getattr(owner, "__name__", ""), *(one.__module__ for one in classes):
+                if (package := module.partition(".")[0]) in LIBRARIES:
+                    self._fail(package, f"lacks {error.name}, which greedw needs")
+            raise
 
     def notes(self) -> list[str]:
         """Return a note on each imported library that is newer than the tested releases.

@@ -103,16 +103,6 @@ class NameOwner(NamedTuple):
     """Returns whether one of the script's objects is expected to have the names."""
 
 
-class NameUse(Enum):
-    """What greedw does with a name."""
-
-    READS = auto()
-    """It reads or calls the value, or recognizes the name."""
-
-    REPLACES = auto()
-    """It assigns, wraps or overrides the value."""
-
-
 class PrivateName(NamedTuple):
     """One row of the table."""
 
@@ -121,7 +111,6 @@ class PrivateName(NamedTuple):
     path: str
     """The name. It may continue with ``.attribute`` and ``[key]``."""
 
-    use: NameUse
     needed_by: RunKind
     since: str = ""
     before: str = ""
@@ -131,8 +120,6 @@ class PrivateName(NamedTuple):
     """The parameters of a function that greedw passes or reads by name."""
 
 
-_READS: Final = NameUse.READS
-_REPLACES: Final = NameUse.REPLACES
 _package: Final = partial(NameOwner, OwnerKind.PACKAGE)
 _module: Final = partial(NameOwner, OwnerKind.MODULE)
 _class: Final = partial(NameOwner, OwnerKind.CLASS)
@@ -148,11 +135,11 @@ def _instance(
 
 
 def _rows(
-    owner: NameOwner, use: NameUse, needed_by: RunKind, *paths: str, package: str = "", **more: Any
+    owner: NameOwner, needed_by: RunKind, *paths: str, package: str = "", **more: Any
 ) -> Iterator[PrivateName]:
     """Yield a row per path. ``package`` is the library that sets the names, if not the owner's."""
     package = package or owner.module.partition(".")[0]
-    return (PrivateName(package, owner, path, use, needed_by, **more) for path in paths)
+    return (PrivateName(package, owner, path, needed_by, **more) for path in paths)
 
 
 def _loader_iterator(torch: Any) -> object:
@@ -183,152 +170,144 @@ def _has_autocast_forward(trainer: Any) -> bool:
 
 # fmt: off
 def _autograd_rows() -> Iterator[PrivateName]:
-    yield from _rows(_module("torch"), _READS, _SCRIPTS, "_C.DisableTorchFunction")
-    yield from _rows(_module("torch"), _READS, _SCRIPTS, "_C.DisableTorchFunctionSubclass")
-    yield from _rows(_module("torch"), _READS, _SCRIPTS, "_C._dynamo.guards.dict_version")
-    yield from _rows(_module("torch"), _READS, _RANKS, "_C._current_graph_task_id")
+    yield from _rows(_module("torch"), _SCRIPTS, "_C.DisableTorchFunction")
+    yield from _rows(_module("torch"), _SCRIPTS, "_C.DisableTorchFunctionSubclass")
+    yield from _rows(_module("torch"), _SCRIPTS, "_C._dynamo.guards.dict_version")
+    yield from _rows(_module("torch"), _RANKS, "_C._current_graph_task_id")
+    yield from _rows(_module("torch"), _RANKS, "_C.Future.then", "_C.Future.add_done_callback")
+    yield from _rows(_module("torch"), _BOTH, "autograd._engine_run_backward")
+    yield from _rows(_class("torch", "Tensor"), _SCRIPTS, "_base", "_version")
     yield from _rows(
-        _module("torch"), _REPLACES, _RANKS, "_C.Future.then", "_C.Future.add_done_callback"
-    )
-    yield from _rows(_module("torch"), _REPLACES, _BOTH, "autograd._engine_run_backward")
-    yield from _rows(_class("torch", "Tensor"), _READS, _SCRIPTS, "_base", "_version")
-    yield from _rows(
-        _class("torch", "Tensor"), _READS, _SCRIPTS,
+        _class("torch", "Tensor"), _SCRIPTS,
         "_backward_hooks", "_grad", "_post_accumulate_grad_hooks",
     )
-    yield from _rows(_class("torch", "UntypedStorage"), _READS, _SCRIPTS, "_cdata")
+    yield from _rows(_class("torch", "UntypedStorage"), _SCRIPTS, "_cdata")
     variable = _class("torch", "autograd.Variable")
-    yield from _rows(variable, _READS, _BOTH, "_execution_engine.queue_callback")
-    yield from _rows(variable, _READS, _SCRIPTS, "_execution_engine.run_backward")
+    yield from _rows(variable, _BOTH, "_execution_engine.queue_callback")
+    yield from _rows(variable, _SCRIPTS, "_execution_engine.run_backward")
     for class_name, dimensions in ("NllLossBackward0", 2), ("NllLoss2DBackward0", 4):
         yield from _rows(
-            _autograd_node(class_name, partial(_nll_loss, dimensions)), _READS, _SCRIPTS,
+            _autograd_node(class_name, partial(_nll_loss, dimensions)), _SCRIPTS,
             "_saved_ignore_index", "_saved_reduction", "_saved_target", "_saved_total_weight",
             "_saved_weight",
         )
     division = _autograd_node("DivBackward0", lambda _, tensor: tensor / tensor)
     mean = _autograd_node("MeanBackward0", lambda _, tensor: tensor.mean())
     total = _autograd_node("SumBackward0", lambda _, tensor: tensor.sum())
-    yield from _rows(division, _READS, _SCRIPTS, "_saved_other")
-    yield from _rows(mean, _READS, _SCRIPTS, "_saved_self_sym_sizes")
-    yield from _rows(total, _READS, _SCRIPTS, "_saved_self_sym_sizes")
+    yield from _rows(division, _SCRIPTS, "_saved_other")
+    yield from _rows(mean, _SCRIPTS, "_saved_self_sym_sizes")
+    yield from _rows(total, _SCRIPTS, "_saved_self_sym_sizes")
 
 
 def _model_rows() -> Iterator[PrivateName]:
-    yield from _rows(_class("torch", "nn.Module"), _READS, _SCRIPTS, "_compiled_call_impl")
-    yield from _rows(_module("torch._dynamo.eval_frame"), _READS, _SCRIPTS, "_TorchDynamoContext")
+    yield from _rows(_class("torch", "nn.Module"), _SCRIPTS, "_compiled_call_impl")
+    yield from _rows(_module("torch._dynamo.eval_frame"), _SCRIPTS, "_TorchDynamoContext")
     scheduler = _class("torch", "optim.lr_scheduler.StepLR")
-    yield from _rows(scheduler, _READS, _SCRIPTS, "_get_closed_form_lr")
+    yield from _rows(scheduler, _SCRIPTS, "_get_closed_form_lr")
     module = _instance("torch", "Module", lambda torch: torch.nn.Module())
-    yield from _rows(module, _REPLACES, _SCRIPTS, "_buffers")
+    yield from _rows(module, _SCRIPTS, "_buffers")
     yield from _rows(
-        module, _READS, _SCRIPTS,
+        module, _SCRIPTS,
         "_backward_hooks", "_backward_pre_hooks", "_forward_hooks", "_forward_pre_hooks",
         "_modules", "_non_persistent_buffers_set", "_parameters",
     )
-    yield from _rows(_class("torch", "nn.Module"), _REPLACES, _SCRIPTS, "_apply")
+    yield from _rows(_class("torch", "nn.Module"), _SCRIPTS, "_apply")
     yield from _rows(
-        _module("torch"), _READS, _SCRIPTS,
+        _module("torch"), _SCRIPTS,
         "nn.modules.batchnorm._BatchNorm", "nn.modules.batchnorm._NormBase",
     )
+    yield from _rows(_class("torch", "optim.Optimizer"), _SCRIPTS, "profile_hook_step")
     yield from _rows(
-        _instance("torch", "Optimizer"), _READS, _SCRIPTS,
+        _instance("torch", "Optimizer"), _SCRIPTS,
         "_optimizer_step_post_hooks", "_optimizer_step_pre_hooks",
     )
-    yield from _rows(
-        _class("torch", "amp.GradScaler"), _REPLACES, _RANKS, "_lazy_init_scale_growth_tracker"
-    )
-    yield from _rows(_module("torch"), _REPLACES, _BOTH, "serialization._open_zipfile_writer")
+    yield from _rows(_class("torch", "amp.GradScaler"), _RANKS, "_lazy_init_scale_growth_tracker")
+    yield from _rows(_module("torch"), _BOTH, "serialization._open_zipfile_writer")
 
 
 def _loader_rows() -> Iterator[PrivateName]:
     torch = _module("torch")
-    yield from _rows(_class("torch", "utils.data.DataLoader"), _REPLACES, _SCRIPTS, "_get_iterator")
-    yield from _rows(torch, _REPLACES, _SCRIPTS, "utils.data._utils.worker._worker_info")
+    yield from _rows(_class("torch", "utils.data.DataLoader"), _SCRIPTS, "_get_iterator")
+    yield from _rows(torch, _SCRIPTS, "utils.data._utils.worker._worker_info")
     yield from _rows(
-        torch, _READS, _SCRIPTS,
+        torch, _SCRIPTS,
         "utils.data._utils.worker.WorkerInfo", "utils.data.dataloader._SingleProcessDataLoaderIter",
     )
     base = _class("torch", "utils.data.dataloader._BaseDataLoaderIter")
-    yield from _rows(base, _REPLACES, _SCRIPTS, "_next_data", "_next_index", "_reset")
-    yield from _rows(torch, _READS, _SCRIPTS, "utils.data.dataloader._BaseDataLoaderIter")
+    yield from _rows(base, _SCRIPTS, "_next_data", "_next_index", "_reset")
+    yield from _rows(torch, _SCRIPTS, "utils.data.dataloader._BaseDataLoaderIter")
     iterator = _instance("torch", "_SingleProcessDataLoaderIter", _loader_iterator)
-    yield from _rows(iterator, _READS, _SCRIPTS, "_index_sampler")
-    yield from _rows(iterator, _REPLACES, _SCRIPTS, "_base_seed", "_sampler_iter")
+    yield from _rows(iterator, _SCRIPTS, "_index_sampler")
+    yield from _rows(iterator, _SCRIPTS, "_base_seed", "_sampler_iter")
     yield from _rows(
-        iterator, _REPLACES, _SCRIPTS,
+        iterator, _SCRIPTS,
         "_dataset_fetcher.collate_fn", "_dataset_fetcher.dataset", "_dataset_fetcher.fetch",
     )
     parallel = "_MultiProcessingDataLoaderIter"
-    yield from _rows(torch, _READS, _SCRIPTS, f"utils.data.dataloader.{parallel}")
+    yield from _rows(torch, _SCRIPTS, f"utils.data.dataloader.{parallel}")
     yield from _rows(
-        _instance("torch", parallel), _READS, _SCRIPTS,
+        _instance("torch", parallel), _SCRIPTS,
         "_data_queue", "_dataset", "_tasks_outstanding", "_workers",
     )
 
 
 def _compiler_rows() -> Iterator[PrivateName]:
     yield from _rows(
-        _package("torch"), _READS, _SCRIPTS,
+        _package("torch"), _SCRIPTS,
         "_dynamo.backends.cudagraphs", "_dynamo.eval_frame", "_functorch", "_inductor.config",
         "_dynamo.callback", "_subclasses",
     )
     callbacks = _module("torch._dynamo.callback")
-    yield from _rows(callbacks, _REPLACES, _SCRIPTS, "callback_handler.run_start_callbacks")
+    yield from _rows(callbacks, _SCRIPTS, "callback_handler.run_start_callbacks")
     config, entry = _module("torch._inductor.config"), "_config[triton.cudagraphs]"
-    yield from _rows(config, _READS, _SCRIPTS, entry)
-    yield from _rows(config, _REPLACES, _SCRIPTS, f"{entry}.env_value_force", since="2.7")
-    yield from _rows(
-        _module("torch._dynamo.backends.cudagraphs"), _REPLACES, _SCRIPTS, "cudagraphs"
-    )
-    yield from _rows(_module("torch._dynamo.eval_frame"), _READS, _FIT, "OptimizedModule")
-    yield from _rows(_instance("torch", "OptimizedModule"), _READS, _FIT, "_orig_mod")
+    yield from _rows(config, _SCRIPTS, entry)
+    yield from _rows(config, _SCRIPTS, f"{entry}.env_value_force", since="2.7")
+    yield from _rows(_module("torch._dynamo.backends.cudagraphs"), _SCRIPTS, "cudagraphs")
+    yield from _rows(_module("torch._dynamo.eval_frame"), _FIT, "OptimizedModule")
+    yield from _rows(_instance("torch", "OptimizedModule"), _FIT, "_orig_mod")
 
 
 def _distributed_rows() -> Iterator[PrivateName]:
     torch, c10d = _module("torch"), "distributed.distributed_c10d"
     yield from _rows(
-        torch, _REPLACES, _RANKS, f"{c10d}._new_process_group_helper",
+        torch, _RANKS, f"{c10d}._new_process_group_helper",
         parameters=("backend", "device_id", "global_ranks_in_group", "store"),
     )
+    yield from _rows(torch, _RANKS, f"{c10d}._world.pg_backend_config", f"{c10d}._world.pg_map")
+    yield from _rows(torch, _RANKS, f"{c10d}._set_pg_timeout", before="2.14")
+    yield from _rows(_package("torch"), _RANKS, "_dynamo", "_inductor.config")
+    yield from _rows(_package("torch.utils"), _RANKS, "_device")
+    yield from _rows(_module("torch.utils._device"), _RANKS, "_device_constructors")
     yield from _rows(
-        torch, _REPLACES, _RANKS, f"{c10d}._world.pg_backend_config", f"{c10d}._world.pg_map"
-    )
-    yield from _rows(torch, _REPLACES, _RANKS, f"{c10d}._set_pg_timeout", before="2.14")
-    yield from _rows(_package("torch"), _READS, _RANKS, "_dynamo", "_inductor.config")
-    yield from _rows(_package("torch.utils"), _READS, _RANKS, "_device")
-    yield from _rows(_module("torch.utils._device"), _READS, _RANKS, "_device_constructors")
-    yield from _rows(
-        torch, _READS, _RANKS, "jit._builtins._register_builtin",
+        torch, _RANKS, "jit._builtins._register_builtin",
         "nn.parameter.UninitializedTensorMixin._allowed_methods",
     )
     yield from _rows(
-        _class("torch", "distributed.ProcessGroup"), _REPLACES, _RANKS,
+        _class("torch", "distributed.ProcessGroup"), _RANKS,
         "_allgather_base", "_device_types", "_get_backend_name", "_has_hooks",
         "_reduce_scatter_base", "_start_coalescing",
     )
-    yield from _rows(torch, _READS, _FASTEST, "distributed._register_comm_hook")
-    yield from _rows(_instance("torch", "DistributedDataParallel"), _READS, _FASTEST, "_comm_hooks")
+    yield from _rows(torch, _FASTEST, "distributed._register_comm_hook")
+    yield from _rows(_instance("torch", "DistributedDataParallel"), _FASTEST, "_comm_hooks")
 
 
 def _hugging_face_rows() -> Iterator[PrivateName]:
     yield from _rows(
-        _module("transformers.modeling_utils"), _REPLACES, _SCRIPTS, "_get_device_map", since="4.51"
+        _module("transformers.modeling_utils"), _SCRIPTS,
+        "_get_device_map", "caching_allocator_warmup", since="4.51",
     )
     yield from _rows(
-        _class("transformers.trainer", "Trainer"), _REPLACES, _TRAINER,
+        _class("transformers.trainer", "Trainer"), _TRAINER,
         "_load_from_checkpoint", "_load_scaler", "_maybe_log_save_evaluate", "_save_scaler",
     )
     trainer = _instance("transformers", "Trainer")
-    yield from _rows(trainer, _REPLACES, _TRAINER, "_globalstep_last_logged", "_total_loss_scalar")
-    yield from _rows(trainer, _REPLACES, _TRAINER, "_initial_global_step", since="5.19")
+    yield from _rows(trainer, _TRAINER, "_globalstep_last_logged", "_total_loss_scalar")
+    yield from _rows(trainer, _TRAINER, "_initial_global_step", since="5.19")
     yield from _rows(
-        _instance("transformers", "Trainer", has_names=_has_autocast_forward), _READS, _TRAINER,
+        _instance("transformers", "Trainer", has_names=_has_autocast_forward), _TRAINER,
         "model._original_forward", package="accelerate",
     )
-    yield from _rows(
-        _class("accelerate.state", "PartialState"), _REPLACES, _RANKS, "_prepare_backend"
-    )
+    yield from _rows(_class("accelerate.state", "PartialState"), _RANKS, "_prepare_backend")
     for class_name, path, since, before in (
         ("CPOTrainer", "_stored_metrics", "", ""),
         ("DPOTrainer", "_stored_metrics", "", "0.29"),
@@ -344,62 +323,58 @@ def _hugging_face_rows() -> Iterator[PrivateName]:
         ("SFTTrainer", "_total_train_tokens", "0.16", ""),
     ):
         owner = _instance("trl", class_name)
-        yield from _rows(owner, _REPLACES, _TRAINER, path, since=since, before=before)
+        yield from _rows(owner, _TRAINER, path, since=since, before=before)
 
 
 def _lightning_rows(module: str, fit: RunKind) -> Iterator[PrivateName]:
     package = module.partition(".")[0]
-    yield from _rows(_module(f"{module}.loops.loop"), _READS, fit, "_Loop")
-    yield from _rows(_module(f"{module}.loops.progress"), _READS, fit, "_BaseProgress")
+    yield from _rows(_module(f"{module}.loops.loop"), fit, "_Loop")
+    yield from _rows(_module(f"{module}.loops.progress"), fit, "_BaseProgress")
     for logger in "CSVLogger", "TensorBoardLogger":
-        yield from _rows(_class(f"{module}.loggers", logger), _REPLACES, fit, "_get_next_version")
+        yield from _rows(_class(f"{module}.loggers", logger), fit, "_get_next_version")
     trainer = _instance(package, "Trainer")
     yield from _rows(
-        trainer, _READS, fit,
+        trainer, fit,
         "_logger_connector._callback_metrics", "_logger_connector._logged_metrics",
     )
     yield from _rows(
-        trainer, _REPLACES, fit,
+        trainer, fit,
         "fit_loop.epoch_loop._batches_that_stepped", "fit_loop.epoch_loop._results",
         "fit_loop.epoch_loop.val_loop._seen_batches_per_dataloader",
     )
-    yield from _rows(_instance(package, "ExperimentWriter"), _READS, fit, "_fs")
-    yield from _rows(_instance(package, "ModelCheckpoint"), _READS, fit, "_every_n_train_steps")
-    yield from _rows(_instance(package, "WandbLogger"), _REPLACES, fit, "_wandb_init")
+    yield from _rows(_instance(package, "ExperimentWriter"), fit, "_fs")
+    yield from _rows(_instance(package, "ModelCheckpoint"), fit, "_every_n_train_steps")
+    yield from _rows(_instance(package, "WandbLogger"), fit, "_wandb_init")
+    yield from _rows(_instance(package, "WeightAveraging"), fit, "_average_model", since="2.6")
     yield from _rows(
-        _instance(package, "WeightAveraging"), _READS, fit, "_average_model", since="2.6"
-    )
-    yield from _rows(
-        _module(f"{module}.trainer.connectors.accelerator_connector"), _REPLACES, _RANKS,
+        _module(f"{module}.trainer.connectors.accelerator_connector"), _RANKS,
         "_AcceleratorConnector",
     )
 
 
 def _fabric_rows(module: str) -> Iterator[PrivateName]:
-    yield from _rows(_module(f"{module}.cli"), _REPLACES, _RANKS, "_get_num_processes")
-    yield from _rows(_module(f"{module}.connector"), _REPLACES, _RANKS, "_Connector")
+    yield from _rows(_module(f"{module}.cli"), _RANKS, "_get_num_processes")
+    yield from _rows(_module(f"{module}.connector"), _RANKS, "_Connector")
     yield from _rows(
-        _module(f"{module}.utilities.distributed"), _REPLACES, _RANKS,
+        _module(f"{module}.utilities.distributed"), _RANKS,
         "_get_default_process_group_backend_for_device",
     )
 
 
 def _strategy_rows() -> Iterator[PrivateName]:
     for package in "lightning", "lightning_fabric", "pytorch_lightning":
-        yield from _rows(_instance(package, "DDPStrategy"), _REPLACES, _RANKS, "_start_method")
+        yield from _rows(_instance(package, "DDPStrategy"), _RANKS, "_start_method")
 
 
 def _metric_rows() -> Iterator[PrivateName]:
     metric = _instance("torchmetrics", "Metric", lambda metrics: metrics.SumMetric())
-    yield from _rows(metric, _READS, _FIT, "_defaults", "_reductions")
-    yield from _rows(metric, _REPLACES, _FIT, "_computed", "_forward_cache", "_update_count")
+    yield from _rows(metric, _FIT, "_defaults", "_reductions")
+    yield from _rows(metric, _FIT, "_computed", "_forward_cache", "_update_count")
     collection = _instance(
         "torchmetrics", "MetricCollection",
         lambda metrics: metrics.MetricCollection(metrics.SumMetric()),
     )
-    yield from _rows(
-        collection, _REPLACES, _FIT, "_enable_compute_groups", "_groups", "_groups_checked"
-    )
+    yield from _rows(collection, _FIT, "_enable_compute_groups", "_groups", "_groups_checked")
 # fmt: on
 
 

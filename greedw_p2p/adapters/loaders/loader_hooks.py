@@ -15,7 +15,9 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.side_effects import assigned
+from torch.utils.data import dataloader
+
+from greedw_p2p import patches
 from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
 from greedw_p2p.adapters.loaders.order_record import Reading
 from greedw_p2p.adapters.loaders.sampler_state import SamplerState
@@ -101,8 +103,7 @@ class LoaderHooks:
             stack.callback(self.watch.release)
             stack.enter_context(self._worker_start)
             for name, hook in zip(own, (create, reset, next_index), strict=True):
-                stack.callback(setattr, base, name, own[name])
-                setattr(base, name, hook)
+                stack.enter_context(patches.replace(base, name, hook))
             yield
 
     def _opening(
@@ -202,7 +203,7 @@ def _discard_batches(iterator: LoaderIterator, count: int) -> None:
     iterator._next_data = first_batch
 
 
-def _skipping_hook_in_warnings() -> AbstractContextManager[None]:
+def _skipping_hook_in_warnings() -> patches.AttributePatch:
     """Return a context in which the iterator's warnings show the line that python shows."""
 
     def warn(message: Any, category: Any = None, stacklevel: int = 1) -> None:  # noqa: ANN401
@@ -210,7 +211,7 @@ def _skipping_hook_in_warnings() -> AbstractContextManager[None]:
         warnings.warn(message, category, stacklevel=stacklevel + added_frames)
 
     replacement = SimpleNamespace(**vars(warnings) | {"warn": warn})
-    return assigned(torch.utils.data.dataloader, warnings=replacement)
+    return patches.replace(dataloader, "warnings", replacement)
 
 
 def _skips(sampler: object) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.adapters.context.side_effects import assigned, seeded
 from greedw_p2p.adapters.loaders.sampler_state import SamplerState
@@ -184,7 +185,12 @@ class LoaderLayer:
     @contextmanager
     def _reading(self, batches: Iterator[Batch]) -> Generator[None]:
         """Return a context in which the loader reads these batches instead of its own."""
-        data, loader = torch.utils.data.dataloader, self._loader
+        kind, loader = torch.utils.data.DataLoader, self._loader
+        own = kind._get_iterator  # noqa: SLF001
+
+        def iterator_of(one: Loader) -> Iterator[Batch]:
+            return batches if one is loader else own(one)
+
         replacements: dict[str, object] = {}
         for name, value in attributes_of(loader).items():
             if self._inner is not None and value is self._inner:
@@ -194,9 +200,7 @@ class LoaderLayer:
         with ExitStack() as stack:
             if self._inner is None:
                 replacements["persistent_workers"] = False
-                own = data.DataLoader._get_iterator  # noqa: SLF001
-                stack.callback(setattr, data.DataLoader, "_get_iterator", own)
-                data.DataLoader._get_iterator = lambda one: batches if one is loader else own(one)  # noqa: SLF001  # pyright: ignore[reportUnknownLambdaType]
+                stack.enter_context(patches.replace(kind, "_get_iterator", iterator_of))
             sampler = self._base.batch_sampler
             for part in (sampler, getattr(sampler, "sampler", None)):
                 if hasattr(part, "set_epoch"):  # it may shuffle the indices that are being read

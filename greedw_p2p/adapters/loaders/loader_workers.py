@@ -11,6 +11,7 @@ from itertools import count, starmap
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.adapters.context.failed_checks import attempt
 from greedw_p2p.adapters.context.side_effects import assigned, seeded
@@ -175,7 +176,7 @@ class _Worker:
         module = private_torch.utils.data._utils.worker  # noqa: SLF001
         seed = torch.initial_seed()
         info = module.WorkerInfo(id=0, num_workers=1, seed=seed, dataset=self._dataset)
-        with attributes.installed(), assigned(module, _worker_info=info):
+        with attributes.installed(), patches.replace(module, "_worker_info", info):
             yield
 
 

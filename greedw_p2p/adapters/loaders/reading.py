@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.loaders.loader_layers import Loader, LoaderLayer, base_of, layers_of
 from greedw_p2p.adapters.loaders.loader_workers import (
@@ -113,4 +114,4 @@ def _apply(layers: Sequence[LoaderLayer], batch: Batch) -> Batch:
 
 def disable_loader_workers() -> None:
     """Keep a script's loaders from starting processes, which would stay idle during the job."""
-    torch.utils.data.DataLoader._get_iterator = iterate_without_processes  # noqa: SLF001
+    patches.replace(torch.utils.data.DataLoader, "_get_iterator", iterate_without_processes)

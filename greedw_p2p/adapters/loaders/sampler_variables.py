@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import is_a
+from greedw_p2p.adapters.context.contents import is_a, set_part
 from greedw_p2p.adapters.context.own_code import is_own_module
 
 _ARRAY_BYTES_MAX: Final = 2**24
@@ -44,7 +44,7 @@ def _names_in(code: CodeType) -> Iterator[str]:
 def _restore_class(kind: type, attributes: dict[str, Any]) -> None:
     for name, value in attributes.items():
         if vars(kind).get(name) is not value:
-            setattr(kind, name, value)
+            set_part(kind, name, value)
 
 
 def _save_content(stack: ExitStack, value: Any) -> None:  # noqa: ANN401

@@ -6,6 +6,7 @@ from functools import wraps
 from itertools import chain
 from typing import Final
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.guards.gradient_access import refusing_gradients
 from greedw_p2p.adapters.guards.write_checks import is_temporary, step_dependent
@@ -32,7 +33,7 @@ class MemberGuard:
 
         self.forbid_reads(recipe.writes.unread)
         if is_own_module(recipe.optimizer.__class__.__module__):
-            recipe.optimizer.step = self._watched(recipe.optimizer.step)
+            patches.replace(recipe.optimizer, "step", self._watched(recipe.optimizer.step))
 
     def forbid_reads(self, labels: Iterable[str]) -> None:
         """Set the variables that the script does not compare."""

@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.debugging import MEMBER_VARIABLES, disable_interaction
-from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.loaders.reading import disable_loader_workers
@@ -81,7 +81,7 @@ class ScriptThread:
     def _next_event(self, resume: Callable[[], None]) -> Recipe | None:
         # The signal handlers and the number of threads belong to the worker.
         threads = torch.get_num_threads()
-        with assigned(signal, signal=partial(_set_in_child, signal.signal, os.getpid())):
+        with patches.replace(signal, "signal", partial(_set_in_child, signal.signal, os.getpid())):
             resume()
             event = self._events.get()
         torch.set_num_threads(threads)

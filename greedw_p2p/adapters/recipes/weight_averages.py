@@ -8,11 +8,14 @@ therefore lacks its own step's update, which the script makes itself.
 from __future__ import annotations
 
 import copy
+import inspect
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from functools import wraps
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from greedw_p2p import patches
 
 if TYPE_CHECKING:  # this module is imported during the import of PyTorch
     from torch import Tensor
@@ -58,7 +61,13 @@ def track_averages(_session: object, module: Any) -> None:  # noqa: ANN401
         if (intercept := INTERCEPTORS.get(id(average))) is None or not intercept(model):
             update(average, model)
 
-    kind.__init__, kind.update_parameters = initialize_and_record, update_or_defer
+    patches.replace(kind, "__init__", initialize_and_record)
+    patches.replace(kind, "update_parameters", update_or_defer)
+
+
+def update_now(average: AveragedModel, model: Module) -> None:
+    """Update an average without asking its interceptor."""
+    inspect.unwrap(type(average).update_parameters)(average, model)
 
 
 def averages_of(parameters: Sequence[Tensor]) -> Iterator[tuple[int, AveragedModel, Module]]:

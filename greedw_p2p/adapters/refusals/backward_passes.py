@@ -4,10 +4,11 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial, wraps
+from functools import wraps
 from itertools import islice
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 
 INITIAL_UPDATES_MAX: Final = 3
@@ -31,8 +32,7 @@ def watch_backward(before: Callable[[list[Any]], None]) -> Callable[[], None]:
             before(list(islice(_parameters_of(outputs), _PARAMETERS_WATCHED)))
         return run(outputs, *args, **kwargs)
 
-    setattr(torch.autograd, name, run_watched)
-    return partial(setattr, torch.autograd, name, run)
+    return patches.replace(torch.autograd, name, run_watched).restore
 
 
 class UpdateCounter:

@@ -11,8 +11,9 @@ import sys
 import traceback
 from collections.abc import Callable, Container, Iterator
 from enum import Enum, auto
-from typing import Any, Final, cast
+from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.programs.type_guards import attributes_of
 
@@ -38,19 +39,14 @@ class RankVariableWatch:
         self._testers: Final = set[str]()
         """The readers that can distinguish rank 0 from a single process."""
 
-        self._mapping = cast("Any", type(os.environ))
-        read = self._read = self._mapping.__getitem__
+        read = type(os.environ).__getitem__
 
-        def read_watched(environment: object, key: object) -> object:
+        def read_watched(environment: Any, key: Any) -> object:  # noqa: ANN401
             if isinstance(key, str) and key in _VARIABLES:
                 self._record(key)
             return read(environment, key)
 
-        self._mapping.__getitem__ = read_watched
-
-    def stop(self) -> None:
-        """Remove the hook."""
-        self._mapping.__getitem__ = self._read
+        self.patch: Final = patches.replace(type(os.environ), "__getitem__", read_watched)
 
     def support(self, packages: Container[str]) -> RankSupport:
         """Return the evidence in the script and in some packages. PyTorch must be imported."""

@@ -38,6 +38,8 @@ WEIGHTS_REMEDY: Final = (
 )
 _READ_REMEDY: Final = "A longer training returns to the other machines by itself"
 _LASTING_REMEDY: Final = "To use the other machines, remove that cause"
+_OWN_REMEDY: Final = re.compile(r"\. To |; to ")
+"""The start of the remedy in a reason that has one."""
 
 _RECURRING_CHANGES: Final = 3
 """This many changes without a job between them get a warning. A single one only delays the job."""
@@ -80,16 +82,22 @@ class AloneReasons:
                 print_note(advice)
             return
         if change.is_lasting:
-            print_warning(f"{change.describe(step)}. {_remedy_of(change)}")
+            print_warning(_with_remedy(change.describe(step), change))
         elif self._changes == 1:
             print_note(f"the script trains alone until its training is stable, because {reason}")
         elif self._changes == _RECURRING_CHANGES:
             print_warning(f"no job can take over while the training keeps changing: {reason}")
 
 
+def _with_remedy(text: str, change: Divergence) -> str:
+    if not _OWN_REMEDY.search(change.text):
+        text = f"{text}. {_remedy_of(change)}"
+    return RANK_ADVICE.added_to(text) if change.is_lasting else text
+
+
 def _remedy_of(change: Divergence) -> str:
     if change.is_lasting:
-        return RANK_ADVICE.added_to(_LASTING_REMEDY)
+        return _LASTING_REMEDY
     if change.needs_weights:
         return WEIGHTS_REMEDY
     if change.text == SET_RATE:
@@ -98,9 +106,8 @@ def _remedy_of(change: Divergence) -> str:
 
 
 def _reason_of(step: int, change: Divergence) -> str:
-    remedy = _remedy_of(change)
     if change.is_unverified:
-        return f"greedw cannot verify the other machines' steps: {change.text}. {remedy}"
-    return (
-        f"it has {change.text} by step {step:,}, which the other machines do not repeat. {remedy}"
-    )
+        text = f"greedw cannot verify the other machines' steps: {change.text}"
+    else:
+        text = f"it has {change.text} by step {step:,}, which the other machines do not repeat"
+    return _with_remedy(text, change)

@@ -22,7 +22,7 @@ from greedw_p2p.adapters.guards.step_guards import InputGuard, warn_unless_undon
 from greedw_p2p.adapters.inputs.input_records import InputChange, Path, undone
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
-from greedw_p2p.adapters.recipes.weight_averages import tensors_of
+from greedw_p2p.adapters.recipes.weight_averages import tensors_of, update_now
 from greedw_p2p.adapters.restart.start_state import place_moments
 from greedw_p2p.adapters.user_process.divergence import (
     CHANGED_HOOKS,
@@ -275,7 +275,7 @@ class JobFollower:
             self.weights.rules.pop(number, None)
             return
         if not self.is_outdated:  # the next check compares the average after this update
-            average.update_parameters.__wrapped__(average, model)
+            update_now(average, model)
             self.handled_averages.add(number)
             self._digests |= self._average_digests()
         else:

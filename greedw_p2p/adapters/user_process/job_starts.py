@@ -26,6 +26,7 @@ from greedw_p2p.adapters.user_process.failures import (
     Backoff,
     FailureKind,
     ScriptFailure,
+    describe,
     kind_of,
     warning_on_failure,
 )
@@ -329,7 +330,7 @@ class JobStarts:
         try:
             name = self.changes.workers.lacking_change(step)
         except ProgramError as error:
-            return Divergence.unverified(ScriptFailure.of(error).text)
+            return Divergence.unverified(describe(error))
         return Divergence(f"changed {name} since its loader's workers started") if name else None
 
     def begin_epoch(self, step: int, epoch: int) -> None:

@@ -50,7 +50,7 @@ class LocalTrainingDetector:
         self._loop: LoopObserver | None = None
         self._variables = RankVariableWatch()
         self._hooks = ExitStack()
-        self._hooks.callback(self._variables.stop)
+        self._hooks.enter_context(self._variables.patch)
         after_import("torch", self._install)
 
     def check_earlier_steps(self, call: str) -> None:

@@ -11,7 +11,7 @@ from itertools import chain
 from operator import itemgetter, methodcaller
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.side_effects import assigned
+from greedw_p2p import patches
 from greedw_p2p.pytorch.tensors import Module
 
 _PLAIN_MODULES: Final = frozenset({"torch.nn.modules.module", "transformers.modeling_utils"})
@@ -58,5 +58,5 @@ class OperationCounter:
             return self._own_count(inputs)
         if self._count_parameters is None:
             self._count_parameters = cache(model.num_parameters)
-        with assigned(model, num_parameters=self._count_parameters):
+        with patches.replace(model, "num_parameters", self._count_parameters):
             return self._own_count(inputs)

@@ -9,6 +9,7 @@ from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.restart.checkpoint import try_encode
 from greedw_p2p.adapters.restart.script_generators import GENERATORS, own_generator_states
 from greedw_p2p.adapters.user_process.divergence import Divergence
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.host import print_warning
 
 SCRIPT_ORDER: Final = "script-order"
@@ -98,10 +99,10 @@ class OrderGuard:
         try:
             if own == self._orders.batch(epoch, position):
                 return None
+        except ProgramError as error:
+            return Divergence.unverified(f"{error}. To train on the cluster, {error.hint}")
         except Exception as error:  # noqa: BLE001 - the sampler's code decides what is raised
-            hint = getattr(error, "hint", "")
-            reason = f"{error} ({hint})" if hint else f"a copy of the sampler fails with {error!r}"
-            return Divergence.unverified(reason)
+            return Divergence.unverified(f"a copy of the sampler fails with {error!r}")
         self._short_jobs = self._short_jobs + 1 if len(self._followed) < self._own_steps else 0
         return Divergence(_CHANGED, is_lasting=self._short_jobs >= _SHORT_JOBS_MAX)
 

@@ -11,7 +11,7 @@ from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_finite_gr
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import are_close
 from greedw_p2p.adapters.recipes.used_settings import Groups, numeric_settings
-from greedw_p2p.adapters.recipes.weight_averages import load_average, tensors_of
+from greedw_p2p.adapters.recipes.weight_averages import load_average, tensors_of, update_now
 from greedw_p2p.adapters.restart.start_state import place_moments
 from greedw_p2p.adapters.user_process.kept_states import KeptState
 from greedw_p2p.pytorch.state.paged_state import clear_moments, retained_moments
@@ -118,7 +118,7 @@ class OutdatedWeights:
                 load_average(average, stored["tensors"])
                 loaded += tensors_of(average)
                 if is_restart and stored["buffers"] is not None:
-                    average.update_parameters.__wrapped__(average, model)
+                    update_now(average, model)
         self.loaded_step, self.loaded_s = self.step, time.monotonic()
         self._groups, self.updates = [], []
         return loaded
@@ -153,7 +153,7 @@ class OutdatedWeights:
 
     def _update_averages(self, step: int) -> None:
         for average, model in (self.averages[n] for s, n in self.updates if s == step):
-            average.update_parameters.__wrapped__(average, model)
+            update_now(average, model)
 
     def compute_steps(self) -> None:
         """Compute the lacking steps. The caller restores the parameter groups."""

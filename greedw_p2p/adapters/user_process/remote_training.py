@@ -136,6 +136,11 @@ class RemoteTraining:
         return self._follower is not None
 
     @property
+    def needs_hooks(self) -> bool:
+        """False if neither a job nor a saved state can follow. Only the steps are then counted."""
+        return not (isinstance(self._starts.role, roles.Alone) and self._starts.changes is None)
+
+    @property
     def is_outdated(self) -> bool:
         """Whether the weights in this process are those of an earlier step."""
         return self._follower is not None and self._follower.is_outdated

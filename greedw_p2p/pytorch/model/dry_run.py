@@ -130,7 +130,6 @@ class ModelDryRun:
 
     def _materialize(self) -> bool:
         """Materialize lazy modules, and return whether the program defines one itself."""
-        is_lazy = is_lazy
         lazy = [m for m in self.model.modules() if any(map(is_lazy, m.parameters(recurse=False)))]
         is_own = any(self._program.is_own(type(part)) for part in lazy)
         if lazy:

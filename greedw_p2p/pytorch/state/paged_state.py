@@ -10,6 +10,7 @@ import sys
 from collections import defaultdict
 from typing import Any, Final
 
+from greedw_p2p import patches
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 _MOMENTS: Final = ("state1", "state2")
@@ -37,7 +38,8 @@ def clear_moments(optimizer: Any) -> None:  # noqa: ANN401
     if buffers := _buffer_ids(optimizer):
         functional: Any = sys.modules["bitsandbytes.functional"]
         if not isinstance(pool := functional.get_paged, _BufferPool):
-            pool = functional.get_paged = _BufferPool(pool)
+            pool = _BufferPool(pool)
+            patches.replace(functional, "get_paged", pool)
         for value in (one for state in optimizer.state.values() for one in state.values()):
             if id(value) in buffers:
                 pool.free[value.dtype, *value.shape].append(value)

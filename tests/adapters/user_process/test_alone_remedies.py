@@ -6,7 +6,7 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 from greedw_p2p.adapters.guards.schedule_guard import SET_RATE
 from greedw_p2p.adapters.user_process.alone_reasons import AloneReasons
-from greedw_p2p.adapters.user_process.divergence import Divergence
+from greedw_p2p.adapters.user_process.divergence import OTHER_SCHEDULE, Divergence
 
 
 @pytest.mark.parametrize(
@@ -27,3 +27,11 @@ def test_remedy_fits_the_change(change, remedy):
     AloneReasons(reasons.append).note_change(5, change, is_printed=True)
 
     assert remedy in reasons[-1]
+
+
+def test_reason_with_its_own_remedy_gets_no_second_one(capsys):
+    reasons = []
+    AloneReasons(reasons.append).note_change(5, OTHER_SCHEDULE)
+
+    assert "remove that cause" not in reasons[-1] + capsys.readouterr().err
+    assert "compute the rate only" in reasons[-1]

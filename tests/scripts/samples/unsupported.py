@@ -95,13 +95,19 @@ def optimizer_of(model):
     return torch.optim.Adam(model.parameters(), 0.01)
 
 
+def patched_names():
+    """Return greedw's patches, except those that serve the run and not its training."""
+    registry = sys.modules.get("greedw_p2p.patches")
+    return [one.target for one in registry.active()] if registry else []
+
+
 def print_hooks(*owners):
     iterator = torch.utils.data.dataloader._BaseDataLoaderIter
     functions = torch.autograd._engine_run_backward, os.environ.__getitem__, iterator._next_index
     files = [Path(function.__code__.co_filename).name for function in functions]
     replaced = ["training_step" in vars(owner) for owner in owners]
     counts = len(_global_optimizer_pre_hooks), sys.getprofile(), gc.isenabled()
-    print("hooks", files, replaced, counts, type(os.stat).__name__)
+    print("hooks", files, replaced, counts, type(os.stat).__name__, patched_names())
 
 
 def plain_loop(model):

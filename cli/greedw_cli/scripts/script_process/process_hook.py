@@ -26,7 +26,7 @@ from greedw_daemon.runs.hook_variables import pass_to_children, take_execution
 from greedw_daemon.system.patch_table import publish_patches
 from greedw_p2p import patches
 from greedw_p2p.adapters import running
-from greedw_p2p.adapters.context.device_use import claim_before_first_model
+from greedw_p2p.adapters.context.device_use import FirstDeviceUse, claim_before_first_model
 from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation, is_installed
 from greedw_p2p.adapters.libraries.library_imports import ImportWatcher
 from greedw_p2p.adapters.libraries.pytorch_variables import (
@@ -37,7 +37,7 @@ from greedw_p2p.adapters.refusals.rank_support import is_missing_launcher
 from greedw_p2p.adapters.session import ResumePoint, ScriptSession
 from greedw_p2p.adapters.user_process.local_training import LocalTrainingDetector
 from greedw_p2p.errors import GreedwError
-from greedw_p2p.import_hooks import after_import, before_import
+from greedw_p2p.import_hooks import after_import, before_import, remove_hooks_of
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError
 from greedw_p2p.programs.seeding import use_real_entropy
 from greedw_p2p.shipping.file_access import FileRecorder, start_recording
@@ -127,6 +127,7 @@ class _CommandProcess:
         self._recorder: FileRecorder | None = None
         self._submitted: SubmittedFiles | None = None
         self._training: TrainingProcess | None = None
+        self._first_use: FirstDeviceUse | None = None
         self._device = DeviceSharing(execution)
         self._imports = ImportWatcher(execution.record_imports)
         name = "a process of multiprocessing" if self._is_spawned else invocation.name
@@ -156,7 +157,7 @@ class _CommandProcess:
             # All forks, such as a loader's workers, would otherwise create the same generators.
             os.register_at_fork(after_in_child=use_real_entropy)
             before_import("torch", partial(self._note_pytorch_variables, os.environ.copy()))
-            claim_before_first_model(self._device.begin_set_up)
+            self._first_use = claim_before_first_model(self._device.begin_set_up)
             running.seed_script(self._seed)
             if not settings.is_restart:
                 self._imports.start()
@@ -282,7 +283,6 @@ class _CommandProcess:
         self._remove_hooks()
         if self._training is not None or self._device.claim_undistributed():
             self._execution.mark("undistributed")
-            running.undo_import_draw()
             from greedw_cli.scripts.script_process.undistributed import report_undistributed  # noqa: PLC0415
 
             with self._run_stderr():
@@ -295,7 +295,12 @@ class _CommandProcess:
         self._imports.stop()
         if self._recorder is not None:
             self._recorder.stop()
+        if self._first_use is not None:
+            self._first_use.remove_unless_needed()
         use_real_entropy()
+        remove_hooks_of({__name__})
+        running.remove_adapters()
+        running.undo_import_draw()
 
     def _report_errors(self) -> None:
         """Show greedw's errors with their hints and without tracebacks, also under a framework."""

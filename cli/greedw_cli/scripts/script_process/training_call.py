@@ -49,7 +49,7 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.log.hand_over import LOADING_US
 from greedw_p2p.log.history import OwnSteps
 from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import is_lazy
 from greedw_p2p.record import pack
 
 _ASSUMED_START_S: Final = 60.0
@@ -200,7 +200,7 @@ class TrainingCall:
     def reserve(self, recipe: Recipe, replaces: JobId | None = None) -> RemotePendingJob:
         """Ask for a pending job's place in the queue."""
         record, settings = self._directory.read(), recipe.settings
-        sized = (one for one in recipe.model.parameters() if not torch.nn.parameter.is_lazy(one))
+        sized = (one for one in recipe.model.parameters() if not is_lazy(one))
         update = PendingUpdate(
             new_job_id(record.id.rpartition("-")[0]) if self._is_further else record.id,
             record.id,
