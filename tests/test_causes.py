@@ -43,7 +43,7 @@ KNOWN_SEARCHES = {
     # Messages of PyTorch, other libraries, users' programs and systemd.
     "cli/greedw_cli/machine/service.py": 1,
     "cli/greedw_cli/models/trained_program.py": 1,
-    "greedw_p2p/adapters/context/script_device.py": 1,
+    "greedw_p2p/adapters/machine/script_device.py": 1,
     "greedw_p2p/adapters/refusals/rank_support.py": 1,
     "greedw_p2p/adapters/values/metric_states.py": 1,
     "greedw_p2p/program_errors.py": 2,

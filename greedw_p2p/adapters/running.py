@@ -17,8 +17,8 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.device_use import claim_before_first_model
-from greedw_p2p.adapters.context.invocation import EntryPointKind, is_installed
+from greedw_p2p.adapters.machine.device_use import claim_before_first_model
+from greedw_p2p.adapters.script_code.invocation import EntryPointKind, is_installed
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession
 from greedw_p2p.import_hooks import after_import, before_import, remove_hooks_of
 from greedw_p2p.interception.audit_events import on_audit_event

@@ -98,7 +98,7 @@ class ScriptSession:
 
     def follow(self, recipe: Recipe) -> RemoteTraining | None:
         """Call ``begin``, whose checks must not stop at the script's breakpoints."""
-        from greedw_p2p.adapters.context.debugging import without_breakpoints  # noqa: PLC0415
+        from greedw_p2p.adapters.machine.debugging import without_breakpoints  # noqa: PLC0415
 
         self.libraries.check_objects(recipe.optimizer)
         with without_breakpoints():
@@ -125,8 +125,8 @@ class ScriptSession:
         self, call: str, kind: RunKind, check: Callable[[], None] = lambda: None
     ) -> TrainingRole:
         """Begin a training call of the script. ``check`` raises ProgramError for an obstacle."""
-        from greedw_p2p.adapters.context import side_effects  # noqa: PLC0415
         from greedw_p2p.adapters.libraries.library_checks import LibraryCheck  # noqa: PLC0415
+        from greedw_p2p.adapters.objects import side_effects  # noqa: PLC0415
         from greedw_p2p.adapters.refusals.rank_advice import FRAMEWORKS, RANK_ADVICE  # noqa: PLC0415
 
         if self.is_training:  # a callback trains another model
@@ -145,7 +145,7 @@ class ScriptSession:
 
     def release(self) -> None:
         """End a training call that had the role ``JOB``."""
-        from greedw_p2p.adapters.context import side_effects  # noqa: PLC0415
+        from greedw_p2p.adapters.objects import side_effects  # noqa: PLC0415
 
         if not self.is_training:
             return

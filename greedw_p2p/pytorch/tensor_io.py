@@ -26,7 +26,7 @@ class Placement:
     Fused optimizers need their moments in the format of the parameter, such as ``channels_last``.
     """
 
-    device: object
+    device: torch.device | str
     shape: tuple[int, ...] = ()
     strides: tuple[int, ...] = ()
 

@@ -10,11 +10,11 @@ from greedw_p2p.programs.host import ProgramHost
 
 torch = pytest.importorskip("torch")
 
-from greedw_p2p.adapters.context import contents
-from greedw_p2p.adapters.context.contents import digest_of
-from greedw_p2p.adapters.context.failed_checks import CheckError
+from greedw_p2p.adapters.checks.failed_checks import CheckError
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
+from greedw_p2p.adapters.objects import contents
+from greedw_p2p.adapters.objects.contents import digest_of
 from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.loading.program_loader import ProgramLoader
 from greedw_p2p.programs.stored_model import model_file_of

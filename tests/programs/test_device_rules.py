@@ -133,7 +133,7 @@ assert (type(model.bias), storages[1].nbytes(), guard.written()) == (torch.nn.Pa
 
 
 def load_with_device_map(directory):
-    from greedw_p2p.adapters.context.device_use import claim_before_first_model  # noqa: PLC0415
+    from greedw_p2p.adapters.machine.device_use import claim_before_first_model  # noqa: PLC0415
 
     transformers = importlib.import_module("transformers")
     config = transformers.GPT2Config(vocab_size=4, n_embd=4, n_layer=1, n_head=1)

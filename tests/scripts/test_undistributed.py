@@ -87,7 +87,7 @@ def test_training_has_pythons_bits_and_none_of_greedws_hooks(command, arguments,
     [
         ("lightning state", True),
         ("lightning iterator", False),
-        ("lightning stores", False),
+        ("lightning stores", True),
         ("lightning average", True),
         ("lightning then-stream", False),
         ("trainer iterator", False),

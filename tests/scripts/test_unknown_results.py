@@ -9,8 +9,8 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.context.own_code import ReadNames
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.script_code.own_code import ReadNames
 from tests.scripts.conftest import assert_same_output
 from tests.scripts.forked_jobs import printed_in_fork
 from tests.support.scripts.restarts import NEVER, PACKAGES

@@ -15,8 +15,6 @@ from importlib import import_module
 from typing import Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.contents import version_of
-from greedw_p2p.adapters.context.side_effects import assigned, followed_by
 from greedw_p2p.adapters.frameworks.lightning_restart import (
     FitRestarts,
     LightningTrainer,
@@ -34,6 +32,8 @@ from greedw_p2p.adapters.frameworks.order_start import observe_loader, resume_lo
 from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks
 from greedw_p2p.adapters.loaders.reading import check_loader
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
+from greedw_p2p.adapters.objects.contents import version_of
+from greedw_p2p.adapters.objects.side_effects import assigned, followed_by
 from greedw_p2p.adapters.recipes.loss_scale import LossScale
 from greedw_p2p.adapters.recipes.recipe import (
     BatchPosition,

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from typing import Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.side_effects import assigned, followed_by
+from greedw_p2p.adapters.objects.side_effects import assigned, followed_by
 from greedw_p2p.adapters.recipes.recipe import Recipe, class_names
 from greedw_p2p.adapters.restart.checkpoint import (
     ChangedAttributes,

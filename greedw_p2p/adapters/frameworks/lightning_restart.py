@@ -15,9 +15,9 @@ from importlib import import_module
 from typing import Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.side_effects import followed_by
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.libraries.private_names import RunKind
+from greedw_p2p.adapters.objects.side_effects import followed_by
 from greedw_p2p.adapters.recipes.recipe import Recipe, class_names
 from greedw_p2p.adapters.restart.checkpoint import (
     ChangedAttributes,

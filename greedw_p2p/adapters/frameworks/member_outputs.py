@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.script_device import allow_cpu
+from greedw_p2p.adapters.machine.script_device import allow_cpu
 from greedw_p2p.adapters.recipes.recipe import class_names
 from greedw_p2p.adapters.session import ScriptSession
 

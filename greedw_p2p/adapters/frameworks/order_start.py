@@ -5,13 +5,13 @@ import zlib
 from collections.abc import Iterable
 from functools import partial
 
-from greedw_p2p.adapters.context.side_effects import generator_states
 from greedw_p2p.adapters.loaders.epoch_reads import SavedReads
 from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks, reading_of
 from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.loaders.order_files import read_order
 from greedw_p2p.adapters.loaders.order_record import OrderRecord
 from greedw_p2p.adapters.loaders.sampler_watch import Resumption
+from greedw_p2p.adapters.objects.side_effects import generator_states
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint

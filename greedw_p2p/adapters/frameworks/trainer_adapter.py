@@ -12,7 +12,6 @@ from functools import partial, wraps
 from typing import Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.debugging import without_breakpoints
 from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrainer, TrainerRestarts
 from greedw_p2p.adapters.frameworks.order_start import observe_loader, resume_loader
 from greedw_p2p.adapters.frameworks.trainer_loss import TrainerLoss
@@ -24,6 +23,7 @@ from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks
 from greedw_p2p.adapters.loaders.loader_layers import Loader
 from greedw_p2p.adapters.loaders.reading import check_loader
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
+from greedw_p2p.adapters.machine.debugging import without_breakpoints
 from greedw_p2p.adapters.recipes.loss_scale import LossScale
 from greedw_p2p.adapters.recipes.recipe import (
     PeriodicScheduler,

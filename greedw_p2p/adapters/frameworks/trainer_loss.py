@@ -18,11 +18,11 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.context.noise import is_repeated
-from greedw_p2p.adapters.context.side_effects import assigned
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.checks.noise import is_repeated
 from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrainer
 from greedw_p2p.adapters.frameworks.trainer_values import TrainerValues
+from greedw_p2p.adapters.objects.side_effects import assigned
 from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Recipe
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch

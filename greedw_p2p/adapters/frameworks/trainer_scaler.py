@@ -7,8 +7,8 @@ wrote it.
 from contextlib import nullcontext
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrainer
+from greedw_p2p.adapters.objects.side_effects import assigned
 
 
 class StoredScaler:

@@ -10,9 +10,9 @@ from functools import partial
 from typing import Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.context.side_effects import assigned
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.frameworks.hugging_face_restart import HuggingFaceTrainer
+from greedw_p2p.adapters.objects.side_effects import assigned
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.step_values import (
     GRADIENT_NORM,

@@ -14,8 +14,8 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.adapters.context.failed_checks import CheckError
-from greedw_p2p.adapters.context.noise import NOISE_FACTOR
+from greedw_p2p.adapters.checks.failed_checks import CheckError
+from greedw_p2p.adapters.checks.noise import NOISE_FACTOR
 from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Recipe
 from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
 from greedw_p2p.program_errors import ProgramError

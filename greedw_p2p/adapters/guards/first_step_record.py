@@ -15,12 +15,12 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import ARRAYS, digest_of, is_a
-from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign, undone
 from greedw_p2p.adapters.inputs.input_rules import class_of, library_classes
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor
+from greedw_p2p.adapters.objects.contents import ARRAYS, digest_of, is_a
+from greedw_p2p.adapters.objects.side_effects import assigned
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.weight_averages import tensors_of
 from greedw_p2p.programs.type_guards import attributes_of

@@ -16,8 +16,8 @@ from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.contents import is_a
-from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.objects.contents import is_a
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.errors import Cause
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.tensors import Tensor, private_torch, torch

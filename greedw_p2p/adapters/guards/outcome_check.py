@@ -12,8 +12,8 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
-from greedw_p2p.adapters.context.failed_checks import Unknown
-from greedw_p2p.adapters.context.noise import NOISE_FACTOR
+from greedw_p2p.adapters.checks.failed_checks import Unknown
+from greedw_p2p.adapters.checks.noise import NOISE_FACTOR
 from greedw_p2p.adapters.recipes.checked_outcome import NORM_FACTOR, CheckedOutcome, compute_outcome
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS

@@ -10,10 +10,10 @@ import warnings
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import is_a, parts_of
-from greedw_p2p.adapters.context.failed_checks import attempt
+from greedw_p2p.adapters.checks.failed_checks import attempt
 from greedw_p2p.adapters.inputs.input_records import name_of
 from greedw_p2p.adapters.inputs.input_rules import class_of
+from greedw_p2p.adapters.objects.contents import is_a, parts_of
 from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler, Recipe, Scheduler, step_schedulers
 from greedw_p2p.adapters.recipes.recipe_summary import are_close
 from greedw_p2p.adapters.recipes.scheduler_state import (

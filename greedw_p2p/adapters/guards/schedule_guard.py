@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 from operator import attrgetter, is_
 from typing import Any, Final, Protocol
 
-from greedw_p2p.adapters.context.contents import SCALARS, is_a
 from greedw_p2p.adapters.guards.planned_schedule import ObservedSchedule, PlannedSchedule
+from greedw_p2p.adapters.objects.contents import SCALARS, is_a
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule

@@ -10,8 +10,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Final
 
-from greedw_p2p.adapters.context.contents import MISSING
-from greedw_p2p.adapters.context.failed_checks import Unknown
+from greedw_p2p.adapters.checks.failed_checks import Unknown
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
 from greedw_p2p.adapters.guards.write_checks import carried_variable
 from greedw_p2p.adapters.inputs.data_rotation import DataRotation
@@ -21,6 +20,7 @@ from greedw_p2p.adapters.inputs.placeholders import Place
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs, data_change
 from greedw_p2p.adapters.inputs.step_writes import current_of
 from greedw_p2p.adapters.inputs.unread_variables import StepReach
+from greedw_p2p.adapters.objects.contents import MISSING
 from greedw_p2p.adapters.recipes.recipe import (
     Recipe,
 )

@@ -4,17 +4,8 @@ import dis
 from types import CellType, FunctionType, ModuleType
 from typing import Final
 
-from greedw_p2p.adapters.context.contents import (
-    ARRAYS,
-    CONTAINERS,
-    MISSING,
-    SCALARS,
-    digest_of,
-    is_a,
-)
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.context.noise import is_repeated
-from greedw_p2p.adapters.context.own_code import own_code
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.checks.noise import is_repeated
 from greedw_p2p.adapters.inputs.input_records import (
     MODEL_ROOT,
     OPTIMIZER_ROOT,
@@ -26,7 +17,16 @@ from greedw_p2p.adapters.inputs.input_search import STEP_METHODS
 from greedw_p2p.adapters.inputs.placeholders import Place, hidden
 from greedw_p2p.adapters.inputs.step_writes import NORMALIZATION_BUFFERS, current_of
 from greedw_p2p.adapters.loaders.plain_values import is_generator
+from greedw_p2p.adapters.objects.contents import (
+    ARRAYS,
+    CONTAINERS,
+    MISSING,
+    SCALARS,
+    digest_of,
+    is_a,
+)
 from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.script_code.own_code import own_code
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.model.replicated_slots import is_normalization

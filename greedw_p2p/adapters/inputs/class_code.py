@@ -7,8 +7,8 @@ from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import is_a
-from greedw_p2p.adapters.context.own_code import ADDITIONS
+from greedw_p2p.adapters.objects.contents import is_a
+from greedw_p2p.adapters.script_code.own_code import ADDITIONS
 from greedw_p2p.pytorch.tensors import torch
 
 _ENTRY_POINTS: Final = frozenset(

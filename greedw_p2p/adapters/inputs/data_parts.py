@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import (
+from greedw_p2p.adapters.objects.contents import (
     CONTAINERS,
     SCALARS,
     is_a,
@@ -21,7 +21,7 @@ from greedw_p2p.adapters.context.contents import (
     items_of,
     parts_of,
 )
-from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.pytorch.tensors import torch
 
 _PART_WORK: Final = 2**23

@@ -18,16 +18,7 @@ from operator import eq, is_
 from typing import Any, Final, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
-from greedw_p2p.adapters.context.contents import (
-    CONTAINERS,
-    are_equal,
-    copy_content,
-    digest_of,
-    is_a,
-    version_of,
-)
-from greedw_p2p.adapters.context.failed_checks import attempt
-from greedw_p2p.adapters.context.forked_results import ForkedResults
+from greedw_p2p.adapters.checks.failed_checks import attempt
 from greedw_p2p.adapters.inputs.data_parts import (
     bytes_of,
     count_parts,
@@ -37,7 +28,16 @@ from greedw_p2p.adapters.inputs.data_parts import (
     span_of,
     work_of,
 )
+from greedw_p2p.adapters.inputs.forked_results import ForkedResults
 from greedw_p2p.adapters.inputs.shared_ranges import SharedRanges
+from greedw_p2p.adapters.objects.contents import (
+    CONTAINERS,
+    are_equal,
+    copy_content,
+    digest_of,
+    is_a,
+    version_of,
+)
 from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import torch
 

@@ -13,9 +13,9 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Final
 
-from greedw_p2p.adapters.context.contents import is_a
 from greedw_p2p.adapters.inputs.data_records import SMALL_WORK_MAX, within_budget
 from greedw_p2p.adapters.inputs.input_records import Input
+from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.pytorch.tensors import torch
 
 _FIXED_SHARE: Final = 0.0025

@@ -12,8 +12,8 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
-from greedw_p2p.adapters.context.failed_checks import attempt
-from greedw_p2p.adapters.context.noise import is_repeated
+from greedw_p2p.adapters.checks.failed_checks import attempt
+from greedw_p2p.adapters.checks.noise import is_repeated
 from greedw_p2p.adapters.inputs.input_records import InputChange, assign
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor

@@ -7,7 +7,11 @@ from dataclasses import dataclass, fields
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.adapters.context.contents import (
+from greedw_p2p.adapters.inputs.busy_workers import wait_for_readers
+from greedw_p2p.adapters.inputs.data_parts import bytes_of
+from greedw_p2p.adapters.inputs.data_records import COPIED_ARRAY_BYTES_MAX, DataRecord, DataStore
+from greedw_p2p.adapters.inputs.placeholders import Place
+from greedw_p2p.adapters.objects.contents import (
     ARRAYS,
     CONTAINERS,
     MISSING,
@@ -18,10 +22,6 @@ from greedw_p2p.adapters.context.contents import (
     set_content,
     set_part,
 )
-from greedw_p2p.adapters.inputs.busy_workers import wait_for_readers
-from greedw_p2p.adapters.inputs.data_parts import bytes_of
-from greedw_p2p.adapters.inputs.data_records import COPIED_ARRAY_BYTES_MAX, DataRecord, DataStore
-from greedw_p2p.adapters.inputs.placeholders import Place
 
 Path = tuple[Any, ...]
 """The name of a root or of a module, and the keys that lead from there to a value."""

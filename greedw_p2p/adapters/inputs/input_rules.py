@@ -6,7 +6,10 @@ from functools import lru_cache
 from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import (
+from greedw_p2p.adapters.inputs.framework_counters import counters_of
+from greedw_p2p.adapters.inputs.input_records import COLLATE_ROOT, DATA_ROOT, OPTIMIZER_ROOT, Input
+from greedw_p2p.adapters.inputs.placeholders import Place
+from greedw_p2p.adapters.objects.contents import (
     ARRAYS,
     CONTAINERS,
     SCALARS,
@@ -14,10 +17,7 @@ from greedw_p2p.adapters.context.contents import (
     is_frame,
     parts_of,
 )
-from greedw_p2p.adapters.context.own_code import is_own_module
-from greedw_p2p.adapters.inputs.framework_counters import counters_of
-from greedw_p2p.adapters.inputs.input_records import COLLATE_ROOT, DATA_ROOT, OPTIMIZER_ROOT, Input
-from greedw_p2p.adapters.inputs.placeholders import Place
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES

@@ -22,17 +22,6 @@ from dataclasses import dataclass, replace
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import (
-    ARRAYS,
-    CONTAINERS,
-    MISSING,
-    SCALARS,
-    is_a,
-    is_frame,
-    parts_of,
-)
-from greedw_p2p.adapters.context.own_code import ReadNames, is_own_module
-from greedw_p2p.adapters.context.profiling import paused_collection
 from greedw_p2p.adapters.inputs.data_records import DataStore
 from greedw_p2p.adapters.inputs.input_records import (
     DATA_ROOT,
@@ -55,6 +44,17 @@ from greedw_p2p.adapters.inputs.input_rules import (
     unnamed_place,
 )
 from greedw_p2p.adapters.inputs.input_tables import InputTables, has_same_parts
+from greedw_p2p.adapters.objects.contents import (
+    ARRAYS,
+    CONTAINERS,
+    MISSING,
+    SCALARS,
+    is_a,
+    is_frame,
+    parts_of,
+)
+from greedw_p2p.adapters.script_code.own_code import ReadNames, is_own_module
+from greedw_p2p.adapters.script_code.profiling import paused_collection
 from greedw_p2p.pytorch.tensors import torch
 
 _UNNAMED_DEPTH_MAX: Final = 3

@@ -12,9 +12,9 @@ from itertools import chain, compress, repeat
 from operator import attrgetter, is_, ne
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import has_only_attributes, parts_of
 from greedw_p2p.adapters.inputs.dict_versions import dict_version, has_version
 from greedw_p2p.adapters.inputs.input_records import Input
+from greedw_p2p.adapters.objects.contents import has_only_attributes, parts_of
 from greedw_p2p.programs.type_guards import attributes_of
 
 _GROUP_SIZE: Final = 256

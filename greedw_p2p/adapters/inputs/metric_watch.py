@@ -19,8 +19,8 @@ from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.own_code import is_only_reported, own_code
-from greedw_p2p.adapters.context.side_effects import assigned, preserved
+from greedw_p2p.adapters.objects.side_effects import assigned, preserved
+from greedw_p2p.adapters.script_code.own_code import is_only_reported, own_code
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Module, flatten_arguments, intercepting, private_torch, torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES

@@ -11,11 +11,11 @@ from typing import Final
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import MISSING, is_a, parts_of, version_of
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign
 from greedw_p2p.adapters.inputs.input_rules import is_own_input
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs, frequent_data
+from greedw_p2p.adapters.objects.contents import MISSING, is_a, parts_of, version_of
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 

@@ -4,7 +4,7 @@ from collections.abc import Generator, Iterable
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple, NoReturn
 
-from greedw_p2p.adapters.context.contents import MISSING, is_a, parts_of, set_part
+from greedw_p2p.adapters.objects.contents import MISSING, is_a, parts_of, set_part
 
 _OPERATORS: Final = (
     "add",

@@ -19,8 +19,8 @@ from itertools import islice
 from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple, Self
 
-from greedw_p2p.adapters.context.contents import MISSING
-from greedw_p2p.adapters.context.own_code import ADDITIONS
+from greedw_p2p.adapters.objects.contents import MISSING
+from greedw_p2p.adapters.script_code.own_code import ADDITIONS
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 _INTERMEDIARIES: Final = frozenset({__name__, "torch.nn.modules.module"})

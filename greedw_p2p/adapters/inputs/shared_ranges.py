@@ -13,7 +13,7 @@ from typing import Any, Final
 import numpy as np
 import psutil
 
-from greedw_p2p.adapters.context.contents import (
+from greedw_p2p.adapters.objects.contents import (
     CONTAINERS,
     SCALARS,
     is_a,

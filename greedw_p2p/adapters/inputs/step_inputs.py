@@ -3,15 +3,6 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import (
-    CONTAINERS,
-    MISSING,
-    are_equal,
-    is_a,
-    memory_of,
-    parts_of,
-)
-from greedw_p2p.adapters.context.profiling import paused_collection
 from greedw_p2p.adapters.inputs.data_parts import work_of
 from greedw_p2p.adapters.inputs.data_records import within_budget
 from greedw_p2p.adapters.inputs.framework_counters import SET_BY_MEMBERS, counters_of
@@ -29,6 +20,15 @@ from greedw_p2p.adapters.inputs.input_rules import (
 )
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.input_tables import InputTables, has_same_parts
+from greedw_p2p.adapters.objects.contents import (
+    CONTAINERS,
+    MISSING,
+    are_equal,
+    is_a,
+    memory_of,
+    parts_of,
+)
+from greedw_p2p.adapters.script_code.profiling import paused_collection
 from greedw_p2p.pytorch.tensors import torch
 
 _SCANNED_ITEMS_MAX: Final = 2**16

@@ -17,19 +17,6 @@ from collections.abc import (
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import (
-    ARRAYS,
-    CONTAINERS,
-    MISSING,
-    digest_of,
-    is_a,
-    is_dense,
-    memory_of,
-    parts_of,
-    set_part,
-    version_of,
-)
-from greedw_p2p.adapters.context.own_code import OnIteration
 from greedw_p2p.adapters.inputs.input_records import (
     DATA_ROOT,
     MODEL_ROOT,
@@ -41,6 +28,19 @@ from greedw_p2p.adapters.inputs.input_records import (
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.unread_variables import UnreadSelection, key_of
+from greedw_p2p.adapters.objects.contents import (
+    ARRAYS,
+    CONTAINERS,
+    MISSING,
+    digest_of,
+    is_a,
+    is_dense,
+    memory_of,
+    parts_of,
+    set_part,
+    version_of,
+)
+from greedw_p2p.adapters.script_code.own_code import OnIteration
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, is_lazy, torch

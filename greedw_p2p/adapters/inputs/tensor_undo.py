@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import is_a, memory_of
+from greedw_p2p.adapters.objects.contents import is_a, memory_of
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, intercepting, torch
 
 _WRITING_OPERATORS: Final = frozenset(

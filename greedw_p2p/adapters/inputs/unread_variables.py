@@ -14,15 +14,6 @@ from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.adapters.context.contents import (
-    ARRAYS,
-    MISSING,
-    has_only_attributes,
-    is_a,
-    is_shared_block,
-)
-from greedw_p2p.adapters.context.own_code import ReadNames
-from greedw_p2p.adapters.context.profiling import paused_collection
 from greedw_p2p.adapters.inputs.class_code import assigned_attributes, read_attributes
 from greedw_p2p.adapters.inputs.input_records import MODEL_ROOT, Input, InputChange
 from greedw_p2p.adapters.inputs.input_rules import (
@@ -35,6 +26,15 @@ from greedw_p2p.adapters.inputs.input_rules import (
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.placeholders import Place
 from greedw_p2p.adapters.inputs.read_watch import LabeledKey, ReadWatch
+from greedw_p2p.adapters.objects.contents import (
+    ARRAYS,
+    MISSING,
+    has_only_attributes,
+    is_a,
+    is_shared_block,
+)
+from greedw_p2p.adapters.script_code.own_code import ReadNames
+from greedw_p2p.adapters.script_code.profiling import paused_collection
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch
 

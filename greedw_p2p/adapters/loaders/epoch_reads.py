@@ -12,7 +12,7 @@ import time
 from collections.abc import MutableMapping
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.adapters.context.contents import is_a
+from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.pytorch.tensors import torch
 
 _REPEATED_S_MAX: Final = 600.0

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import is_a
-from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.objects.contents import is_a
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.programs.type_guards import attributes_of
 
 _PLAIN: Final[Any] = (int, float, str)

@@ -12,9 +12,9 @@ from typing import Any, Final
 import numpy as np
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.contents import is_a
-from greedw_p2p.adapters.context.side_effects import assigned, seeded
 from greedw_p2p.adapters.loaders.sampler_state import SamplerState
+from greedw_p2p.adapters.objects.contents import is_a
+from greedw_p2p.adapters.objects.side_effects import assigned, seeded
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch, leaves_of_batch
 from greedw_p2p.programs.generators import ProgramGenerators

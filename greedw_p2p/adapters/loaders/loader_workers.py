@@ -12,10 +12,10 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.contents import is_a
-from greedw_p2p.adapters.context.failed_checks import attempt
-from greedw_p2p.adapters.context.side_effects import assigned, seeded
+from greedw_p2p.adapters.checks.failed_checks import attempt
 from greedw_p2p.adapters.loaders.recorded_rows import RecordingDataset
+from greedw_p2p.adapters.objects.contents import is_a
+from greedw_p2p.adapters.objects.side_effects import assigned, seeded
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import attributes_of

@@ -10,8 +10,8 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import is_a
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.pytorch.tensors import torch
 
 _SCALARS: Final[frozenset[Any]] = frozenset({type(None), bool, int, float, str, bytes})

@@ -6,7 +6,6 @@ from functools import partial
 from typing import Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.loaders.loader_layers import Loader, LoaderLayer, base_of, layers_of
 from greedw_p2p.adapters.loaders.loader_workers import (
     iterate_without_processes,
@@ -15,6 +14,7 @@ from greedw_p2p.adapters.loaders.loader_workers import (
 )
 from greedw_p2p.adapters.loaders.plain_values import is_generator
 from greedw_p2p.adapters.loaders.recorded_rows import RecordingDataset
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.program_errors import ProgramError, StreamingError
 from greedw_p2p.programs.generators import ProgramGenerators, discarding_new_generators
 from greedw_p2p.programs.program import Batch

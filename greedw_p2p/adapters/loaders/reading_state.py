@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import (
+from greedw_p2p.adapters.objects.contents import (
     CONTAINERS,
     copy_content,
     digest_of,
@@ -18,7 +18,7 @@ from greedw_p2p.adapters.context.contents import (
     is_dense,
     set_content,
 )
-from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch

@@ -14,17 +14,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import (
-    ARRAYS,
-    SCALARS,
-    copy_content,
-    digest_of,
-    is_a,
-    parts_of,
-    set_content,
-)
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.context.side_effects import generator_states, seeded
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.loaders.reading_state import (
     DatasetAttributes,
     SeededRead,
@@ -33,6 +23,16 @@ from greedw_p2p.adapters.loaders.reading_state import (
     needs_restoring,
     try_once,
 )
+from greedw_p2p.adapters.objects.contents import (
+    ARRAYS,
+    SCALARS,
+    copy_content,
+    digest_of,
+    is_a,
+    parts_of,
+    set_content,
+)
+from greedw_p2p.adapters.objects.side_effects import generator_states, seeded
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import flatten_arguments, torch

@@ -13,14 +13,14 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
 from greedw_p2p.adapters.loaders.order_record import EpochRecord, OrderRecord, Presets, Reading
 from greedw_p2p.adapters.loaders.order_replay import OrderReplay, ReplayStart
 from greedw_p2p.adapters.loaders.reading import check_loader
 from greedw_p2p.adapters.loaders.sampler_state import SCRIPT, SHARED, SamplerState, differing
 from greedw_p2p.adapters.loaders.sampler_watch import SamplerWatch
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.tensors import torch
 

@@ -19,10 +19,10 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import is_a
-from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.loaders.plain_values import decode, encode, is_generator
 from greedw_p2p.adapters.loaders.sampler_variables import preserved_variables
+from greedw_p2p.adapters.objects.contents import is_a
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.programs import seeding
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch

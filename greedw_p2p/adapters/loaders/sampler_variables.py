@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import is_a, set_part
-from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.objects.contents import is_a, set_part
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 
 _ARRAY_BYTES_MAX: Final = 2**24
 """A larger array is assumed to be data, and not indices that the sampler shuffles in place."""

@@ -14,7 +14,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
-from greedw_p2p.adapters.context.side_effects import seeded
 from greedw_p2p.adapters.loaders.epoch_reads import EpochReads
 from greedw_p2p.adapters.loaders.first_workers import FirstWorkerValues
 from greedw_p2p.adapters.loaders.order_record import OPENING, EpochRecord, Presets, indices_of
@@ -28,6 +27,7 @@ from greedw_p2p.adapters.loaders.sampler_state import (
     differing,
     select,
 )
+from greedw_p2p.adapters.objects.side_effects import seeded
 
 ResultT = TypeVar("ResultT")
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from greedw_p2p.adapters.context.failed_checks import overridable
+from greedw_p2p.adapters.checks.failed_checks import overridable
 from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary

@@ -7,13 +7,13 @@ from itertools import chain
 from typing import Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.guards.gradient_access import refusing_gradients
 from greedw_p2p.adapters.guards.write_checks import is_temporary, step_dependent
 from greedw_p2p.adapters.inputs.input_records import InputChange
 from greedw_p2p.adapters.inputs.metric_watch import MetricUse, watching_metrics
 from greedw_p2p.adapters.inputs.unread_variables import WatchedVariables, key_of
 from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.errors import Cause
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.timing import is_timing

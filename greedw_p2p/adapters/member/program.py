@@ -17,11 +17,11 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from greedw_p2p.adapters.context.failed_checks import attempt, overridable
-from greedw_p2p.adapters.context.script_device import naming_unsuitable_device
+from greedw_p2p.adapters.checks.failed_checks import attempt, overridable
 from greedw_p2p.adapters.guards.first_step import check_first_step
 from greedw_p2p.adapters.guards.outcome_check import is_checked
 from greedw_p2p.adapters.loaders.job_order import JobOrder
+from greedw_p2p.adapters.machine.script_device import naming_unsuitable_device
 from greedw_p2p.adapters.member.admission import (
     Admission,
     admit,

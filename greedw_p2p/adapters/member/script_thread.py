@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.debugging import MEMBER_VARIABLES, disable_interaction
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.loaders.reading import disable_loader_workers
+from greedw_p2p.adapters.machine.debugging import MEMBER_VARIABLES, disable_interaction
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import (
     ScriptLaunch,

@@ -7,8 +7,8 @@ makes all other draws.
 import math
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.adapters.context.failed_checks import attempt
-from greedw_p2p.adapters.context.noise import NOISE_FACTOR
+from greedw_p2p.adapters.checks.failed_checks import attempt
+from greedw_p2p.adapters.checks.noise import NOISE_FACTOR
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, host_draws
 from greedw_p2p.pytorch.tensors import torch

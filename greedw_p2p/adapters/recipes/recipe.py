@@ -10,18 +10,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from torch.optim.swa_utils import AveragedModel
 
-from greedw_p2p.adapters.context.contents import (
-    ARRAYS,
-    SCALARS,
-    digest_of,
-    is_a,
-    is_dense,
-    version_of,
-)
-from greedw_p2p.adapters.context.debugging import without_breakpoints
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.context.own_code import is_own_module, module_of
-from greedw_p2p.adapters.context.side_effects import preserved, saved_generators, seeded
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.inputs.first_call import FirstCall, FirstCallSetting
 from greedw_p2p.adapters.inputs.input_records import (
     COLLATE_ROOT,
@@ -44,10 +33,21 @@ from greedw_p2p.adapters.inputs.unread_variables import StepReach
 from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
 from greedw_p2p.adapters.loaders.reading import collate_of, dataset_of, global_generators
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
+from greedw_p2p.adapters.machine.debugging import without_breakpoints
+from greedw_p2p.adapters.objects.contents import (
+    ARRAYS,
+    SCALARS,
+    digest_of,
+    is_a,
+    is_dense,
+    version_of,
+)
+from greedw_p2p.adapters.objects.side_effects import preserved, saved_generators, seeded
 from greedw_p2p.adapters.recipes.loss_scale import LossScale
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks, gradient_norm
 from greedw_p2p.adapters.recipes.step_values import StepValues
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule, averages_of
+from greedw_p2p.adapters.script_code.own_code import is_own_module, module_of
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.generators import ProgramGenerators

@@ -10,10 +10,9 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from greedw_p2p.adapters.context.failed_checks import CheckError, overridable
-from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation
-from greedw_p2p.adapters.context.noise import ROUNDING, is_repeated, is_same_loss
-from greedw_p2p.adapters.context.side_effects import seeded
+from greedw_p2p.adapters.checks.failed_checks import CheckError, overridable
+from greedw_p2p.adapters.checks.noise import ROUNDING, is_repeated, is_same_loss
+from greedw_p2p.adapters.objects.side_effects import seeded
 from greedw_p2p.adapters.recipes.checked_outcome import (
     CheckedOutcome,
     compute_outcome,
@@ -25,6 +24,7 @@ from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule
 from greedw_p2p.adapters.recipes.step_values import OUTCOME
 from greedw_p2p.adapters.recipes.used_settings import SETTING_VALUES_MAX, fingerprints_of
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
+from greedw_p2p.adapters.script_code.invocation import EntryPointKind, Invocation
 from greedw_p2p.analysis import fingerprint
 from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings, WeightSummary
 from greedw_p2p.errors import MalformedMessageError

@@ -3,9 +3,9 @@
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from greedw_p2p.adapters.context.side_effects import assigned, seeded
 from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.loaders.recorded_rows import RecordingDataset
+from greedw_p2p.adapters.objects.side_effects import assigned, seeded
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.programs.generators import ProgramGenerators, discarding_new_generators
 

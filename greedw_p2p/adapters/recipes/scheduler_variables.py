@@ -24,7 +24,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import (
+from greedw_p2p.adapters.inputs.input_records import Input, InputChange, Path, name_of
+from greedw_p2p.adapters.inputs.input_rules import MODULE_TABLES, class_of, is_long
+from greedw_p2p.adapters.objects.contents import (
     ARRAYS,
     CONTAINERS,
     MISSING,
@@ -33,11 +35,9 @@ from greedw_p2p.adapters.context.contents import (
     is_a,
     parts_of,
 )
-from greedw_p2p.adapters.context.own_code import is_own_module
-from greedw_p2p.adapters.inputs.input_records import Input, InputChange, Path, name_of
-from greedw_p2p.adapters.inputs.input_rules import MODULE_TABLES, class_of, is_long
 from greedw_p2p.adapters.recipes.recipe import Scheduler
 from greedw_p2p.adapters.recipes.scheduler_state import is_owned_object, objects_of
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import torch
 

@@ -5,9 +5,8 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.adapters.context.contents import SCALARS, digest_of, is_a
-from greedw_p2p.adapters.context.failed_checks import attempt
-from greedw_p2p.adapters.context.noise import (
+from greedw_p2p.adapters.checks.failed_checks import attempt
+from greedw_p2p.adapters.checks.noise import (
     NOISE_FACTOR,
     NOISE_SAMPLES,
     ROUNDING,
@@ -17,6 +16,7 @@ from greedw_p2p.adapters.context.noise import (
 from greedw_p2p.adapters.inputs.input_records import InputChange
 from greedw_p2p.adapters.inputs.placeholders import Place, hidden
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
+from greedw_p2p.adapters.objects.contents import SCALARS, digest_of, is_a
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.description.program_settings import Precision

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.failed_checks import attempt
-from greedw_p2p.adapters.context.profiling import paused_collection
+from greedw_p2p.adapters.checks.failed_checks import attempt
+from greedw_p2p.adapters.script_code.profiling import paused_collection
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 

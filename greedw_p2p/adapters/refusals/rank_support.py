@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.programs.type_guards import attributes_of
 
 _VARIABLES: Final = ("RANK", "LOCAL_RANK", "WORLD_SIZE")

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.loaders.loader_layers import layers_of
 from greedw_p2p.adapters.loaders.reading import check_loader
 from greedw_p2p.adapters.recipes.recipe import is_plateau_scheduler
@@ -18,6 +17,7 @@ from greedw_p2p.adapters.refusals.loop_observer import (
     package_name,
     schedulers_of,
 )
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.notebook_cells import cell_at
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.type_guards import attributes_of

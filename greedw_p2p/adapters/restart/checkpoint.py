@@ -16,23 +16,23 @@ from typing import Any, Final, Self, TypeAlias
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import is_a, parts_of
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.context.histories import (
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.inputs.input_rules import class_of
+from greedw_p2p.adapters.objects.contents import is_a, parts_of
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.scheduler_state import load_scheduler_state, scheduler_state
+from greedw_p2p.adapters.restart.histories import (
     HISTORIES,
     HistoryStart,
     StoredEntries,
     with_starts,
 )
-from greedw_p2p.adapters.context.long_values import condense, expand
-from greedw_p2p.adapters.context.nested_items import (
+from greedw_p2p.adapters.restart.long_values import condense, expand
+from greedw_p2p.adapters.restart.nested_items import (
     SEARCHED_CONTAINERS,
     SEARCHED_DEPTH,
     NestedItems,
 )
-from greedw_p2p.adapters.inputs.input_rules import class_of
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.scheduler_state import load_scheduler_state, scheduler_state
 from greedw_p2p.adapters.restart.script_changes import group_names, regroup
 from greedw_p2p.adapters.restart.start_state import (
     decode_optimizer_state,

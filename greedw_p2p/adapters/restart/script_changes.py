@@ -13,15 +13,6 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import (
-    ARRAYS,
-    CONTAINERS,
-    MISSING,
-    SCALARS,
-    is_a,
-)
-from greedw_p2p.adapters.context.histories import HISTORIES, KeyPath, with_starts
-from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.inputs.class_code import assigned_attributes
 from greedw_p2p.adapters.inputs.input_records import (
     DATA_ROOT,
@@ -37,9 +28,18 @@ from greedw_p2p.adapters.inputs.input_records import (
 from greedw_p2p.adapters.inputs.input_rules import class_of
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs, data_change
 from greedw_p2p.adapters.inputs.unread_variables import StepReach
+from greedw_p2p.adapters.objects.contents import (
+    ARRAYS,
+    CONTAINERS,
+    MISSING,
+    SCALARS,
+    is_a,
+)
 from greedw_p2p.adapters.recipes.recipe import Recipe, Scheduler
 from greedw_p2p.adapters.recipes.scheduler_variables import SchedulerVariables, scheduler_roots
+from greedw_p2p.adapters.restart.histories import HISTORIES, KeyPath, with_starts
 from greedw_p2p.adapters.restart.worker_copies import WorkerCopies
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.programs.host import print_warning
 

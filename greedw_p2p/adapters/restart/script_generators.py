@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from greedw_p2p.adapters.context.contents import parts_of, set_part
 from greedw_p2p.adapters.inputs.input_records import Path, name_of, resolve
 from greedw_p2p.adapters.loaders.plain_values import decode, encode, is_generator
+from greedw_p2p.adapters.objects.contents import parts_of, set_part
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.host import print_warning

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import digest_of, is_a, is_dense, version_of
+from greedw_p2p.adapters.objects.contents import digest_of, is_a, is_dense, version_of
 from greedw_p2p.adapters.recipes.recipe import class_names
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.host import print_warning

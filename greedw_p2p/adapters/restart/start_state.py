@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, Final
 
 import numpy as np
 
-from greedw_p2p.adapters.context.side_effects import same_groups
+from greedw_p2p.adapters.objects.side_effects import same_groups
 from greedw_p2p.adapters.recipes.recipe import Recipe, named_tensors
 from greedw_p2p.adapters.recipes.sample_undo import restoring_samples
 from greedw_p2p.adapters.recipes.scheduler_state import load_scheduler_state, scheduler_state

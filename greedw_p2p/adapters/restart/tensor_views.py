@@ -8,8 +8,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from greedw_p2p.adapters.context.contents import ARRAYS, is_a, memory_of
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.objects.contents import ARRAYS, is_a, memory_of
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 

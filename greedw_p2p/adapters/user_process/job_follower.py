@@ -11,19 +11,19 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import digest_of
-from greedw_p2p.adapters.context.failed_checks import Unknown
-from greedw_p2p.adapters.context.own_code import is_own_module, module_of
-from greedw_p2p.adapters.context.side_effects import assigned, seeded
+from greedw_p2p.adapters.checks.failed_checks import Unknown
 from greedw_p2p.adapters.guards.outcome_check import CHECK_INTERVAL, OutcomeCheck
 from greedw_p2p.adapters.guards.outdated_state import GRADIENTS, OutdatedState, with_aliases
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
 from greedw_p2p.adapters.guards.step_guards import InputGuard, warn_unless_undone
 from greedw_p2p.adapters.inputs.input_records import InputChange, Path, undone
+from greedw_p2p.adapters.objects.contents import digest_of
+from greedw_p2p.adapters.objects.side_effects import assigned, seeded
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
 from greedw_p2p.adapters.recipes.weight_averages import tensors_of, update_now
 from greedw_p2p.adapters.restart.start_state import place_moments
+from greedw_p2p.adapters.script_code.own_code import is_own_module, module_of
 from greedw_p2p.adapters.user_process.divergence import (
     CHANGED_HOOKS,
     OTHER_SCHEDULE,
@@ -275,7 +275,7 @@ class JobFollower:
             self.weights.rules.pop(number, None)
             return
         if not self.is_outdated:  # the next check compares the average after this update
-            update_now(average, model)
+            update_now(average, source)
             self.handled_averages.add(number)
             self._digests |= self._average_digests()
         else:

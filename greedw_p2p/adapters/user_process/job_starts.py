@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from greedw_p2p.adapters.context.debugging import without_breakpoints
 from greedw_p2p.adapters.guards.sample_digests import SampleDigests
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
 from greedw_p2p.adapters.guards.step_guards import InputGuard, OwnStepWatch
+from greedw_p2p.adapters.machine.debugging import without_breakpoints
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
 from greedw_p2p.adapters.recipes.sample_undo import restoring_samples

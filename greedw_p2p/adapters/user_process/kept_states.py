@@ -7,7 +7,7 @@ from collections.abc import Container
 from functools import cached_property
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.contents import is_a, is_dense
+from greedw_p2p.adapters.objects.contents import is_a, is_dense
 from greedw_p2p.adapters.recipes.recipe import Recipe, named_tensors
 from greedw_p2p.adapters.user_process.script_job import ScriptJob
 from greedw_p2p.programs.buffers import decode_buffer

@@ -5,8 +5,8 @@ from collections.abc import Container, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.adapters.context.contents import MISSING, are_equal
-from greedw_p2p.adapters.context.side_effects import same_groups
+from greedw_p2p.adapters.objects.contents import MISSING, are_equal
+from greedw_p2p.adapters.objects.side_effects import same_groups
 from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_finite_gradient
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import are_close

@@ -19,8 +19,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from greedw_p2p.adapters.context.debugging import without_breakpoints
 from greedw_p2p.adapters.guards.step_guards import OwnStepWatch
+from greedw_p2p.adapters.machine.debugging import without_breakpoints
 from greedw_p2p.adapters.recipes.sample_undo import restoring_samples
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint

@@ -8,10 +8,10 @@ that has affected only the script's own steps.
 
 from typing import Final, NamedTuple
 
-from greedw_p2p.adapters.context.contents import digest_of
 from greedw_p2p.adapters.guards.sample_digests import SampleDigests
 from greedw_p2p.adapters.guards.schedule_guard import SCHEDULE_REMEDY, ScheduleGuard
 from greedw_p2p.adapters.guards.step_guards import InputGuard
+from greedw_p2p.adapters.objects.contents import digest_of
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import hyperparameters_of
 from greedw_p2p.adapters.recipes.sample_undo import restoring_samples

@@ -3,7 +3,7 @@
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from greedw_p2p.adapters.context.failed_checks import is_from_signal_handler
+from greedw_p2p.adapters.checks.failed_checks import is_from_signal_handler
 from greedw_p2p.errors import DaemonError
 
 

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any, Final, cast
 
-from greedw_p2p.adapters.context.side_effects import assigned
 from greedw_p2p.adapters.inputs.metric_watch import RETURNS_UPDATES
+from greedw_p2p.adapters.objects.side_effects import assigned
 from greedw_p2p.adapters.recipes.recipe import class_names
 from greedw_p2p.adapters.recipes.step_values import BatchValues, Combination, ValueColumn, record
 from greedw_p2p.programs.type_guards import attributes_of

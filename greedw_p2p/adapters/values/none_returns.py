@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from types import CodeType, FrameType
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.profiling import profiling
+from greedw_p2p.adapters.script_code.profiling import profiling
 from greedw_p2p.programs.type_guards import is_mapping
 from greedw_p2p.pytorch.tensors import torch
 

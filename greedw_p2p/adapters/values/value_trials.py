@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple, cast
 
 import numpy as np
 
-from greedw_p2p.adapters.context.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Recipe
 from greedw_p2p.adapters.recipes.step_values import (
     Combination,

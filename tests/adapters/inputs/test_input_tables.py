@@ -8,10 +8,10 @@ import pytest
 
 pytest.importorskip("torch")
 
-from greedw_p2p.adapters.context.contents import parts_of
 from greedw_p2p.adapters.inputs import input_tables
 from greedw_p2p.adapters.inputs.input_records import Input
 from greedw_p2p.adapters.inputs.input_tables import InputTables
+from greedw_p2p.adapters.objects.contents import parts_of
 
 
 class Plain:

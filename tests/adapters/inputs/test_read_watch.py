@@ -8,8 +8,8 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.context.own_code import ReadNames
 from greedw_p2p.adapters.inputs.read_watch import LabeledKey, ReadWatch
+from greedw_p2p.adapters.script_code.own_code import ReadNames
 
 
 class Holder:

@@ -7,8 +7,8 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.context.forked_results import ForkedResults  # noqa: E402
 from greedw_p2p.adapters.inputs import data_records  # noqa: E402
+from greedw_p2p.adapters.inputs.forked_results import ForkedResults  # noqa: E402
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from greedw_p2p import GreedwError
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.context.side_effects import seeded
 from greedw_p2p.adapters.loaders import reading as loaders
+from greedw_p2p.adapters.objects.side_effects import seeded
 from greedw_p2p.pytorch.tensors import torch
 from tests.support.scripts.submission import in_new_process
 

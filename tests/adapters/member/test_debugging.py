@@ -7,7 +7,7 @@ import pytest
 
 SCRIPT = """
 from pdb import set_trace
-from greedw_p2p.adapters.context.debugging import disable_interaction
+from greedw_p2p.adapters.machine.debugging import disable_interaction
 disable_interaction()
 breakpoint()
 set_trace()

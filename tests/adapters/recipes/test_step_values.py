@@ -25,9 +25,9 @@ def metrics():
 
 def follow_job(module, loader):
     """Replace a module's step by a job whose members compute three and five samples of a batch."""
-    from greedw_p2p.adapters.context.side_effects import assigned  # noqa: PLC0415
     from greedw_p2p.adapters.frameworks.lightning_values import LightningValues, loss_in  # noqa: PLC0415
     from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders  # noqa: PLC0415
+    from greedw_p2p.adapters.objects.side_effects import assigned  # noqa: PLC0415
     from greedw_p2p.adapters.recipes.recipe import BatchPosition, Recipe  # noqa: PLC0415
     from greedw_p2p.adapters.recipes.step_values import PartValues, RowLayout, collecting  # noqa: PLC0415
 

@@ -16,14 +16,17 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.context import histories  # noqa: E402
-from greedw_p2p.adapters.context.long_values import condense, expand  # noqa: E402
-from greedw_p2p.adapters.restart import own_states, start_state  # noqa: E402
+from greedw_p2p.adapters.restart import (  # noqa: E402
+    histories,
+    own_states,
+    start_state,
+)
 from greedw_p2p.adapters.restart.checkpoint import (  # noqa: E402
     ChangedAttributes,
     RestartCheckpoint,
     try_encode,
 )
+from greedw_p2p.adapters.restart.long_values import condense, expand  # noqa: E402
 from greedw_p2p.adapters.restart.loop_variables import LoopVariables  # noqa: E402
 from greedw_p2p.description.program_settings import OWN_STATE  # noqa: E402
 from greedw_p2p.errors import CheckpointError  # noqa: E402

@@ -15,7 +15,7 @@ from greedw_cli.scripts.command.background import start_script
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
-from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation
+from greedw_p2p.adapters.script_code.invocation import EntryPointKind, Invocation
 from greedw_p2p.programs.marked_lines import without_marks
 from greedw_p2p.shipping.launch import portable_variables
 from tests.scripts.conftest import WAIT_S

@@ -96,7 +96,6 @@ def optimizer_of(model):
 
 
 def patched_names():
-    """Return greedw's patches, except those that serve the run and not its training."""
     registry = sys.modules.get("greedw_p2p.patches")
     return [one.target for one in registry.active()] if registry else []
 

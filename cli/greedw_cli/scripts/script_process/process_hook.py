@@ -26,14 +26,14 @@ from greedw_daemon.runs.hook_variables import pass_to_children, take_execution
 from greedw_daemon.system.patch_table import publish_patches
 from greedw_p2p import patches
 from greedw_p2p.adapters import running
-from greedw_p2p.adapters.context.device_use import FirstDeviceUse, claim_before_first_model
-from greedw_p2p.adapters.context.invocation import EntryPointKind, Invocation, is_installed
 from greedw_p2p.adapters.libraries.library_imports import ImportWatcher
 from greedw_p2p.adapters.libraries.pytorch_variables import (
     PYTORCH_SWITCHES,
     assigned_pytorch_variables,
 )
+from greedw_p2p.adapters.machine.device_use import FirstDeviceUse, claim_before_first_model
 from greedw_p2p.adapters.refusals.rank_support import is_missing_launcher
+from greedw_p2p.adapters.script_code.invocation import EntryPointKind, Invocation, is_installed
 from greedw_p2p.adapters.session import ResumePoint, ScriptSession
 from greedw_p2p.adapters.user_process.local_training import LocalTrainingDetector
 from greedw_p2p.errors import GreedwError
@@ -298,7 +298,7 @@ class _CommandProcess:
         if self._first_use is not None:
             self._first_use.remove_unless_needed()
         use_real_entropy()
-        remove_hooks_of({__name__})
+        remove_hooks_of({__name__, pass_to_children.__module__})
         running.remove_adapters()
         running.undo_import_draw()
 

@@ -29,12 +29,12 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_p2p.adapters.context.invocation import Invocation
-from greedw_p2p.adapters.context.own_code import is_own_module
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, ScriptLaunch
 from greedw_p2p.adapters.recipes.sample_undo import dry_reading
 from greedw_p2p.adapters.restart.start_state import save_start
+from greedw_p2p.adapters.script_code.invocation import Invocation
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.errors import Cause, DaemonError, Exit, JobRefusedError
 from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.program_errors import ProgramError

@@ -33,7 +33,6 @@ from greedw_daemon.control.job_calls import WithdrawPendingJob
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_daemon.runs.run_times import write_times
-from greedw_p2p.adapters.context.invocation import Invocation
 from greedw_p2p.adapters.libraries.pytorch_variables import is_pytorch_variable
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
@@ -41,6 +40,7 @@ from greedw_p2p.adapters.refusals.rank_advice import RANK_ADVICE
 from greedw_p2p.adapters.restart.own_states import read_histories, restore_unused_parts
 from greedw_p2p.adapters.restart.script_changes import apply_changes
 from greedw_p2p.adapters.restart.start_state import load_start, stored_parameters
+from greedw_p2p.adapters.script_code.invocation import Invocation
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.user_process.alone_reasons import EDITED, TOO_SHORT
 from greedw_p2p.adapters.user_process.failures import JOB_MAY_STAY, describe, warning_on_failure

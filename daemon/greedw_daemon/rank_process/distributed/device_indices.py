@@ -31,7 +31,7 @@ import torch.jit._builtins
 from torch.utils import _device as defaults
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 

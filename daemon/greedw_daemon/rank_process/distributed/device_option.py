@@ -25,7 +25,7 @@ from typing import Any, Final
 
 from greedw_daemon.rank_process.distributed.configurations import Configuration
 from greedw_daemon.rank_process.source_tree import SourceTree, last_name
-from greedw_p2p.adapters.context.own_code import is_own_module
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 _INTERMEDIARIES: Final = frozenset(

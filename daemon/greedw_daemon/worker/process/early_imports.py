@@ -25,9 +25,9 @@ from typing import Any, NoReturn
 import numpy as np
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.debugging import MEMBER_VARIABLES
 from greedw_p2p.adapters.libraries.library_imports import is_library_module
 from greedw_p2p.adapters.libraries.pytorch_variables import is_pytorch_variable
+from greedw_p2p.adapters.machine.debugging import MEMBER_VARIABLES
 from greedw_p2p.adapters.running import seed_script
 from greedw_p2p.interception.audit_events import on_audit_event
 from greedw_p2p.program_errors import ProgramError

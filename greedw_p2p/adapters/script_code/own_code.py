@@ -12,8 +12,8 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any, Final
 
-from greedw_p2p.adapters.context.invocation import is_installed
-from greedw_p2p.adapters.context.profiling import paused_collection
+from greedw_p2p.adapters.script_code.invocation import is_installed
+from greedw_p2p.adapters.script_code.profiling import paused_collection
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
 _IMPLICIT_CALLS: Final = ("__call__", "__getattr__", "__getitem__", "forward", "backward")

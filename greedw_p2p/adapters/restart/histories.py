@@ -18,9 +18,9 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import memory_of
-from greedw_p2p.adapters.context.failed_checks import attempt
-from greedw_p2p.adapters.context.nested_items import NestedItems
+from greedw_p2p.adapters.checks.failed_checks import attempt
+from greedw_p2p.adapters.objects.contents import memory_of
+from greedw_p2p.adapters.restart.nested_items import NestedItems
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 BLOCK_ENTRIES: Final = 4096

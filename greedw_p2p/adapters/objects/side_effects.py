@@ -12,7 +12,7 @@ from typing import Any, Final
 import numpy as np
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.contents import is_a
+from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.programs.seeding import (
     entropy_state,
     seed_global_generators,

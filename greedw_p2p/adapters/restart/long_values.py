@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from greedw_p2p.adapters.context.contents import is_a, memory_of
+from greedw_p2p.adapters.objects.contents import is_a, memory_of
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 _SKELETON: Final = "greedw-skeleton"

@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.context.failed_checks import attempt
+from greedw_p2p.adapters.checks.failed_checks import attempt
 from greedw_p2p.import_hooks import after_import, remove_hooks_of
 
 

@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import xxhash
 
-from greedw_p2p.adapters.context.small_tensors import joined, without_tensors
+from greedw_p2p.adapters.objects.small_tensors import joined, without_tensors
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.summaries import checksum
 from greedw_p2p.pytorch.tensors import Tensor, torch

@@ -1,0 +1,1 @@
+"""Adapts a script's process to the device and the terminal of its machine."""

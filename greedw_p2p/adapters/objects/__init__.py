@@ -1,0 +1,1 @@
+"""Reads, compares and restores a script's objects."""
