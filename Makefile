@@ -92,9 +92,10 @@ oldest:
 		--with trl==1.20.0 --with lmdb --with setuptools \
 		python -m pytest -m "not device" $(SCRIPT_TESTS) tests/ranks
 
-# The newest supported PyTorch, and the newest releases of the frameworks that .ci/run pins.
+# The newest supported Python and PyTorch, and the newest releases of the frameworks that .ci/run pins.
+NEWEST_PYTHON ?= 3.14
 newest:
-	$(PYTHON) -m uv run --isolated --no-project --upgrade --with-editable '.[test]' --with torch==2.14.1 \
+	$(PYTHON) -m uv run --isolated --no-project --python $(NEWEST_PYTHON) --upgrade --with-editable '.[test]' --with torch==2.14.1 \
 		$(addprefix --with ,$(shell sed -n 's/==.*//p' tests/frameworks.txt)) \
 		python -m pytest -m "slow or not slow" $(SCRIPT_TESTS) tests/ranks
 

@@ -117,6 +117,10 @@ def replace(owner: object, name: str, value: object) -> AttributePatch:
     return AttributePatch(owner, name, value, str(caller.f_globals.get("__name__")))
 
 
+def do_nothing(*_: object, **__: object) -> None:
+    """Replace a function that must have no effect."""
+
+
 def rebind_imports(*patches: AttributePatch) -> None:
     """Extend patches of functions or classes to imported names, as after ``from os import stat``.
 

@@ -73,7 +73,7 @@ def train(
     """
     from greedw_p2p.adapters.frameworks.plain_loop import step_losses  # noqa: PLC0415
     from greedw_p2p.adapters.loaders.reading import check_loader  # noqa: PLC0415
-    from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler  # noqa: PLC0415
+    from greedw_p2p.adapters.recipes.optimization import PeriodicScheduler  # noqa: PLC0415
     from greedw_p2p.description.program_settings import ScriptSettings  # noqa: PLC0415
 
     if (epochs is None) == (steps is None):

@@ -3,12 +3,10 @@
 Nothing here imports a library before the script does.
 """
 
-import inspect
 import os
 import random
 import runpy
 import sys
-import traceback
 from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
@@ -19,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from greedw_p2p import patches
 from greedw_p2p.adapters.machine.device_use import claim_before_first_model
 from greedw_p2p.adapters.script_code.invocation import EntryPointKind, is_installed
+from greedw_p2p.adapters.script_code.origins import call_stack
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession
 from greedw_p2p.import_hooks import after_import, before_import, remove_hooks_of
 from greedw_p2p.interception.audit_events import on_audit_event
@@ -103,8 +102,9 @@ def _separate_library_entropy(seed: int, module: Any) -> None:  # noqa: ANN401
     own, sources = module.bit_generator.randbits, dict[str, random.Random]()
 
     def entropy(bits: int) -> object:
-        frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
-        importing = next((f.f_globals for f in frames if f.f_code.co_name == "<module>"), None)
+        importing = next(
+            (f.f_globals for f in call_stack() if f.f_code.co_name == "<module>"), None
+        )
         name, file = (str((importing or {}).get(key, "")) for key in ("__name__", "__file__"))
         if name == "__main__" or not file or not is_installed(Path(file)):
             return own(bits)

@@ -169,6 +169,11 @@ def is_lazy(value: object) -> bool:
     return issubclass(type(value), private_torch.nn.parameter.UninitializedTensorMixin)
 
 
+def host_copy(tensor: Tensor) -> Tensor:
+    """Return a copy of a tensor's values in host memory."""
+    return tensor.detach().to("cpu", copy=True)
+
+
 def floats_of(tensor: Tensor) -> Floats:
     """Return a float32 numpy copy of a tensor."""
     copy: Floats = tensor.detach().to("cpu", torch.float32, copy=True).numpy()

@@ -30,8 +30,9 @@ from greedw_p2p.adapters.loaders.order_files import read_order
 from greedw_p2p.adapters.member.admission import admit
 from greedw_p2p.adapters.member.member_guard import MemberGuard
 from greedw_p2p.adapters.recipes.checked_outcome import compute_outcome
+from greedw_p2p.adapters.recipes.optimization import step_schedulers
 from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
-from greedw_p2p.adapters.recipes.recipe import named_tensors, step_schedulers
+from greedw_p2p.adapters.recipes.recipe import named_tensors
 from greedw_p2p.adapters.recipes.recipe_summary import setting_names
 from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS
 from greedw_p2p.adapters.recipes.used_settings import fingerprints_of

@@ -17,7 +17,7 @@ import torch
 from torch.optim import lr_scheduler
 
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
-from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler, step_schedulers
+from greedw_p2p.adapters.recipes.optimization import PeriodicScheduler, step_schedulers
 from greedw_p2p.adapters.recipes.recipe_summary import setting_names
 from greedw_p2p.adapters.recipes.scheduler_state import (
     is_standard_schedule,

@@ -10,7 +10,6 @@ import pytest
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.script_code.own_code import ReadNames
 from tests.scripts.conftest import assert_same_output
 from tests.scripts.forked_jobs import printed_in_fork
 from tests.support.scripts.restarts import NEVER, PACKAGES
@@ -334,14 +333,3 @@ def test_attempt_raises_the_exception_of_a_signal_handler():
             attempt(signal.raise_signal, signal.SIGUSR1)
     finally:
         signal.signal(signal.SIGUSR1, previous)
-
-
-def test_both_variables_of_a_paired_instruction_count():
-    def step(batch, settings, table):
-        return max(batch, settings), batch, table.values()
-
-    names = ReadNames()
-    names.add(step.__code__, __name__)
-
-    assert "settings" in names.passed
-    assert names.may_loop_over("table")

@@ -13,6 +13,7 @@ from itertools import pairwise
 from types import FrameType
 from typing import Any, ParamSpec, TypeVar
 
+from greedw_p2p.adapters.script_code.origins import package_name
 from greedw_p2p.program_errors import ProgramError, is_out_of_memory
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
@@ -49,7 +50,7 @@ def is_from_signal_handler(error: BaseException) -> bool:
 
 def _handles_signal(frame: FrameType, caller: FrameType) -> bool:
     """Recognize a handler by its argument, because it may have uninstalled itself."""
-    if str(frame.f_globals.get("__name__")).partition(".")[0] in GREEDW_MODULES:
+    if package_name(frame) in GREEDW_MODULES:
         return False
     values: list[Any] = list(frame.f_locals.values())
     variadic: list[Any] = [one for one in values if type(one) is tuple]

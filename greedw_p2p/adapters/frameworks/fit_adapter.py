@@ -35,13 +35,9 @@ from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.objects.contents import version_of
 from greedw_p2p.adapters.objects.side_effects import assigned, followed_by
 from greedw_p2p.adapters.recipes.loss_scale import LossScale
-from greedw_p2p.adapters.recipes.recipe import (
-    BatchPosition,
-    PeriodicScheduler,
-    Recipe,
-    class_names,
-    repeatable_schedulers,
-)
+from greedw_p2p.adapters.recipes.optimization import PeriodicScheduler, repeatable_schedulers
+from greedw_p2p.adapters.recipes.recipe import BatchPosition, Recipe
+from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.adapters.values.none_returns import may_return_none
@@ -274,7 +270,7 @@ class _FitAdapter:
             # Before the trainer's set-up, asking for a writer would create its directory.
             self._session.libraries.check_objects(*self.restarts.csv_writers())
             self._observe_loader(recipe)  # a restart skips batches after the hook that this adds
-            self.restarts.start(recipe, self.replacements)
+            self.restarts.start(recipe.optimization, recipe.search, self.replacements)
         if self.restarts.step:  # the next hooks need the weights, and no step may be left
             self._follow(recipe)
 
@@ -308,7 +304,7 @@ class _FitAdapter:
     def _follow(self, recipe: Recipe) -> None:
         self.remote_training = self._session.follow(recipe)
         if self.remote_training is not None:
-            self.restarts.follow(recipe, self.remote_training, self.replacements)
+            self.restarts.follow(self.remote_training, self.replacements)
             loop, begin_epoch = self._trainer.fit_loop, self.remote_training.begin_epoch
             after_hooks = followed_by(
                 loop, "on_advance_start", lambda: begin_epoch(loop.trainer.current_epoch)

@@ -10,8 +10,9 @@ from contextlib import ExitStack
 from typing import Any, Final
 
 from greedw_p2p import patches
+from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.objects.side_effects import assigned, followed_by
-from greedw_p2p.adapters.recipes.recipe import Recipe, class_names
+from greedw_p2p.adapters.recipes.optimization import Optimization
 from greedw_p2p.adapters.restart.checkpoint import (
     ChangedAttributes,
     RestartCheckpoint,
@@ -19,6 +20,7 @@ from greedw_p2p.adapters.restart.checkpoint import (
     restore_optimizer_settings,
 )
 from greedw_p2p.adapters.restart.second_models import SecondModels
+from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Tensor
@@ -58,7 +60,9 @@ class TrainerRestarts:
             return
         arguments = {"eval_on_start": False, "restore_callback_states_from_checkpoint": False}
         replacements.enter_context(assigned(trainer.args, **arguments))
-        replacements.enter_context(patches.replace(trainer, "_load_from_checkpoint", _ignore))
+        replacements.enter_context(
+            patches.replace(trainer, "_load_from_checkpoint", patches.do_nothing)
+        )
         if self._state["is_finished"]:
             replacements.enter_context(
                 patches.replace(trainer, "set_initial_training_values", no_epochs)
@@ -66,8 +70,10 @@ class TrainerRestarts:
         for name, owner in self._log_owners().items():  # the default is named after the time
             owner.logging_dir = self._state["log_directories"].get(name, owner.logging_dir)
 
-    def start(self, recipe: Recipe) -> None:
+    def start(self, optimization: Optimization, search: InputSearch) -> None:
         """Jump to the checkpoint's state, if any. Call it after all ``on_train_begin`` hooks."""
+        self._optimization = optimization
+        self._search = search
         trainer, state = self._trainer, self._state
         callbacks = [
             callback
@@ -76,9 +82,9 @@ class TrainerRestarts:
             or not callback.__module__.startswith("transformers.")
         ]
         self._attributes = ChangedAttributes(callbacks)
-        self._models = SecondModels(callbacks, recipe.model)
+        self._models = SecondModels(callbacks, optimization.model)
         if state:
-            restore_optimizer_settings(recipe, state["optimizer"])
+            restore_optimizer_settings(self._optimization, state["optimizer"])
             self._models.restore(state.get("models", {}))
             self._attributes.restore(state["attributes"])
             attributes_of(trainer.state).update(state["trainer_state"])
@@ -93,7 +99,7 @@ class TrainerRestarts:
         return float(self._state.pop("unlogged_loss", 0))
 
     def follow(
-        self, recipe: Recipe, remote_training: RemoteTraining, replacements: ExitStack
+        self, steps_per_epoch: int, remote_training: RemoteTraining, replacements: ExitStack
     ) -> None:
         """Write a checkpoint whenever the trainer has evaluated and saved a kept step."""
         trainer = self._trainer
@@ -103,13 +109,13 @@ class TrainerRestarts:
 
         def after_saving(unlogged_loss: Tensor, *_: object, **__: object) -> None:
             has_ended, self._has_epoch_ended = self._has_epoch_ended, False
-            is_last = not remote_training.step % recipe.settings.steps_per_epoch
+            is_last = not remote_training.step % steps_per_epoch
             if is_last or trainer.control.should_training_stop:
                 is_complete = has_ended  # the end of the epoch may evaluate and save too
             else:
                 is_complete = not trainer.control.should_epoch_stop
             if is_complete and remote_training.is_at_kept_step:
-                remote_training.save_restart(lambda: self._parts(recipe, float(unlogged_loss)))
+                remote_training.save_restart(lambda: self._parts(float(unlogged_loss)))
             if has_ended and trainer.control.should_training_stop:
                 remote_training.save_result()  # the trainer may load its best checkpoint next
 
@@ -119,7 +125,7 @@ class TrainerRestarts:
         replacements.enter_context(followed_by(handler, "on_epoch_end", after_epoch))
         replacements.enter_context(followed_by(trainer, "_maybe_log_save_evaluate", after_saving))
 
-    def _parts(self, recipe: Recipe, unlogged_loss: float) -> dict[str, object]:
+    def _parts(self, unlogged_loss: float) -> dict[str, object]:
         trainer, own = self._trainer, self._trainer.state
         state = {
             "is_finished": trainer.control.should_training_stop,
@@ -129,9 +135,9 @@ class TrainerRestarts:
             },
             "unlogged_loss": unlogged_loss,
             "scaler": trainer.accelerator.scaler and trainer.accelerator.scaler.state_dict(),
-            "optimizer": optimizer_settings(recipe),
+            "optimizer": optimizer_settings(self._optimization),
             "attributes": self._attributes.state(),
-            "models": self._models.state(lambda: (one.value for one in recipe.search.inputs())),
+            "models": self._models.state(lambda: (one.value for one in self._search.inputs())),
             "log_directories": {name: one.logging_dir for name, one in self._log_owners().items()},
         }
         position = {name: getattr(own, name) for name in _POSITION_FIELDS}
@@ -142,7 +148,3 @@ class TrainerRestarts:
         return {
             one.__class__.__name__: one for one in owners if "logging_dir" in attributes_of(one)
         }
-
-
-def _ignore(*_: object, **__: object) -> None:
-    """Load no weights: they come from the job."""

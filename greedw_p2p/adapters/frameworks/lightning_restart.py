@@ -15,10 +15,11 @@ from importlib import import_module
 from typing import Any, Final
 
 from greedw_p2p import patches
+from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.objects.side_effects import followed_by
-from greedw_p2p.adapters.recipes.recipe import Recipe, class_names
+from greedw_p2p.adapters.recipes.optimization import Optimization
 from greedw_p2p.adapters.restart.checkpoint import (
     ChangedAttributes,
     RestartCheckpoint,
@@ -27,6 +28,7 @@ from greedw_p2p.adapters.restart.checkpoint import (
     try_encode,
 )
 from greedw_p2p.adapters.restart.second_models import SecondModels
+from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.programs.type_guards import attributes_of
 
@@ -95,9 +97,13 @@ class FitRestarts:
         self._usable = [] if checkpoint is None else [checkpoint]
         """The checkpoints from which a restart may continue."""
 
-    def start(self, recipe: Recipe, replacements: ExitStack) -> None:
+    def start(
+        self, optimization: Optimization, search: InputSearch, replacements: ExitStack
+    ) -> None:
         """Jump to the checkpoint's state, if any. Call it after all ``on_train_start`` hooks."""
-        trainer, state, module = self._trainer, self._state, recipe.model
+        self._optimization = optimization
+        self._search = search
+        trainer, state, module = self._trainer, self._state, optimization.model
         callbacks = [one for one in trainer.callbacks if "ProgressBar" not in class_names(one)]
         metrics = [one for one in module.modules() if "Metric" in class_names(one)]
         owners = [module, *metrics, *callbacks]
@@ -109,7 +115,7 @@ class FitRestarts:
                 replacements.enter_context(patches.replace(callback, "file_exists", exists))
         if not state:
             return
-        restore_optimizer_settings(recipe, state["optimizer"])
+        restore_optimizer_settings(self._optimization, state["optimizer"])
         trainer.callback_metrics.update(state["callback_metrics"])
         trainer.logged_metrics.update(state["logged_metrics"])
         trainer.should_stop = state["should_stop"]
@@ -119,9 +125,7 @@ class FitRestarts:
         loop = trainer.fit_loop.epoch_loop
         replacements.enter_context(followed_by(loop, "on_run_start", self._enter_epoch))
 
-    def follow(
-        self, recipe: Recipe, remote_training: RemoteTraining, replacements: ExitStack
-    ) -> None:
+    def follow(self, remote_training: RemoteTraining, replacements: ExitStack) -> None:
         """Write a checkpoint whenever the script has evaluated and saved a kept step."""
         loop = self._trainer.fit_loop
         # Until now, a restart's set-up could not overwrite files.
@@ -134,11 +138,11 @@ class FitRestarts:
             position = remote_training.step, loop.epoch_loop.val_loop.batch_progress.total.completed
             is_new, self._saved_position = position != self._saved_position, position
             if is_new and remote_training.is_at_kept_step and not loop.epoch_loop.done:
-                self._save(remote_training, partial(self._loop_state, recipe, is_in_epoch=True))
+                self._save(remote_training, partial(self._loop_state, is_in_epoch=True))
 
         def after_epoch() -> None:
             if remote_training.is_at_kept_step:
-                self._save(remote_training, partial(self._loop_state, recipe, is_in_epoch=False))
+                self._save(remote_training, partial(self._loop_state, is_in_epoch=False))
 
         replacements.enter_context(followed_by(loop.epoch_loop, "on_advance_end", after_batch))
         replacements.enter_context(followed_by(loop, "on_advance_end", after_epoch))
@@ -181,7 +185,7 @@ class FitRestarts:
         if saved is not None:
             self._usable = [one for one in (*self._usable, saved) if one.path.exists()]
 
-    def _loop_state(self, recipe: Recipe, *, is_in_epoch: bool) -> dict[str, object]:
+    def _loop_state(self, *, is_in_epoch: bool) -> dict[str, object]:
         trainer = self._trainer
         results = trainer.fit_loop.epoch_loop._results
         means = {
@@ -201,10 +205,10 @@ class FitRestarts:
             "progress": {key: one.state_dict() for key, one in _trackers(trainer.fit_loop)},
             "log_step": trainer.fit_loop.epoch_loop._batches_that_stepped,
             "validation_log_steps": dict(_validation_log_steps(trainer)),
-            "optimizer": optimizer_settings(recipe),
+            "optimizer": optimizer_settings(self._optimization),
             "declared": {key: one for key, one in declared.items() if one and try_encode(one)},
             "attributes": self._attributes.state(),
-            "models": self._models.state(lambda: (one.value for one in recipe.search.inputs())),
+            "models": self._models.state(lambda: (one.value for one in self._search.inputs())),
             # The trainer's properties of these names would compute the epoch's means too early.
             "callback_metrics": dict(trainer._logger_connector._callback_metrics),
             "logged_metrics": dict(trainer._logger_connector._logged_metrics),

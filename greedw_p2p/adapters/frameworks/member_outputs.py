@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from greedw_p2p import patches
 from greedw_p2p.adapters.machine.script_device import allow_cpu
-from greedw_p2p.adapters.recipes.recipe import class_names
+from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.adapters.session import ScriptSession
 
 LightningTrainer = Any
@@ -66,9 +66,7 @@ def dummy_loggers(package: Package) -> list[object]:
 def _disconnect(logger: Any, experiment: object) -> None:  # noqa: ANN401
     """Make a logger behave as on a further rank of DDP, with its own class and attributes."""
     own = logger.__class__
-    members = dict.fromkeys(_REPORTS, _ignore) | {"experiment": property(lambda _: experiment)}
+    members = dict.fromkeys(_REPORTS, patches.do_nothing) | {
+        "experiment": property(lambda _: experiment)
+    }
     logger.__class__ = type(own.__name__, (own,), members | {"__module__": own.__module__})
-
-
-def _ignore(*_: object, **__: object) -> None:
-    """Report nothing."""

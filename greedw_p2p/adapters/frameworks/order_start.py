@@ -88,8 +88,8 @@ def resume_sampler(
     orders = recipe.orders
     if checkpoint.has(GENERATORS):
         states = checkpoint.read(GENERATORS)
-        create_generators(recipe, states)
-        orders.watch.on_resume = partial(restore_generators, recipe, states)
+        create_generators(recipe.search, states)
+        orders.watch.on_resume = partial(restore_generators, recipe.search, states)
     if checkpoint.has(WORKER_VALUES):
         orders.watch.saved_worker_values = checkpoint.read(WORKER_VALUES)
     orders.seed = record.seed

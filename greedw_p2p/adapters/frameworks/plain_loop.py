@@ -18,15 +18,13 @@ from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.loaders.seeded_epochs import SeededEpoch
-from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
-from greedw_p2p.adapters.recipes.recipe import (
-    BatchPosition,
-    Loss,
+from greedw_p2p.adapters.recipes.optimization import (
     PeriodicScheduler,
-    Recipe,
     repeatable_schedulers,
     step_schedulers,
 )
+from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
+from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Recipe
 from greedw_p2p.adapters.refusals.loop_observer import learning_rates
 from greedw_p2p.adapters.refusals.remedies import scheduler_note
 from greedw_p2p.adapters.restart.checkpoint import (
@@ -35,6 +33,7 @@ from greedw_p2p.adapters.restart.checkpoint import (
     restore_optimizer_settings,
 )
 from greedw_p2p.adapters.restart.loop_variables import LoopVariables
+from greedw_p2p.adapters.script_code.origins import call_stack
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.description.program_settings import ScriptSettings
@@ -124,7 +123,7 @@ def step_losses(
         _ = recipe.orders.samples  # a sampler that no job could use is refused under python too
         return _steps(recipe)
     if (restart := session.restart_checkpoint) is not None and restart.has(_OPTIMIZER):
-        restore_optimizer_settings(recipe, restart.read(_OPTIMIZER))
+        restore_optimizer_settings(recipe.optimization, restart.read(_OPTIMIZER))
     if not session.is_member:
         _observe_sampler(recipe, restart)
     session.watch_optimizer(optimizer)
@@ -281,7 +280,10 @@ def _follow(
     variables = LoopVariables(frame, recipe.model, step_type)
 
     def parts() -> Mapping[str, object]:
-        return {_VARIABLES: variables.state(recipe.module), _OPTIMIZER: optimizer_settings(recipe)}
+        return {
+            _VARIABLES: variables.state(recipe.module),
+            _OPTIMIZER: optimizer_settings(recipe.optimization),
+        }
 
     try:
         if (restart := session.restart_checkpoint) is not None:
@@ -325,9 +327,5 @@ def _is_left_on_purpose() -> bool:
 
 def _loop_frame() -> FrameType | None:
     """Return the frame of the script that advances or closes the generator."""
-    frame = inspect.currentframe()
-    while frame is not None and (
-        frame.f_globals is globals() or frame.f_code.co_flags & inspect.CO_GENERATOR
-    ):
-        frame = frame.f_back
-    return frame
+    outside = (frame for frame in call_stack() if frame.f_globals is not globals())
+    return next((one for one in outside if not one.f_code.co_flags & inspect.CO_GENERATOR), None)

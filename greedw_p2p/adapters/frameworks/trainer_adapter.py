@@ -25,12 +25,9 @@ from greedw_p2p.adapters.loaders.reading import check_loader
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.machine.debugging import without_breakpoints
 from greedw_p2p.adapters.recipes.loss_scale import LossScale
-from greedw_p2p.adapters.recipes.recipe import (
-    PeriodicScheduler,
-    Recipe,
-    class_names,
-    repeatable_schedulers,
-)
+from greedw_p2p.adapters.recipes.optimization import PeriodicScheduler, repeatable_schedulers
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.model_traversals import OperationCounter, ensure_training_mode
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
@@ -196,7 +193,9 @@ class _TrainerAdapter:
         recipe.model.train()
         self.remote_training = self._session.follow(recipe)
         if self.remote_training is not None:
-            self._restarts.follow(recipe, self.remote_training, self.replacements)
+            self._restarts.follow(
+                recipe.settings.steps_per_epoch, self.remote_training, self.replacements
+            )
 
     def _discover(self) -> None:
         if self._recipe is None or not self._has_begun:  # a restart begins before its first batch
@@ -296,7 +295,7 @@ class _TrainerAdapter:
         )
         self._recipe = self._loss.bind(recipe)
         self._session.watch_optimizer(optimizer)
-        self._restarts.start(self._recipe)
+        self._restarts.start(recipe.optimization, recipe.search)
         if not self._session.is_member:
             self.replacements.enter_context(self._loader_hooks.installed())
             observe_loader(self._session, self._recipe, self._loader_hooks, prefetched=1)

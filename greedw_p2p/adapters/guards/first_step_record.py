@@ -16,15 +16,15 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign, undone
-from greedw_p2p.adapters.inputs.input_rules import class_of, library_classes
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
-from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor
+from greedw_p2p.adapters.inputs.step_writes import ObservedCall
 from greedw_p2p.adapters.objects.contents import ARRAYS, digest_of, is_a
-from greedw_p2p.adapters.objects.side_effects import assigned
+from greedw_p2p.adapters.objects.side_effects import assigned, restore_tensor, set_items
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.weight_averages import tensors_of
+from greedw_p2p.adapters.script_code.origins import class_of, library_classes
 from greedw_p2p.programs.type_guards import attributes_of
-from greedw_p2p.pytorch.tensors import Tensor, is_lazy, torch
+from greedw_p2p.pytorch.tensors import Tensor, host_copy, is_lazy, torch
 
 _THREAD_STATE: Final = frozenset(
     {"collections.deque", "concurrent.Future", "queue.Queue", "threading.Event"}
@@ -89,7 +89,7 @@ class FirstStepRecord:
         unchanged = (one for one in self._at_call.data() if id(one.value) not in written)
         inputs = _recorded_inputs(self._recipe, unchanged)
         inputs.omit(self._trained)
-        self._after = _AfterCall(call, earlier, inputs, list(map(_on_host, self._trained)))
+        self._after = _AfterCall(call, earlier, inputs, list(map(host_copy, self._trained)))
 
     @contextmanager
     def rewound(self) -> Generator[None]:
@@ -144,7 +144,7 @@ class FirstStepRecord:
         for change in after.call.variables:
             stack.callback(assign, change.input.value, change.key, change.value())
         for found in after.call.in_place:
-            stack.callback(restore_tensor, found.value, _on_host(found.value))
+            stack.callback(restore_tensor, found.value, host_copy(found.value))
         stack.enter_context(undone(changes))
         stack.enter_context(undone(after.earlier))
         backups = {id(found.value): values for found, values in after.call.backups.items()}
@@ -162,8 +162,8 @@ class FirstStepRecord:
             parameter.grad = None
         stack.enter_context(assigned(self._recipe.optimizer, param_groups=self._groups))
         for table, content in self._tables:
-            stack.callback(_set_items, table, dict(table))
-            _set_items(table, content)
+            stack.callback(set_items, table, dict(table))
+            set_items(table, content)
 
 
 def _recorded_inputs(recipe: Recipe, unchanged: Iterable[Input]) -> StepInputs:
@@ -174,17 +174,6 @@ def _recorded_inputs(recipe: Recipe, unchanged: Iterable[Input]) -> StepInputs:
     return inputs
 
 
-def _on_host(tensor: Tensor) -> Tensor:
-    return tensor.detach().to("cpu", copy=True)
-
-
 def _set_temporarily(stack: ExitStack, tensor: Tensor, values: Tensor) -> None:
-    stack.callback(restore_tensor, tensor, _on_host(tensor))
+    stack.callback(restore_tensor, tensor, host_copy(tensor))
     restore_tensor(tensor, values)
-
-
-def _set_items(table: MutableMapping[str, Any], content: dict[str, Any]) -> None:
-    """Replace a table's items without emptying it, because other threads may read it."""
-    for name in table.keys() - content.keys():
-        del table[name]
-    table.update(content)

@@ -12,10 +12,13 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.checks.failed_checks import attempt
 from greedw_p2p.adapters.inputs.input_records import name_of
-from greedw_p2p.adapters.inputs.input_rules import class_of
 from greedw_p2p.adapters.objects.contents import is_a, parts_of
-from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler, Recipe, Scheduler, step_schedulers
-from greedw_p2p.adapters.recipes.recipe_summary import are_close
+from greedw_p2p.adapters.recipes.optimization import (
+    Optimization,
+    PeriodicScheduler,
+    Scheduler,
+    step_schedulers,
+)
 from greedw_p2p.adapters.recipes.scheduler_state import (
     copy_owned,
     is_standard_function,
@@ -24,15 +27,21 @@ from greedw_p2p.adapters.recipes.scheduler_state import (
     owned_objects,
 )
 from greedw_p2p.adapters.recipes.scheduler_variables import SchedulerVariables
-from greedw_p2p.adapters.recipes.used_settings import Groups, numeric_settings
+from greedw_p2p.adapters.recipes.used_settings import (
+    Groups,
+    are_close,
+    have_settings,
+    numeric_settings,
+)
+from greedw_p2p.adapters.script_code.origins import class_of
 from greedw_p2p.pytorch.tensors import Optimizer, torch
 
 
 class PlannedSchedule:
     """Copies of an optimizer's settings and of its standard schedulers."""
 
-    def __init__(self, recipe: Recipe) -> None:
-        own = recipe.optimizer
+    def __init__(self, optimization: Optimization) -> None:
+        own = optimization.optimizer
         self._groups: Final = [
             copy.deepcopy(group | {"params": list[object]()}) for group in own.param_groups
         ]
@@ -40,11 +49,11 @@ class PlannedSchedule:
         planned.param_groups = self._groups
         planned.defaults = dict(own.defaults)
         copies: dict[int, Any] = dict(zip(map(id, own.param_groups), self._groups, strict=True))
-        objects = (value for one, _ in recipe.schedulers for _, value in objects_of(one))
+        objects = (value for one, _ in optimization.schedulers for _, value in objects_of(one))
         copies |= {id(one): planned for one in objects if is_a(one, torch.optim.Optimizer)}
         self._schedulers: Final = [
             PeriodicScheduler(copy_owned(scheduler, copies), period)
-            for scheduler, period in recipe.schedulers
+            for scheduler, period in optimization.schedulers
         ]
         self._settings = numeric_settings(self._groups)
 
@@ -59,16 +68,16 @@ class PlannedSchedule:
 
     def allows(self, groups: Groups) -> bool:
         """Return whether parameter groups have the planned numbers."""
-        return len(groups) == len(self._groups) and _have_settings(groups, self._settings)
+        return len(groups) == len(self._groups) and have_settings(groups, self._settings)
 
 
 class ObservedSchedule:
     """The limits of what a schedule can set, which show most changes before a job reports any."""
 
-    def __init__(self, recipe: Recipe) -> None:
-        self._recipe: Final = recipe
-        groups = recipe.optimizer.param_groups
-        schedulers = [scheduler for scheduler, _ in recipe.schedulers]
+    def __init__(self, optimization: Optimization) -> None:
+        self._optimization: Final = optimization
+        groups = optimization.optimizer.param_groups
+        schedulers = [scheduler for scheduler, _ in optimization.schedulers]
         self.variables: Final = SchedulerVariables(schedulers, groups)
         self._fixed = numeric_settings(groups)
         """The settings that the next step must have."""
@@ -91,17 +100,19 @@ class ObservedSchedule:
     def advance(self, steps_done: int) -> None:
         """Plan the step after this many. The script has not stepped its schedulers yet."""
         was_due = bool(self._due)
-        self._due = [one for one, period in self._recipe.schedulers if not steps_done % period]
+        self._due = [
+            one for one, period in self._optimization.schedulers if not steps_done % period
+        ]
         if self._due:
             self.updates += 1
             self._fixed = {k: one for k, one in self._fixed.items() if k not in self._scheduled}
         elif was_due:
-            used = numeric_settings(self._recipe.optimizer.param_groups)
+            used = numeric_settings(self._optimization.optimizer.param_groups)
             self._fixed |= {k: one for k, one in used.items() if k in self._scheduled}
 
     def has_fixed_settings(self, groups: Groups) -> bool:
         """Compare the settings of the next step that no scheduler can have changed."""
-        return _have_settings(groups, self._fixed)
+        return have_settings(groups, self._fixed)
 
     def allows(self, groups: Groups) -> bool:
         """Return whether the schedulers alone may have given parameter groups their numbers."""
@@ -113,13 +124,6 @@ class ObservedSchedule:
         recorded = map(torch.optim.lr_scheduler.LRScheduler.get_last_lr, self._due)
         rates = [float(group["lr"]) for group in groups]
         return any(are_close(list(map(float, one)), rates) for one in recorded)
-
-
-def _have_settings(groups: Groups, expected: dict[str, list[float]]) -> bool:
-    found = numeric_settings(groups)
-    return found == expected or all(
-        are_close(found.get(name, numbers), numbers) for name, numbers in expected.items()
-    )
 
 
 def _has_standard_steps(scheduler: Scheduler) -> bool:

@@ -6,8 +6,8 @@ from typing import Any, Final, Protocol
 
 from greedw_p2p.adapters.guards.planned_schedule import ObservedSchedule, PlannedSchedule
 from greedw_p2p.adapters.objects.contents import SCALARS, is_a
+from greedw_p2p.adapters.recipes.optimization import Optimization
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
-from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule
 from greedw_p2p.adapters.recipes.used_settings import differing_setting, fingerprints_of
 from greedw_p2p.pytorch.tensors import private_torch
@@ -40,22 +40,22 @@ class StoredSchedule(Protocol):
 class ScheduleGuard:
     """Compares the script's optimizer settings with those that its schedulers alone would give."""
 
-    def __init__(self, recipe: Recipe) -> None:
-        self._recipe = recipe
-        self.is_standard: Final = is_standard_schedule(recipe.schedulers)
-        self._observed: Final = None if self.is_standard else ObservedSchedule(recipe)
+    def __init__(self, optimization: Optimization) -> None:
+        self._optimization = optimization
+        self.is_standard: Final = is_standard_schedule(optimization.schedulers)
+        self._observed: Final = None if self.is_standard else ObservedSchedule(optimization)
         self._planned: Final[ObservedSchedule | PlannedSchedule] = (
-            self._observed or PlannedSchedule(recipe)
+            self._observed or PlannedSchedule(optimization)
         )
-        self._names: Final = [set[str](group) for group in recipe.optimizer.param_groups]
+        self._names: Final = [set[str](group) for group in optimization.optimizer.param_groups]
         self._used: Mapping[str, float] = {}
-        self._optimized: Final = recipe.optimized
+        self._optimized: Final = optimization.optimized
         self._parameters: Final = list(
-            dict.fromkeys((*recipe.model.parameters(), *self._optimized))
+            dict.fromkeys((*optimization.model.parameters(), *self._optimized))
         )
         self.trainable: Final = [(one, one.requires_grad) for one in self._parameters]
         self._flags: Final = [flag for _, flag in self.trainable]
-        self._hooks: Final = gradient_hooks(recipe.optimized)
+        self._hooks: Final = gradient_hooks(optimization.optimized)
         self._others = self._other_settings()
         self._has_skipped = False
 
@@ -82,12 +82,14 @@ class ScheduleGuard:
             is_refrozen = list(map(attrgetter("requires_grad"), self._parameters)) != self._flags
         if is_refrozen:
             return "frozen or unfrozen a parameter"
-        optimized = self._recipe.optimized
+        optimized = self._optimization.optimized
         if len(optimized) != len(self._optimized) or not all(map(is_, optimized, self._optimized)):
             return "changed the optimizer's parameters"
         if self._observed is not None and (name := self._observed.variables.changed_variable()):
             return f"changed {name} in its learning rate schedule"
-        if not (self._has_skipped or self._planned.allows(self._recipe.optimizer.param_groups)):
+        if not (
+            self._has_skipped or self._planned.allows(self._optimization.optimizer.param_groups)
+        ):
             return SET_RATE
         if self._other_settings() != self._others:
             return "added, removed or changed an optimizer setting"
@@ -99,7 +101,7 @@ class ScheduleGuard:
 
     def _other_settings(self) -> list[dict[str, object]]:
         """Return the names of all settings, with the values that the plan does not cover."""
-        pairs = zip(self._recipe.optimizer.param_groups, self._names, strict=False)
+        pairs = zip(self._optimization.optimizer.param_groups, self._names, strict=False)
         return [
             {
                 name: one
@@ -112,13 +114,15 @@ class ScheduleGuard:
 
     def has_other_hooks(self) -> bool:
         """Return whether the script has added or removed a hook on a parameter's gradient."""
-        return list(map(id, gradient_hooks(self._recipe.optimized))) != list(map(id, self._hooks))
+        return list(map(id, gradient_hooks(self._optimization.optimized))) != list(
+            map(id, self._hooks)
+        )
 
     def compare_step(self, step: int, values_of: Callable[[int], Mapping[str, float]]) -> str:
         """Return a setting of the step just taken that has differed on the members, or else ""."""
         if self._observed is None:
             return ""
-        self._used = fingerprints_of(self._recipe.optimizer.param_groups, step - 1)
+        self._used = fingerprints_of(self._optimization.optimizer.param_groups, step - 1)
         return differing_setting(self._observed.names, self._used, values_of(step))
 
     def agrees_with(self, state: StoredSchedule) -> bool:

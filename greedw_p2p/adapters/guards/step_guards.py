@@ -282,7 +282,7 @@ class OwnStepWatch:
             self._reach = recipe.step_reach()
             omitted = *recipe.optimized, *_followed_tensors(recipe)
             inputs = _compared_inputs(recipe, self._reach, omitted)
-            self._guards = ScheduleGuard(recipe), inputs
+            self._guards = ScheduleGuard(recipe.optimization), inputs
         schedule, inputs = self._guards
         for change in inputs.changes(is_thorough=False):
             is_unused = change.unnamed and all(map(self._reach.allows_probe, change.unnamed))
@@ -291,7 +291,7 @@ class OwnStepWatch:
             if is_relevant:
                 names.append(change.name)
         if text := schedule.check():
-            self._guards = ScheduleGuard(recipe), inputs
+            self._guards = ScheduleGuard(recipe.optimization), inputs
         return _changed(names) if names else text
 
     def end_step(self, steps_done: int) -> None:

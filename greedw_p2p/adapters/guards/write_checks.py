@@ -1,8 +1,6 @@
 """Refuses a script whose step writes something that the job cannot reproduce."""
 
-import dis
 from types import CellType, FunctionType, ModuleType
-from typing import Final
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.checks.noise import is_repeated
@@ -26,14 +24,12 @@ from greedw_p2p.adapters.objects.contents import (
     is_a,
 )
 from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.script_code.bytecode import ATTRIBUTE_READS, NAME_READS, instructions_of
 from greedw_p2p.adapters.script_code.own_code import own_code
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.model.replicated_slots import is_normalization
 from greedw_p2p.pytorch.tensors import flatten_arguments
-
-_ATTRIBUTE_READS: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
-_VARIABLE_READS: Final = frozenset({"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"})
 
 
 def check_step_writes(recipe: Recipe) -> None:
@@ -232,9 +228,9 @@ def _readers() -> dict[tuple[object, bool], list[tuple[str, str]]]:
     """Return the files and names of the script's functions that read each ``_variable_of``."""
     readers: dict[tuple[object, bool], list[tuple[str, str]]] = {}
     for code in own_code():
-        for instruction in dis.get_instructions(code) if code.co_name != "__init__" else ():
-            if instruction.opname in _ATTRIBUTE_READS | _VARIABLE_READS:
-                variable = instruction.argval, instruction.opname in _ATTRIBUTE_READS
+        for instruction in instructions_of(code) if code.co_name != "__init__" else ():
+            if instruction.opname in NAME_READS:
+                variable = instruction.argval, instruction.opname in ATTRIBUTE_READS
                 readers.setdefault(variable, []).append((code.co_filename, code.co_qualname))
     return readers
 

@@ -6,12 +6,12 @@ until that thread asks for another batch.
 
 # ruff: noqa: SLF001 - PyTorch has no public access to the progress of its workers
 
-import gc
 import time
 from collections.abc import Sequence
 from typing import Any, Final
 
 from greedw_p2p.adapters.inputs.shared_ranges import SharedRanges
+from greedw_p2p.adapters.script_code.origins import live_objects
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.pytorch.tensors import private_torch, torch
 
@@ -23,8 +23,7 @@ def wait_for_readers(data: Sequence[object]) -> None:
     """Wait for all prefetched batches, if worker processes would see a write to this data."""
     if not (data and _may_be_shared(data)):
         return
-    kind = private_torch.utils.data.dataloader._MultiProcessingDataLoaderIter
-    iterators = [one for one in gc.get_objects() if issubclass(type(one), kind)]
+    iterators = live_objects(private_torch.utils.data.dataloader._MultiProcessingDataLoaderIter)
     deadline_s = time.monotonic() + _WAIT_S
     while any(map(_is_busy, iterators)):
         if time.monotonic() > deadline_s:

@@ -8,6 +8,7 @@ from types import CodeType, FunctionType
 from typing import Any, Final
 
 from greedw_p2p.adapters.objects.contents import is_a
+from greedw_p2p.adapters.script_code.bytecode import ATTRIBUTE_READS, instructions_of, is_readable
 from greedw_p2p.adapters.script_code.own_code import ADDITIONS
 from greedw_p2p.pytorch.tensors import torch
 
@@ -79,10 +80,10 @@ def _read_from_self(code: CodeType) -> frozenset[str]:
     if {"getattr", "hasattr"}.isdisjoint(code.co_names):
         names.clear()
     names -= {"train", "eval"}  # the names of modes, which are also methods of a trainer
-    steps = list(dis.get_instructions(code))
+    steps = instructions_of(code)
     for owner, load, user in zip(steps, steps[1:], steps[2:], strict=False):
-        is_of_self = owner.argrepr.rpartition(" ")[2] == "self" and load.opcode in dis.hasname
-        if is_of_self and load.opname.startswith("LOAD") and user.argval not in ADDITIONS:
+        is_of_self = owner.argval == "self" or not is_readable()
+        if is_of_self and load.opname in ATTRIBUTE_READS and user.argval not in ADDITIONS:
             names.add(load.argval)
     nested = (_read_from_self(one) for one in code.co_consts if isinstance(one, CodeType))
     return frozenset(names).union(*nested)

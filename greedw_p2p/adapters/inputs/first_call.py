@@ -16,9 +16,10 @@ from greedw_p2p.adapters.checks.failed_checks import attempt
 from greedw_p2p.adapters.checks.noise import is_repeated
 from greedw_p2p.adapters.inputs.input_records import InputChange, assign
 from greedw_p2p.adapters.inputs.input_search import InputSearch
-from greedw_p2p.adapters.inputs.step_writes import ObservedCall, restore_tensor
+from greedw_p2p.adapters.inputs.step_writes import ObservedCall
+from greedw_p2p.adapters.objects.side_effects import restore_tensor
 from greedw_p2p.pytorch.devices import Device
-from greedw_p2p.pytorch.tensors import Tensor, is_lazy, torch
+from greedw_p2p.pytorch.tensors import Tensor, host_copy, is_lazy, torch
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +94,7 @@ class _Initialization:
         """Make the second call if the first has written anything, and undo both."""
         self._first = first
         variables = [(one, one.value()) for one in first.variables]
-        tensors = [(one, one.value.detach().cpu().clone()) for one in first.in_place]
+        tensors = [(one, host_copy(one.value)) for one in first.in_place]
         repeated: set[Any] = set()
         if first.variables or first.tensors:
             second = ObservedCall(setting.search, setting.optimized)

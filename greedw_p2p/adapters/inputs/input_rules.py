@@ -17,6 +17,7 @@ from greedw_p2p.adapters.objects.contents import (
     is_frame,
     parts_of,
 )
+from greedw_p2p.adapters.script_code.origins import class_of, library_classes
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch
@@ -160,19 +161,6 @@ def _is_searched_class(kind: type) -> bool:
     module = str(kind.__module__)
     is_tool = module.partition(".")[0] in GREEDW_MODULES or module.startswith("torch._dynamo")
     return not is_tool or issubclass(kind, list | torch.nn.Module)
-
-
-def class_of(value: object) -> type:
-    """Return ``type(value)`` in a form that the type checkers accept as a key."""
-    return type(value)
-
-
-@lru_cache(1024)
-def library_classes(kind: type) -> frozenset[str]:
-    """Return the package and the name of a class and of its base classes."""
-    return frozenset(
-        f"{str(base.__module__).partition('.')[0]}.{base.__name__}" for base in kind.__mro__
-    )
 
 
 def unnamed_place(owner: Input, key: object) -> Place | None:

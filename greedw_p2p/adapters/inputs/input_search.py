@@ -33,13 +33,11 @@ from greedw_p2p.adapters.inputs.input_rules import (
     MODULE_TABLES,
     NAMED_ONLY,
     ClassFacts,
-    class_of,
     is_component,
     is_long,
     is_part,
     is_samples,
     is_searched,
-    library_classes,
     own_bases_of,
     unnamed_place,
 )
@@ -53,6 +51,7 @@ from greedw_p2p.adapters.objects.contents import (
     is_frame,
     parts_of,
 )
+from greedw_p2p.adapters.script_code.origins import class_of, library_classes
 from greedw_p2p.adapters.script_code.own_code import ReadNames, is_own_module
 from greedw_p2p.adapters.script_code.profiling import paused_collection
 from greedw_p2p.pytorch.tensors import torch

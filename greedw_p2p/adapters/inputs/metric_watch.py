@@ -9,7 +9,6 @@ A step may call a metric, which gives the value of its batch, and may log the re
 It must not read a state, and that result must reach neither a gradient nor a condition.
 """
 
-import inspect
 import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
@@ -20,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from greedw_p2p import patches
 from greedw_p2p.adapters.objects.side_effects import assigned, preserved
+from greedw_p2p.adapters.script_code.origins import call_stack, package_name
 from greedw_p2p.adapters.script_code.own_code import is_only_reported, own_code
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Module, flatten_arguments, intercepting, private_torch, torch
@@ -100,7 +100,7 @@ class _MetricWatch:
 
     def access(self, metric: Module, name: str, value: Any) -> object:  # noqa: ANN401
         """Note the read of an attribute, and return its value for the caller."""
-        package = _package_of(next(_callers()))
+        package = package_name(next(_callers()))
         if package in GREEDW_MODULES or (self._is_in_call and package == "torchmetrics"):
             return value
         callers = list(_callers())
@@ -172,7 +172,7 @@ class _MetricWatch:
         frames = list(_callers())
         hooks = [n for n, one in enumerate(frames) if one.f_code.co_qualname.startswith(_MODE)]
         caller = frames[max(hooks, default=-1) + 1]
-        if _package_of(caller) in GREEDW_MODULES:
+        if package_name(caller) in GREEDW_MODULES:
             return
         if not is_only_reported(caller.f_code, caller.f_lasti):
             self._note(metric)
@@ -184,16 +184,9 @@ class _MetricWatch:
 
 
 def _callers() -> Iterator[FrameType]:
-    """Yield the frames outside this module and PyTorch, innermost first."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if frame.f_globals is not globals() and _package_of(frame) != "torch":
-            yield frame
-        frame = frame.f_back
-
-
-def _package_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
+    """Return the frames outside this module and PyTorch, innermost first."""
+    outside = (frame for frame in call_stack() if frame.f_globals is not globals())
+    return (frame for frame in outside if package_name(frame) != "torch")
 
 
 def _may_be_read(metric: object) -> bool:

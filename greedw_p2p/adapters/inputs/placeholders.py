@@ -4,6 +4,7 @@ from collections.abc import Generator, Iterable
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple, NoReturn
 
+from greedw_p2p import patches
 from greedw_p2p.adapters.objects.contents import MISSING, is_a, parts_of, set_part
 
 _OPERATORS: Final = (
@@ -63,11 +64,8 @@ def _placeholder(place: Place, used: list[Place]) -> object:
         used.append(place)
         raise PlaceholderUseError(place.key)
 
-    def ignore(*_: object) -> None:
-        pass
-
     def attribute(_: object, name: str) -> object:
-        return ignore if name in _ADDITIONS else use()
+        return patches.do_nothing if name in _ADDITIONS else use()
 
     methods = {f"__{name}__": use for name in _METHODS}
     return type("Placeholder", (), {**methods, "__getattr__": attribute})()

@@ -9,7 +9,6 @@ Assigning to a variable and appending to it are no reads. A loop over a dict cou
 uses the key. Only a profiler sees any other loop (``note_iteration``).
 """
 
-import dis
 import inspect
 import operator
 from collections.abc import Generator, Mapping
@@ -20,6 +19,8 @@ from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple, Self
 
 from greedw_p2p.adapters.objects.contents import MISSING
+from greedw_p2p.adapters.script_code.bytecode import ATTRIBUTE_READS, instructions_of, is_readable
+from greedw_p2p.adapters.script_code.origins import package_name
 from greedw_p2p.adapters.script_code.own_code import ADDITIONS
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 
@@ -53,8 +54,7 @@ class _Reads:
     def note_iteration(self, variable: LabeledKey, frame: FrameType | None) -> None:
         if (labels := self.labels) is not None:
             frame = _accessor(frame)
-            module = "" if frame is None else str(frame.f_globals.get("__name__"))
-            if module.partition(".")[0] not in GREEDW_MODULES:
+            if frame is None or package_name(frame) not in GREEDW_MODULES:
                 labels.add(variable.label)
 
 
@@ -238,11 +238,11 @@ def _accessor(frame: FrameType | None) -> FrameType | None:
 def _writes_in(code: CodeType) -> Mapping[int, object]:
     """Return the instructions that only write, each with its attribute's name or ``MISSING``."""
     writes: dict[int, object] = {}
-    instructions = list(dis.get_instructions(code))
+    instructions = instructions_of(code) if is_readable() else []
     for index, one in enumerate(instructions):
         if one.opname == "STORE_ATTR":
             writes[one.offset] = one.argval
-        elif one.opname in {"LOAD_ATTR", "LOAD_METHOD"} and one.argval in ADDITIONS:
+        elif one.opname in ATTRIBUTE_READS and one.argval in ADDITIONS:
             source = instructions[index - 1]
             writes[source.offset] = source.argval if source.opname == "LOAD_ATTR" else MISSING
             if (call := instructions[index - 2]).opname == "PRECALL":  # it may call getattr

@@ -22,6 +22,7 @@ from greedw_p2p.adapters.objects.contents import (
     is_mapped,
     parts_of,
 )
+from greedw_p2p.adapters.script_code.origins import package_of
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 _DEPTH_MAX: Final = 5
@@ -55,7 +56,7 @@ class SharedRanges:
             return all(self.is_private(one, depth + 1) for one in _arrays_of(value))
         if is_a(value, np.ndarray) and value.dtype.hasobject:
             items = value.flat
-        elif is_a(value, np.ndarray) or _package_of(value) == "pyarrow":
+        elif is_a(value, np.ndarray) or package_of(value) == "pyarrow":
             return not self.includes(value)
         else:
             items = value if is_a(value, CONTAINERS) else parts_of(value)
@@ -91,11 +92,7 @@ def _arrays_of(frame: object) -> Iterator[object]:
         seen.add(id(one))
         if is_a(one, np.ndarray):
             yield np.asarray(one)  # a frame's digest also reads a ``numpy.memmap``
-        elif _package_of(one) == "pyarrow":
+        elif package_of(one) == "pyarrow":
             yield one
-        elif is_a(one, CONTAINERS) or is_frame(one) or _package_of(one) == "pandas":
+        elif is_a(one, CONTAINERS) or is_frame(one) or package_of(one) == "pandas":
             pending += gc.get_referents(one)
-
-
-def _package_of(value: object) -> str:
-    return str(type(value).__module__).partition(".")[0]

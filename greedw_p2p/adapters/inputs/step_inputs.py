@@ -12,12 +12,7 @@ from greedw_p2p.adapters.inputs.input_records import (
     Input,
     InputChange,
 )
-from greedw_p2p.adapters.inputs.input_rules import (
-    MODULE_ATTRIBUTES,
-    class_of,
-    is_adapter_hook,
-    unnamed_place,
-)
+from greedw_p2p.adapters.inputs.input_rules import MODULE_ATTRIBUTES, is_adapter_hook, unnamed_place
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.input_tables import InputTables, has_same_parts
 from greedw_p2p.adapters.objects.contents import (
@@ -28,6 +23,7 @@ from greedw_p2p.adapters.objects.contents import (
     memory_of,
     parts_of,
 )
+from greedw_p2p.adapters.script_code.origins import class_of
 from greedw_p2p.adapters.script_code.profiling import paused_collection
 from greedw_p2p.pytorch.tensors import torch
 

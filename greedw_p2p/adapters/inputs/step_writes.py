@@ -2,7 +2,6 @@
 
 import io
 import itertools
-import math
 import warnings
 from collections import deque
 from collections.abc import (
@@ -40,10 +39,11 @@ from greedw_p2p.adapters.objects.contents import (
     set_part,
     version_of,
 )
+from greedw_p2p.adapters.objects.side_effects import restore_tensor
 from greedw_p2p.adapters.script_code.own_code import OnIteration
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
-from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, is_lazy, torch
+from greedw_p2p.pytorch.tensors import Module, Tensor, host_copy, intercepting, is_lazy, torch
 
 NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
 _TENSOR_TABLES: Final = ("_buffers", "_parameters")
@@ -76,7 +76,7 @@ class ObservedCall:
         self.backups: Final = dict[Input, Any]()
         for one in found:
             if (room := room - one.value.numel()) >= 0:
-                self.backups[one] = one.value.detach().to("cpu", copy=True)
+                self.backups[one] = host_copy(one.value)
         self._digests: Final = {one: digest_of(one.value) for one in self.backups}
         self._stamps: Final = {one: _stamp(one.value) for one in found}
         self.in_place: list[Input] = []
@@ -293,12 +293,6 @@ def _is_replaced(found: Input) -> bool:
 
 def _stamp(tensor: Tensor) -> tuple[int, int]:
     return version_of(tensor), tensor.data_ptr()
-
-
-def restore_tensor(tensor: Tensor, values: Tensor) -> None:
-    """Copy values into a tensor of that size, without changing its version."""
-    if math.prod(tensor.shape) == values.numel() and not tensor.is_inference():
-        tensor.data.copy_(values.view(tensor.shape))
 
 
 def _is_registered(tensor: Input) -> bool:

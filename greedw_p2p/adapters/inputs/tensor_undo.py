@@ -10,7 +10,7 @@ from functools import cache
 from typing import Any, Final
 
 from greedw_p2p.adapters.objects.contents import is_a, memory_of
-from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, intercepting, torch
+from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, host_copy, intercepting, torch
 
 _WRITING_OPERATORS: Final = frozenset(
     {"__iadd__", "__imul__", "__isub__", "__itruediv__", "__setitem__"}
@@ -47,7 +47,7 @@ def undoing_tensor_writes(existing: Callable[[], Iterable[Tensor]]) -> Generator
         target: Any
         for target in filter(exists, flatten_arguments(targets)):
             if not target.is_inference():
-                stack.callback(target.data.copy_, target.detach().to("cpu", copy=True))
+                stack.callback(target.data.copy_, host_copy(target))
 
     with ExitStack() as stack, intercepting(call):
         yield

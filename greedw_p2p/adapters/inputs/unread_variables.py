@@ -19,7 +19,6 @@ from greedw_p2p.adapters.inputs.input_records import MODEL_ROOT, Input, InputCha
 from greedw_p2p.adapters.inputs.input_rules import (
     MODULE_ATTRIBUTES,
     MODULE_TABLES,
-    class_of,
     is_own_object,
     is_passive,
 )
@@ -33,6 +32,7 @@ from greedw_p2p.adapters.objects.contents import (
     is_a,
     is_shared_block,
 )
+from greedw_p2p.adapters.script_code.origins import class_of
 from greedw_p2p.adapters.script_code.own_code import ReadNames
 from greedw_p2p.adapters.script_code.profiling import paused_collection
 from greedw_p2p.programs.type_guards import attributes_of

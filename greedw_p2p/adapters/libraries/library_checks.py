@@ -29,6 +29,7 @@ from greedw_p2p.adapters.libraries.private_names import (
     PrivateName,
     RunKind,
 )
+from greedw_p2p.adapters.script_code.origins import class_of, library_classes
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.program_errors import ProgramError, format_names, install_command
 
@@ -212,8 +213,8 @@ def _is_module_missing(name: str) -> bool:
 def _is_instance(value: object, owner: NameOwner) -> bool:
     if owner.kind is not OwnerKind.INSTANCE or owner.create is not None:
         return False
-    classes = ((one.__module__.partition(".")[0], one.__name__) for one in type(value).__mro__)
-    return (owner.module, owner.class_name) in classes and owner.has_names(value)
+    name = f"{owner.module}.{owner.class_name}"
+    return name in library_classes(class_of(value)) and owner.has_names(value)
 
 
 def _has_path(start: object, row: PrivateName, prefix: str = "") -> bool:

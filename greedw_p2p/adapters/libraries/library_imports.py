@@ -1,10 +1,10 @@
 """Reports a script's imports of large libraries, so that workers import them at the same time."""
 
-import inspect
 import sys
-import traceback
 from collections.abc import Callable
 from typing import Final
+
+from greedw_p2p.adapters.script_code.origins import call_stack
 
 LIBRARIES: Final = frozenset({
     "accelerate", "datasets", "diffusers", "lightning", "pandas", "peft", "pytorch_lightning",
@@ -53,7 +53,7 @@ class ImportWatcher:
 def _is_outermost_import() -> bool:
     """Return whether a module is being imported, and not only looked up, outside any library's."""
     is_import = False
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+    for frame in call_stack():
         function, module = frame.f_code.co_name, str(frame.f_globals.get("__name__"))
         is_import |= function == "_find_and_load"
         if function == "<module>" and is_library_module(module):

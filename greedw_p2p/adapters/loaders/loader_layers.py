@@ -14,7 +14,7 @@ import numpy as np
 from greedw_p2p import patches
 from greedw_p2p.adapters.loaders.sampler_state import SamplerState
 from greedw_p2p.adapters.objects.contents import is_a
-from greedw_p2p.adapters.objects.side_effects import assigned, seeded
+from greedw_p2p.adapters.objects.side_effects import assigned, seeded, set_items
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.batches import copy_batch, leaves_of_batch
 from greedw_p2p.programs.generators import ProgramGenerators
@@ -204,7 +204,7 @@ class LoaderLayer:
             sampler = self._base.batch_sampler
             for part in (sampler, getattr(sampler, "sampler", None)):
                 if hasattr(part, "set_epoch"):  # it may shuffle the indices that are being read
-                    stack.enter_context(assigned(part, set_epoch=_keep_epoch))
+                    stack.enter_context(assigned(part, set_epoch=patches.do_nothing))
             stack.enter_context(assigned(loader, **replacements))
             yield
 
@@ -218,9 +218,7 @@ class LoaderLayer:
             yield
         finally:
             for attributes, content in saved:
-                for name in attributes.keys() - content.keys():
-                    del attributes[name]
-                attributes.update(content)
+                set_items(attributes, content)
 
     def _error(self, reason: str) -> ProgramError:
         return ProgramError(
@@ -229,10 +227,6 @@ class LoaderLayer:
             hint="train with a plain DataLoader of the same data set, if the script has an option "
             "for that",
         )
-
-
-def _keep_epoch(*_: object, **__: object) -> None:
-    """Replace a sampler's ``set_epoch``."""
 
 
 def _are_equal(one: Batch, other: Batch) -> bool:

@@ -16,6 +16,7 @@ from greedw_p2p.adapters.checks.failed_checks import attempt
 from greedw_p2p.adapters.loaders.recorded_rows import RecordingDataset
 from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.adapters.objects.side_effects import assigned, seeded
+from greedw_p2p.adapters.script_code.origins import package_of
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import attributes_of
@@ -88,7 +89,7 @@ class _PrivateAttributes:
         if self._is_thorough and is_a(value, torch.utils.data.Dataset):
             self._copies_max += _PART_COPIES
         # Another library's object, such as an open archive, may have state outside its attributes.
-        if is_a(value, torch.utils.data.Dataset) or _package_of(value) == package:
+        if is_a(value, torch.utils.data.Dataset) or package_of(value) == package:
             self._add_object(value)
         return value
 
@@ -96,11 +97,11 @@ class _PrivateAttributes:
         attributes = attributes_of(owner)
         if (
             attributes is not owner
-            and _package_of(owner) != "builtins"
+            and package_of(owner) != "builtins"
             and type(owner).__dictoffset__
         ):
             self._copies[id(owner)] = owner
-            self._objects.append((owner, self._add_container(attributes, _package_of(owner))))
+            self._objects.append((owner, self._add_container(attributes, package_of(owner))))
 
     def _add_container(self, container: Any, package: str) -> Any:  # noqa: ANN401
         own = self._copies[id(container)] = copy.copy(container)
@@ -121,10 +122,6 @@ def _has_items(container: object, items: list[object]) -> bool:
 def _has_parts(container: Any) -> bool:  # noqa: ANN401
     kinds = type(None), torch.utils.data.Dataset
     return len(container) <= _HANDLES_MAX and is_a(_items(container)[-1], kinds)
-
-
-def _package_of(value: object) -> str:
-    return str(type(value).__module__).partition(".")[0]
 
 
 class _Worker:

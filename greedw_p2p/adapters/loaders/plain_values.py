@@ -11,13 +11,18 @@ import msgspec
 import numpy as np
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.objects.contents import is_a
+from greedw_p2p.adapters.objects.contents import is_a, set_content
 from greedw_p2p.pytorch.tensors import torch
 
 _SCALARS: Final[frozenset[Any]] = frozenset({type(None), bool, int, float, str, bytes})
 _SEQUENCES: Final[dict[str, Any]] = {"list": list, "tuple": tuple, "set": set, "deque": deque}
 _TABLES: Final[Any] = (dict, defaultdict)
-_GENERATORS: Final[Any] = random.Random, np.random.RandomState, np.random.Generator, torch.Generator
+GENERATOR_TYPES: Final[Any] = (
+    random.Random,
+    np.random.RandomState,
+    np.random.Generator,
+    torch.Generator,
+)
 _BIT_GENERATORS: Final[dict[str, Any]] = {
     name: getattr(np.random, name) for name in ("MT19937", "PCG64", "PCG64DXSM", "Philox", "SFC64")
 }
@@ -28,7 +33,7 @@ _ARRAY_BYTES_MAX: Final = 2**27
 
 def is_generator(value: object) -> bool:
     """Return whether a value is a random number generator with a state."""
-    return is_a(value, _GENERATORS) and not is_a(value, random.SystemRandom)
+    return is_a(value, GENERATOR_TYPES) and not is_a(value, random.SystemRandom)
 
 
 def encode(value: object) -> bytes:
@@ -40,19 +45,16 @@ def encode(value: object) -> bytes:
 def decode(encoded: bytes, current: Any = None) -> Any:  # noqa: ANN401
     """Invert ``encode``. Reuse ``current`` if possible, because the script may refer to it."""
     value = _value_of(msgspec.msgpack.decode(encoded), current)
-    if is_a(value, dict) and is_a(current, dict):
-        current.clear()
-        current.update(value)
-    elif value.__class__ is not current.__class__:
-        return value
-    elif is_a(value, (list, deque)):
-        current.clear()
-        current.extend(value)
-    elif _is_writable(current) and (value.shape, value.dtype) == (current.shape, current.dtype):
-        current[...] = value
+    is_same_class = value.__class__ is current.__class__
+    if is_same_class and _is_writable(current):
+        fits = (value.shape, value.dtype) == (current.shape, current.dtype)
+    elif is_a(value, dict):
+        fits = is_a(current, dict)
     else:
-        return value
-    return current
+        fits = is_same_class and is_a(value, (list, deque))
+    if fits:
+        set_content(current, value)
+    return current if fits else value
 
 
 def _is_writable(value: Any) -> bool:  # noqa: ANN401

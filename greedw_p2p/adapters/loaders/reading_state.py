@@ -13,11 +13,10 @@ import numpy as np
 from greedw_p2p.adapters.objects.contents import (
     CONTAINERS,
     copy_content,
-    digest_of,
     is_a,
     is_dense,
-    set_content,
 )
+from greedw_p2p.adapters.objects.side_effects import restore_content
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import attributes_of
@@ -65,9 +64,7 @@ class DatasetAttributes:
     def restore(self) -> None:
         """Undo all changes since the copy."""
         for value, content in self._copies.values():
-            # A write would advance the version of an unchanged tensor.
-            if is_a(value, CONTAINERS) or digest_of(value) != digest_of(content):
-                set_content(value, content)
+            restore_content(value, content)
 
 
 def may_need_restoring(dataset: object) -> bool:

@@ -31,7 +31,7 @@ _BREAKPOINTS: Final = (sys, "breakpointhook"), (pdb.Pdb, "set_trace")
 def disable_interaction() -> None:
     """Make breakpoints do nothing and prompts fail, for the rest of a member's process."""
     for owner, name in _BREAKPOINTS:
-        patches.replace(owner, name, _ignore)
+        patches.replace(owner, name, patches.do_nothing)
     patches.replace(builtins, "input", _refuse_input)
     patches.replace(getpass, "getpass", _refuse_input)
 
@@ -40,16 +40,12 @@ def disable_interaction() -> None:
 def without_breakpoints() -> Generator[None]:
     """Ignore breakpoints during a check, whose samples and weights are not those of a step."""
     with ExitStack() as stack:
-        for owner, name in () if sys.breakpointhook is _ignore else _BREAKPOINTS:
+        for owner, name in () if sys.breakpointhook is patches.do_nothing else _BREAKPOINTS:
             stack.enter_context(patches.replace(owner, name, _ignore_with_warning))
         if isinstance(getattr(sys.gettrace(), "__self__", None), bdb.Bdb):
             stack.callback(sys.settrace, sys.gettrace())
             sys.settrace(None)
         yield
-
-
-def _ignore(*_: object, **__: object) -> None:
-    """Continue after a breakpoint."""
 
 
 def _ignore_with_warning(*_: object, **__: object) -> None:

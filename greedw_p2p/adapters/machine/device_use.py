@@ -84,7 +84,7 @@ class FirstDeviceUse:
         # It would put the whole model into one segment of the allocator, and any tensor that stays
         # on the device between two turns would keep that segment reserved.
         with suppress(patches.MissingAttributeError):  # a training call reports it
-            patches.replace(module, "caching_allocator_warmup", _skip)
+            patches.replace(module, "caching_allocator_warmup", patches.do_nothing)
 
     def _note(self, device: Any) -> None:  # noqa: ANN401
         if self._is_pending and device.type not in {"cpu", "meta"}:
@@ -93,7 +93,3 @@ class FirstDeviceUse:
             self._is_pending = False
             if self._may_claim():
                 claim_device(device)
-
-
-def _skip(*_: object, **__: object) -> None:
-    """Reserve no memory."""

@@ -32,12 +32,8 @@ from greedw_p2p.adapters.member.admission import (
 from greedw_p2p.adapters.member.member_guard import MemberGuard
 from greedw_p2p.adapters.member.script_thread import ScriptThread
 from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
-from greedw_p2p.adapters.recipes.recipe import (
-    BatchPosition,
-    Loss,
-    Recipe,
-    step_schedulers,
-)
+from greedw_p2p.adapters.recipes.optimization import step_schedulers
+from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import ScriptLaunch
 from greedw_p2p.adapters.recipes.scheduler_state import (
     is_standard_schedule,
@@ -121,7 +117,7 @@ class ScriptProgram(AdmittedProgram):
                 load_start(recipe, self._start_file)
                 recipe.discover()  # a changed variable may have added a term to the loss
             else:
-                self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
+                self._initial_state = copy.deepcopy(optimizer_state_of(recipe.optimization))
             self._recipe_summary.check_structure(recipe)  # the start file can freeze parameters
             self._recipe_summary.check_hyperparameters(recipe)
             self.batch_size = recipe.orders.batch_size
@@ -494,7 +490,7 @@ class ScriptProgram(AdmittedProgram):
         if self.state_file is not None or self._initial_state is None:
             load_optimizer_state(self._recipe, self.state_file or self._start_file)
         else:
-            set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
+            set_optimizer_state(self._recipe.optimization, copy.deepcopy(self._initial_state))
         is_in_rows = self._layout is not None and bool(self._layout.settings)
         # The rows of a job of version 0.5 have no room for the settings, but its states do.
         is_reported = is_in_rows or not is_standard_schedule(self._recipe.schedulers)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache, partial
+from operator import is_
 from pathlib import PurePath
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
 from typing import Any, Final
@@ -173,6 +174,13 @@ def copy_content(value: Any) -> Any:  # noqa: ANN401
     if is_a(value, ARRAYS) or is_frame(value):
         return value.detach().clone() if is_a(value, torch.Tensor) else value.copy()
     return parts_of(value) if is_a(value, dict) else list(value)
+
+
+def has_same_items(container: Any, content: Any) -> bool:  # noqa: ANN401
+    """Return whether a container has the identical keys and values as its shallow copy."""
+    if len(container) != len(content) or not all(map(is_, container, content)):
+        return False
+    return not is_a(container, dict) or all(map(is_, container.values(), content.values()))
 
 
 def set_content(target: Any, content: Any) -> None:  # noqa: ANN401

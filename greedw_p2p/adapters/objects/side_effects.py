@@ -1,10 +1,10 @@
 """Contexts that undo the side effects of greedw's own calls into a script."""
 
 import json
-import operator
+import math
 import random
 from collections import OrderedDict
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, MutableMapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
@@ -12,7 +12,13 @@ from typing import Any, Final
 import numpy as np
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.objects.contents import is_a
+from greedw_p2p.adapters.objects.contents import (
+    ARRAYS,
+    digest_of,
+    has_same_items,
+    is_a,
+    set_content,
+)
 from greedw_p2p.programs.seeding import (
     entropy_state,
     seed_global_generators,
@@ -20,7 +26,7 @@ from greedw_p2p.programs.seeding import (
     set_entropy_state,
 )
 from greedw_p2p.programs.type_guards import attributes_of
-from greedw_p2p.pytorch.tensors import Module, Optimizer, torch
+from greedw_p2p.pytorch.tensors import Module, Optimizer, Tensor, torch
 
 _DEPTH_MAX: Final = 3
 """Depth to which the lists and dicts in an object's attributes are restored."""
@@ -143,12 +149,12 @@ def _undo_actions(value: Any, depth: int, empty: list[Any]) -> Iterator[Callable
     if is_a(value, torch.Tensor):
         is_plain = type(value) is torch.Tensor and not value.requires_grad
         if is_plain and not value.is_inference() and value.numel() <= _TENSOR_ELEMENTS_MAX:
-            yield partial(_restore_tensor, value, value.clone())
+            yield partial(_restore_changed, value, value.clone())
     elif is_a(value, list) and len(value) > _ITEMS_MAX:
         yield partial(value.__delitem__, slice(len(value), None))
     elif is_a(value, dict | list) and depth <= _DEPTH_MAX and len(value) <= _ITEMS_MAX:
         content = value.copy()
-        yield partial(_restore_container, value, content)
+        yield partial(restore_content, value, content)
         if is_a(value, list) and len(value) > _SEARCHED_ITEMS_MAX:
             return
         for item in content.values() if is_a(value, dict) else content:
@@ -160,14 +166,32 @@ def _undo_actions(value: Any, depth: int, empty: list[Any]) -> Iterator[Callable
                 yield from _undo_actions(item, depth + 1, empty)
 
 
-def _restore_tensor(tensor: Any, values: Any) -> None:  # noqa: ANN401
+def _restore_changed(tensor: Tensor, values: Tensor) -> None:
     if tensor.shape == values.shape and not torch.equal(tensor, values):
-        tensor.detach().copy_(values)
+        restore_tensor(tensor, values)
 
 
-def _restore_container(container: Any, content: Any) -> None:  # noqa: ANN401
-    is_dict = hasattr(container, "update")
-    now, before = (container.values(), content.values()) if is_dict else (container, content)
-    if len(now) != len(before) or any(map(operator.is_not, now, before)):
-        container.clear()
-        (container.update if is_dict else container.extend)(content)
+def restore_tensor(tensor: Tensor, values: Tensor) -> None:
+    """Copy values into a tensor of that size, without changing its version."""
+    if math.prod(tensor.shape) == values.numel() and not tensor.is_inference():
+        tensor.data.copy_(values.view(tensor.shape))
+
+
+def restore_content(value: Any, content: Any) -> None:  # noqa: ANN401
+    """Load a result of ``copy_content``, unless an array or a container still has that content.
+
+    A needless write would advance a tensor's version, or disturb a loop over a dict.
+    """
+    if is_a(value, ARRAYS):
+        is_same = digest_of(value) == digest_of(content)
+    else:
+        is_same = has_same_items(value, content)
+    if not is_same:
+        set_content(value, content)
+
+
+def set_items(table: MutableMapping[str, Any], content: dict[str, Any]) -> None:
+    """Replace a table's items without emptying it, because other threads may read it."""
+    for name in table.keys() - content.keys():
+        del table[name]
+    table.update(content)

@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from contextlib import ExitStack
 
-from greedw_p2p.adapters.script_code.own_code import module_of
+from greedw_p2p.adapters.script_code.origins import module_of
 from greedw_p2p.pytorch.tensors import Module, Tensor, private_torch, torch
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
 

@@ -1,7 +1,7 @@
 """The description of a script's training that an adapter builds."""
 
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -44,10 +44,12 @@ from greedw_p2p.adapters.objects.contents import (
 )
 from greedw_p2p.adapters.objects.side_effects import preserved, saved_generators, seeded
 from greedw_p2p.adapters.recipes.loss_scale import LossScale
+from greedw_p2p.adapters.recipes.optimization import Optimization, PeriodicScheduler, Scheduler
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks, gradient_norm
 from greedw_p2p.adapters.recipes.step_values import StepValues
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule, averages_of
-from greedw_p2p.adapters.script_code.own_code import is_own_module, module_of
+from greedw_p2p.adapters.script_code.origins import module_of
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.generators import ProgramGenerators
@@ -61,7 +63,6 @@ from greedw_p2p.pytorch.state.program_optimizer import averaging_obstacle
 from greedw_p2p.pytorch.summaries import checksum
 from greedw_p2p.pytorch.tensors import Module, Optimizer, Tensor, flatten_arguments, torch
 
-Scheduler = torch.optim.lr_scheduler.LRScheduler
 Loss = Tensor | tuple[Tensor, float]
 """A batch's loss, or ``(sum, weight)`` if a step divides all its sums by all its weights."""
 
@@ -69,7 +70,6 @@ _TRIED_BATCHES_MAX: Final = 64
 """Batches in which a check looks for a loss. The second half is placed in the next epoch."""
 
 _READING_TOLERANCE: Final = 1e-5
-_PLATEAU_SCHEDULERS: Final = frozenset({"ReduceLROnPlateau", "GreedyLR"})
 
 
 class BatchPosition(NamedTuple):
@@ -85,13 +85,6 @@ class BatchPosition(NamedTuple):
 
     fraction: float = 1.0
     """The fraction of the batch's samples that the loss gets."""
-
-
-class PeriodicScheduler(NamedTuple):
-    """A learning rate scheduler, which is stepped after every ``period`` optimizer steps."""
-
-    scheduler: Scheduler
-    period: int = 1
 
 
 class FirstProbe(NamedTuple):
@@ -587,9 +580,14 @@ class Recipe:
         return f"each step changes the buffer {changed[0]}" if changed else ""
 
     @property
+    def optimization(self) -> Optimization:
+        """The part of the training that needs neither samples nor the loss."""
+        return Optimization(self.model, self.optimizer, self.schedulers, self.script_schedulers)
+
+    @property
     def optimized(self) -> list[Tensor]:
         """The optimizer's parameters, frozen ones included."""
-        return [p for group in self.optimizer.param_groups for p in group["params"]]
+        return self.optimization.optimized
 
     @cached_property
     def module(self) -> Module:
@@ -616,32 +614,6 @@ def named_tensors(module: Module) -> dict[str, Tensor]:
     return tensors | dict(module.named_buffers(remove_duplicate=False))
 
 
-def repeatable_schedulers(schedulers: Iterable[PeriodicScheduler]) -> list[PeriodicScheduler]:
-    """Return the schedulers that members step. The others count as changes by the script.
-
-    Raises:
-        ProgramError: one of the others would change the training in every step.
-    """
-    repeatable: list[PeriodicScheduler] = []
-    for one in schedulers:
-        if is_plateau_scheduler(one.scheduler):
-            continue
-        if isinstance(one.scheduler, torch.optim.lr_scheduler.LRScheduler):
-            repeatable.append(one)
-        elif one.period == 1:
-            raise ProgramError(
-                f"the scheduler {type(one.scheduler).__name__} is not supported: it is not a "
-                "PyTorch LRScheduler",
-                hint="express the schedule as torch.optim.lr_scheduler.LambdaLR",
-            )
-    return repeatable
-
-
-def is_plateau_scheduler(scheduler: Scheduler) -> bool:
-    """Return whether a scheduler is stepped with a metric."""
-    return bool(_PLATEAU_SCHEDULERS & class_names(scheduler))
-
-
 def _content(buffer: Tensor) -> int:
     """Return a number that changes with a buffer. A quantized model's are too large to copy."""
     return checksum(buffer) if is_dense(buffer) else version_of(buffer)
@@ -649,15 +621,3 @@ def _content(buffer: Tensor) -> int:
 
 def _count_nones(batch: Batch) -> int:
     return sum(value is None for value in flatten_arguments(batch))
-
-
-def step_schedulers(schedulers: Sequence[PeriodicScheduler], steps_done: int) -> None:
-    """Step the schedulers that are due after this number of optimizer steps."""
-    for scheduler, period in schedulers:
-        if steps_done % period == 0:
-            scheduler.step()
-
-
-def class_names(value: object) -> set[str]:
-    """Return the names of an object's class and of its base classes."""
-    return {kind.__name__ for kind in type(value).__mro__}

@@ -22,7 +22,7 @@ from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.sample_undo import dry_reading
 from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule
 from greedw_p2p.adapters.recipes.step_values import OUTCOME
-from greedw_p2p.adapters.recipes.used_settings import SETTING_VALUES_MAX, fingerprints_of
+from greedw_p2p.adapters.recipes.used_settings import SETTING_VALUES_MAX, are_close, fingerprints_of
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.adapters.script_code.invocation import EntryPointKind, Invocation
 from greedw_p2p.analysis import fingerprint
@@ -333,20 +333,10 @@ def setting_names(recipe: Recipe) -> list[str]:
 
 def hyperparameters_of(optimizer: Optimizer) -> tuple[float, ...]:
     """Return the settings of an optimizer's groups that a script or a scheduler may change."""
-    return hyperparameters_in(optimizer.param_groups)
-
-
-def hyperparameters_in(groups: Sequence[dict[str, Any]]) -> tuple[float, ...]:
-    """Return the settings of parameter groups as numbers."""
+    groups = optimizer.param_groups
     values = (group[name] for group in groups for name in _HYPERPARAMETERS if name in group)
     parts: Any = (value if is_list_or_tuple(value) else [value] for value in values)
     return tuple(float(number) for part in parts for number in part if number is not None)
-
-
-def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
-    """Return whether two sets of hyperparameters are equal within rounding."""
-    pairs = zip(one, other, strict=False)
-    return len(one) == len(other) and all(math.isclose(a, b, rel_tol=1e-6) for a, b in pairs)
 
 
 def with_kept_steps(settings: ScriptSettings, period: int) -> ScriptSettings:

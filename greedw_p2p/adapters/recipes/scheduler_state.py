@@ -16,9 +16,9 @@ from typing import Any, Final
 import numpy as np
 
 from greedw_p2p.adapters.inputs.input_records import Path
-from greedw_p2p.adapters.inputs.input_rules import class_of
 from greedw_p2p.adapters.objects.contents import MISSING, copy_content, is_a, parts_of, set_part
-from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler, Scheduler
+from greedw_p2p.adapters.recipes.optimization import PeriodicScheduler, Scheduler
+from greedw_p2p.adapters.script_code.origins import class_of
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch

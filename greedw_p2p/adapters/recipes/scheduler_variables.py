@@ -4,9 +4,7 @@ These are closures, globals, class attributes, and the attributes of objects suc
 the attributes that the schedulers' own code names are searched, so the search stays small.
 """
 
-import dis
 import io
-import random
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -22,10 +20,9 @@ from types import (
 )
 from typing import Any, Final
 
-import numpy as np
-
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, Path, name_of
-from greedw_p2p.adapters.inputs.input_rules import MODULE_TABLES, class_of, is_long
+from greedw_p2p.adapters.inputs.input_rules import MODULE_TABLES, is_long
+from greedw_p2p.adapters.loaders.plain_values import GENERATOR_TYPES
 from greedw_p2p.adapters.objects.contents import (
     ARRAYS,
     CONTAINERS,
@@ -35,19 +32,15 @@ from greedw_p2p.adapters.objects.contents import (
     is_a,
     parts_of,
 )
-from greedw_p2p.adapters.recipes.recipe import Scheduler
+from greedw_p2p.adapters.recipes.optimization import Scheduler
 from greedw_p2p.adapters.recipes.scheduler_state import is_owned_object, objects_of
+from greedw_p2p.adapters.script_code.bytecode import instructions_of
+from greedw_p2p.adapters.script_code.origins import class_of
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import torch
 
 _ENTRY_POINTS: Final = ("get_lr", "_get_closed_form_lr", "__call__", "__getitem__")
-_GENERATORS: Final[Any] = (
-    random.Random,
-    np.random.Generator,
-    np.random.RandomState,
-    torch.Generator,
-)
 _UNSEARCHED: Final[Any] = (*SCALARS, torch.nn.Parameter, torch.optim.Optimizer)
 _WITHOUT_NAMES: Final[Any] = (*CONTAINERS, CellType, FunctionType, MethodType, partial)
 """Code uses the parts of these without naming them."""
@@ -112,7 +105,9 @@ class SchedulerVariables:
 
     def unstorable_object(self) -> str:
         """Return the name of an object whose state a restart would lack, or else ""."""
-        iterators = (one for one in self.streams if not is_a(one.value, (io.IOBase, *_GENERATORS)))
+        iterators = (
+            one for one in self.streams if not is_a(one.value, (io.IOBase, *GENERATOR_TYPES))
+        )
         return next((name_of(one.path) for one in iterators), "") or self.replaced_object()
 
     def _current_objects(self) -> dict[Path, Any]:
@@ -142,7 +137,7 @@ class SchedulerVariables:
     def _record(self, found: Input) -> Mapping[Any, Any]:
         """Record a variable's value, and return the parts that are searched next."""
         value = found.value
-        if is_a(value, (Iterator, *_GENERATORS)):
+        if is_a(value, (Iterator, *GENERATOR_TYPES)):
             self.streams.append(found)
             return {}
         if is_a(value, ARRAYS) or is_long(found):
@@ -184,7 +179,7 @@ class SchedulerVariables:
         if code in self._code:
             return
         self._code.add(code)
-        for instruction in dis.get_instructions(code):
+        for instruction in instructions_of(code):
             if instruction.opname.endswith("_GLOBAL"):
                 self._globals.setdefault(module, set()).add(instruction.argval)
             elif instruction.opname.endswith(("_ATTR", "_METHOD")):

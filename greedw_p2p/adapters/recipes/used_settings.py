@@ -83,3 +83,17 @@ def _numbers(value: Any) -> list[float]:  # noqa: ANN401
         return list(parts)
     scalars = (one for one in parts if not torch.is_tensor(one) or one.numel() == 1)
     return [float(one) for one in scalars if hasattr(one, "__float__")]
+
+
+def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
+    """Return whether two sets of hyperparameters are equal within rounding."""
+    pairs = zip(one, other, strict=False)
+    return len(one) == len(other) and all(math.isclose(a, b, rel_tol=1e-6) for a, b in pairs)
+
+
+def have_settings(groups: Groups, expected: dict[str, list[float]]) -> bool:
+    """Compare parameter groups with a result of ``numeric_settings``."""
+    found = numeric_settings(groups)
+    return found == expected or all(
+        are_close(found.get(name, numbers), numbers) for name, numbers in expected.items()
+    )

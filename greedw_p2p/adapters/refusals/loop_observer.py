@@ -3,16 +3,19 @@
 A profile function sees them however the script has imported its functions, and replaces nothing.
 """
 
-import gc
-import inspect
 import sys
-import traceback
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, Final
 
 from greedw_p2p.adapters.checks.failed_checks import attempt
+from greedw_p2p.adapters.script_code.origins import (
+    call_stack,
+    live_objects,
+    module_name,
+    package_name,
+)
 from greedw_p2p.adapters.script_code.profiling import paused_collection
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
@@ -62,7 +65,7 @@ class LoopObserver:
         self.clip_norm = 0.0
         self.has_other_clipping = False
         self.autocast_device = ""
-        stack = _stack()
+        stack = list(call_stack())
         modules = list(map(module_name, stack))
         self.uses_greedw: Final = "greedw" in modules
         self.is_spawned: Final = "multiprocessing.process" in modules
@@ -88,7 +91,7 @@ class LoopObserver:
         self._rates = rates
         self.steps.append(self._current)
         self._current = ObservedStep()
-        stack = _stack()
+        stack = list(call_stack())
         self.frames = [frame for frame in self.frames if frame in stack] or self.frames
 
     def stop(self) -> None:
@@ -138,11 +141,6 @@ class LoopObserver:
                 pass
 
 
-def live_objects(kind: type) -> list[Any]:
-    """Return this process's instances of a class, without asking any proxy for its class."""
-    return [one for one in gc.get_objects() if issubclass(type(one), kind)]
-
-
 def schedulers_of(optimizer: object) -> list[Any]:
     """Return an optimizer's PyTorch schedulers, except the parts of a composite one."""
     import torch  # noqa: PLC0415 - the script has imported it
@@ -159,17 +157,3 @@ def learning_rates(optimizer: Any) -> list[float]:  # noqa: ANN401
     """Return the learning rates, except tensors, whose values would need a wait for the device."""
     rates = (group.get("lr") for group in getattr(optimizer, "param_groups", ()))
     return [rate for rate in rates if isinstance(rate, int | float)]
-
-
-def module_name(frame: FrameType) -> str:
-    """Return the name of a frame's module."""
-    return str(frame.f_globals.get("__name__"))
-
-
-def package_name(frame: FrameType) -> str:
-    """Return the name of a frame's top-level package."""
-    return module_name(frame).partition(".")[0]
-
-
-def _stack() -> list[FrameType]:
-    return [frame for frame, _ in traceback.walk_stack(inspect.currentframe())]

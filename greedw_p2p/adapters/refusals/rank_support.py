@@ -5,7 +5,6 @@ read them too, for its log, so a read counts only together with the script's imp
 package counts as a part of the script if the loop runs inside it.
 """
 
-import inspect
 import os
 import sys
 import traceback
@@ -14,6 +13,7 @@ from enum import Enum, auto
 from typing import Any, Final
 
 from greedw_p2p import patches
+from greedw_p2p.adapters.script_code.origins import call_stack
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.programs.type_guards import attributes_of
 
@@ -74,7 +74,7 @@ class RankVariableWatch:
 
     def _record(self, name: str) -> None:
         default: object = None
-        for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        for frame in call_stack():
             module = frame.f_globals.get("__name__")
             if module in _MAPPING_MODULES:
                 if frame.f_code.co_name == "get":

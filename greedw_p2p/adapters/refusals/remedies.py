@@ -9,14 +9,9 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.loaders.loader_layers import layers_of
 from greedw_p2p.adapters.loaders.reading import check_loader
-from greedw_p2p.adapters.recipes.recipe import is_plateau_scheduler
-from greedw_p2p.adapters.refusals.loop_observer import (
-    LoopObserver,
-    live_objects,
-    module_name,
-    package_name,
-    schedulers_of,
-)
+from greedw_p2p.adapters.recipes.optimization import is_plateau_scheduler
+from greedw_p2p.adapters.refusals.loop_observer import LoopObserver, schedulers_of
+from greedw_p2p.adapters.script_code.origins import live_objects, module_name, package_name
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.notebook_cells import cell_at
 from greedw_p2p.program_errors import ProgramError

@@ -17,9 +17,8 @@ from typing import Any, Final, Self, TypeAlias
 import numpy as np
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
-from greedw_p2p.adapters.inputs.input_rules import class_of
-from greedw_p2p.adapters.objects.contents import is_a, parts_of
-from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.objects.contents import ARRAYS, is_a, parts_of, set_content, version_of
+from greedw_p2p.adapters.recipes.optimization import Optimization, group_names, regroup
 from greedw_p2p.adapters.recipes.scheduler_state import load_scheduler_state, scheduler_state
 from greedw_p2p.adapters.restart.histories import (
     HISTORIES,
@@ -33,7 +32,6 @@ from greedw_p2p.adapters.restart.nested_items import (
     SEARCHED_DEPTH,
     NestedItems,
 )
-from greedw_p2p.adapters.restart.script_changes import group_names, regroup
 from greedw_p2p.adapters.restart.start_state import (
     decode_optimizer_state,
     encode_optimizer_state,
@@ -42,6 +40,7 @@ from greedw_p2p.adapters.restart.start_state import (
     set_optimizer_state,
 )
 from greedw_p2p.adapters.restart.tensor_views import without_unused_storage
+from greedw_p2p.adapters.script_code.origins import class_of
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, wait_for_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.program_errors import format_names
@@ -55,7 +54,6 @@ _MARKER: Final = "greedw-restart"
 _COMPARED_BYTES_MAX: Final = 2**20
 """A larger numpy array is assumed to be data, which the script does not change in place."""
 
-_ARRAYS: Final[Any] = (torch.Tensor, np.ndarray)
 _SCALARS: Final[Any] = (type(None), int, float, str, bytes, Enum, PurePath, np.generic)
 _PLAIN_TYPES: Final[dict[Any, Any]] = {defaultdict: dict, deque: list}
 
@@ -145,29 +143,29 @@ class RestartCheckpoint:
         return _decode((self.path / name).read_bytes())
 
 
-def optimizer_settings(recipe: Recipe) -> dict[str, Any]:
+def optimizer_settings(optimization: Optimization) -> dict[str, Any]:
     """Return the learning rates, the schedulers' states and the parameters' ``requires_grad``."""
-    state = optimizer_state_of(recipe)
+    state = optimizer_state_of(optimization)
     state["optimizer"]["state"] = {}
-    schedulers = list(map(scheduler_state, recipe.script_schedulers))
+    schedulers = list(map(scheduler_state, optimization.script_schedulers))
     return encode_optimizer_state(state | {"all_schedulers": schedulers}) | {
-        "trainable": [parameter.requires_grad for parameter in recipe.optimized],
-        "groups": group_names(recipe),
+        "trainable": [parameter.requires_grad for parameter in optimization.optimized],
+        "groups": group_names(optimization),
     }
 
 
-def restore_optimizer_settings(recipe: Recipe, state: dict[str, Any]) -> None:
+def restore_optimizer_settings(optimization: Optimization, state: dict[str, Any]) -> None:
     """Load the result of ``optimizer_settings``."""
     state = decode_optimizer_state(state)
     if "groups" in state:
-        regroup(recipe, state["groups"])
-    set_optimizer_state(recipe, state)
+        regroup(optimization, state["groups"])
+    set_optimizer_state(optimization, state)
     earlier_form = (one and _decode(one) for one in state.get("script_schedulers", ()))
     schedulers = state.get("all_schedulers", earlier_form)
-    for scheduler, stored in zip(recipe.script_schedulers, schedulers, strict=False):
+    for scheduler, stored in zip(optimization.script_schedulers, schedulers, strict=False):
         if stored is not None:
             load_scheduler_state(scheduler, stored)
-    for parameter, is_trainable in zip(recipe.optimized, state["trainable"], strict=True):
+    for parameter, is_trainable in zip(optimization.optimized, state["trainable"], strict=True):
         parameter.requires_grad = is_trainable
 
 
@@ -220,9 +218,7 @@ class ChangedAttributes:
             if value is not None and is_a(current, Enum):
                 attributes[name] = class_of(current)(value)
             elif type(_plain(current)) is type(value) and type(value) in {list, dict}:
-                container = attributes[name]
-                container.clear()  # the script may have another reference to it
-                (container.extend if type(value) is list else container.update)(value)
+                set_content(current, value)  # the script may have another reference to it
             else:
                 attributes[name] = value
         if lost and not self._has_warned:
@@ -251,7 +247,7 @@ def _encode_attribute(value: object) -> _Stored:
     items = NestedItems(rest)
     if not all(map(_is_data, items.types)):
         return None
-    if (content := try_encode(without_unused_storage(rest, items.of_type(_ARRAYS)))) is None:
+    if (content := try_encode(without_unused_storage(rest, items.of_type(ARRAYS)))) is None:
         return None
     stored: _Stored = content
     if len(content) > _PICKLED_BYTES_MAX:
@@ -342,16 +338,16 @@ def _marked(value: object) -> tuple[NestedItems, list[object]]:
 
 
 def _versions_in(items: NestedItems) -> list[object]:
-    return list(map(_version_of, items.of_type(_ARRAYS)))
+    return list(map(_version_of, items.of_type(ARRAYS)))
 
 
 def _version_of(item: Any) -> object:  # noqa: ANN401
-    if type(item) is torch.Tensor and not item.is_inference():
-        return item._version  # noqa: SLF001 - PyTorch's count of in-place operations
+    if type(item) is torch.Tensor:
+        return version_of(item)
     is_small = class_of(item) is np.ndarray and item.nbytes <= _COMPARED_BYTES_MAX
     return hash(item.tobytes()) if is_small else None
 
 
 def _is_data(kind: type) -> bool:
     is_parameter = issubclass(kind, torch.nn.Parameter)
-    return issubclass(kind, (*_SCALARS, *_ARRAYS, *SEARCHED_CONTAINERS)) and not is_parameter
+    return issubclass(kind, (*_SCALARS, *ARRAYS, *SEARCHED_CONTAINERS)) and not is_parameter

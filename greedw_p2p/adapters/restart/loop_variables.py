@@ -11,11 +11,12 @@ from dataclasses import astuple
 from types import FrameType
 from typing import Any, Final
 
-from greedw_p2p.adapters.recipes.recipe import class_names, named_tensors
+from greedw_p2p.adapters.recipes.recipe import named_tensors
 from greedw_p2p.adapters.restart.checkpoint import ChangedAttributes
 from greedw_p2p.adapters.restart.histories import HISTORIES
 from greedw_p2p.adapters.restart.nested_items import NestedItems
 from greedw_p2p.adapters.restart.second_models import SecondModels
+from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Module, torch
 

@@ -25,7 +25,6 @@ from greedw_p2p.adapters.inputs.input_records import (
     resolve,
     undone,
 )
-from greedw_p2p.adapters.inputs.input_rules import class_of
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs, data_change
 from greedw_p2p.adapters.inputs.unread_variables import StepReach
 from greedw_p2p.adapters.objects.contents import (
@@ -35,10 +34,12 @@ from greedw_p2p.adapters.objects.contents import (
     SCALARS,
     is_a,
 )
-from greedw_p2p.adapters.recipes.recipe import Recipe, Scheduler
+from greedw_p2p.adapters.recipes.optimization import Scheduler, group_names, regroup
+from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.scheduler_variables import SchedulerVariables, scheduler_roots
 from greedw_p2p.adapters.restart.histories import HISTORIES, KeyPath, with_starts
 from greedw_p2p.adapters.restart.worker_copies import WorkerCopies
+from greedw_p2p.adapters.script_code.origins import class_of
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.programs.host import print_warning
@@ -96,7 +97,7 @@ class ScriptChanges:
                 raise ProgramError(f"the sampler cannot be sent: {error}") from error
             orders = b""  # a member's set-up creates the same one
         flags = {name: one.requires_grad for name, one in recipe.model.named_parameters()}
-        return pickle.dumps((edits, orders, flags, group_names(recipe)))
+        return pickle.dumps((edits, orders, flags, group_names(recipe.optimization)))
 
     def encode_unused(self, recipe: Recipe, histories: EditHistories) -> bytes:
         """Return the changes of the model's parts that no step uses, such as a weight average.
@@ -251,7 +252,7 @@ def apply_changes(recipe: Recipe, encoded: bytes, histories: EditHistories | Non
     for name, parameter in recipe.model.named_parameters():
         with suppress(RuntimeError):  # an integer parameter has no gradient
             parameter.requires_grad = flags.get(name, parameter.requires_grad)
-    regroup(recipe, groups)
+    regroup(recipe.optimization, groups)
     if order_state is not None:
         recipe.orders.restore(order_state)
     recipe.forget_objects()
@@ -284,26 +285,3 @@ def _assignments_of(
     if lost and not os.environ.get("GREEDW_MEMBER"):  # no step uses these values
         print_warning(f"the restart cannot restore {format_names(lost)}")
     return assignments
-
-
-def group_names(recipe: Recipe) -> list[list[str | None]]:
-    """Return the names of each group's parameters. None stands for one outside the model."""
-    names = {id(one): name for name, one in recipe.model.named_parameters()}
-    return [[names.get(id(p)) for p in group["params"]] for group in recipe.optimizer.param_groups]
-
-
-def regroup(recipe: Recipe, groups: list[list[str | None]]) -> None:
-    """Give the optimizer the parameters of ``group_names``; raises ProgramError."""
-    named, optimizer = dict(recipe.model.named_parameters()), recipe.optimizer
-    inside = set(map(id, named.values()))
-    outside = iter([one for one in recipe.optimized if id(one) not in inside])
-    try:
-        members = [[named[name] if name else next(outside) for name in one] for one in groups]
-    except (KeyError, StopIteration) as error:
-        raise ProgramError("the script has added a parameter that this process lacks") from error
-    del optimizer.param_groups[len(members) :]
-    optimizer.param_groups += [
-        dict(optimizer.defaults) for _ in members[len(optimizer.param_groups) :]
-    ]
-    for group, parameters in zip(optimizer.param_groups, members, strict=True):
-        group["params"] = parameters

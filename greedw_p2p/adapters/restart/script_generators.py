@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import Final
 
 from greedw_p2p.adapters.inputs.input_records import Path, name_of, resolve
+from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.loaders.plain_values import decode, encode, is_generator
 from greedw_p2p.adapters.objects.contents import parts_of, set_part
-from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.host import print_warning
 
@@ -21,9 +21,9 @@ GENERATORS: Final = "script-generators"
 _KEY_TYPES: Final = frozenset({str, int, tuple})
 
 
-def own_generator_states(recipe: Recipe) -> list[tuple[Path, bytes]]:
+def own_generator_states(search: InputSearch) -> list[tuple[Path, bytes]]:
     """Return the generators that a step can reach or a global variable has, with their paths."""
-    holders = [(one.path, one.parts or {}) for one in recipe.search.inputs()]
+    holders = [(one.path, one.parts or {}) for one in search.inputs()]
     holders.append((("__main__",), parts_of(sys.modules["__main__"])))
     generators = {
         id(part): ((*path, key), part)
@@ -34,9 +34,9 @@ def own_generator_states(recipe: Recipe) -> list[tuple[Path, bytes]]:
     return [(path, encode(generator)) for path, generator in generators.values()]
 
 
-def create_generators(recipe: Recipe, states: Iterable[tuple[Path, bytes]]) -> None:
+def create_generators(search: InputSearch, states: Iterable[tuple[Path, bytes]]) -> None:
     """Create the generators that the first batch would create, because the checks precede it."""
-    roots = recipe.roots
+    roots = search.roots()
     for path, state in states:
         with suppress(LookupError, ValueError, RuntimeError):  # ``restore_generators`` reports it
             holder = resolve(roots, path[:-1])
@@ -44,9 +44,9 @@ def create_generators(recipe: Recipe, states: Iterable[tuple[Path, bytes]]) -> N
                 set_part(holder, path[-1], decode(state))
 
 
-def restore_generators(recipe: Recipe, states: Iterable[tuple[Path, bytes]]) -> None:
+def restore_generators(search: InputSearch, states: Iterable[tuple[Path, bytes]]) -> None:
     """Load the result of ``own_generator_states``."""
-    roots = recipe.roots
+    roots = search.roots()
     lost: list[str] = []
     for path, state in states:
         try:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from greedw_p2p.adapters.objects.contents import digest_of, is_a, is_dense, version_of
-from greedw_p2p.adapters.recipes.recipe import class_names
+from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import attributes_of

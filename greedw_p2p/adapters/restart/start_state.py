@@ -14,6 +14,7 @@ from typing import Any, BinaryIO, Final
 import numpy as np
 
 from greedw_p2p.adapters.objects.side_effects import same_groups
+from greedw_p2p.adapters.recipes.optimization import Optimization
 from greedw_p2p.adapters.recipes.recipe import Recipe, named_tensors
 from greedw_p2p.adapters.recipes.sample_undo import restoring_samples
 from greedw_p2p.adapters.recipes.scheduler_state import load_scheduler_state, scheduler_state
@@ -29,18 +30,18 @@ from greedw_p2p.pytorch.tensors import Optimizer, Tensor, torch
 _TREES: Final = "trees"
 
 
-def optimizer_state_of(recipe: Recipe) -> dict[str, Any]:
+def optimizer_state_of(optimization: Optimization) -> dict[str, Any]:
     """Return the states of the optimizer and the schedulers, without copying their tensors."""
-    schedulers = [scheduler_state(scheduler) for scheduler, _ in recipe.schedulers]
-    return {"optimizer": recipe.optimizer.state_dict(), "schedulers": schedulers}
+    schedulers = [scheduler_state(scheduler) for scheduler, _ in optimization.schedulers]
+    return {"optimizer": optimization.optimizer.state_dict(), "schedulers": schedulers}
 
 
-def set_optimizer_state(recipe: Recipe, state: dict[str, Any]) -> None:
+def set_optimizer_state(optimization: Optimization, state: dict[str, Any]) -> None:
     """Load the result of ``optimizer_state_of``. The optimizer takes over its tensors."""
-    clear_moments(recipe.optimizer)
-    with same_groups(recipe.optimizer):
-        load_optimizer(recipe.optimizer, state["optimizer"], keeps_rates=False)
-    for (scheduler, _), stored in zip(recipe.schedulers, state["schedulers"], strict=True):
+    clear_moments(optimization.optimizer)
+    with same_groups(optimization.optimizer):
+        load_optimizer(optimization.optimizer, state["optimizer"], keeps_rates=False)
+    for (scheduler, _), stored in zip(optimization.schedulers, state["schedulers"], strict=True):
         load_scheduler_state(scheduler, stored)
 
 
@@ -82,7 +83,7 @@ def save_state(
     }
     encoded = torch.frombuffer(bytearray(changes), dtype=torch.uint8) if changes else None
     parts = {"tensors": tensors, "averages": averages, "changes": encoded}
-    optimizer = encode_optimizer_state(optimizer_state_of(recipe))
+    optimizer = encode_optimizer_state(optimizer_state_of(recipe.optimization))
     torch.save(parts | optimizer | {"scale": recipe.loss_scale.of_script}, path)
 
 
@@ -115,7 +116,7 @@ def stored_parameters(recipe: Recipe, path: Path) -> set[int]:
 
 def load_optimizer_state(recipe: Recipe, path: Path) -> None:
     """Load only the optimizer and the schedulers."""
-    set_optimizer_state(recipe, decode_optimizer_state(_read(path)))
+    set_optimizer_state(recipe.optimization, decode_optimizer_state(_read(path)))
     place_moments(recipe.optimizer)
 
 

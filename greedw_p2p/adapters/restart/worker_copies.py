@@ -21,7 +21,6 @@ from typing import Any, Final
 import numpy as np
 
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, Path, name_of, resolve
-from greedw_p2p.adapters.inputs.input_rules import class_of
 from greedw_p2p.adapters.inputs.shared_ranges import SharedRanges
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.unread_variables import StepReach
@@ -36,6 +35,7 @@ from greedw_p2p.adapters.objects.contents import (
     set_part,
 )
 from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.script_code.origins import class_of
 from greedw_p2p.adapters.script_code.own_code import ReadNames, is_own_module
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.programs.host import print_warning

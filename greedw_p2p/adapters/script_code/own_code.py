@@ -1,6 +1,5 @@
 """The script's own code, as opposed to installed libraries, and the names that it reads."""
 
-import dis
 import os
 import re
 import sys
@@ -12,6 +11,12 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any, Final
 
+from greedw_p2p.adapters.script_code.bytecode import (
+    Instruction,
+    instructions_of,
+    is_readable,
+    nested_code,
+)
 from greedw_p2p.adapters.script_code.invocation import is_installed
 from greedw_p2p.adapters.script_code.profiling import paused_collection
 from greedw_p2p.shipping.file_access import GREEDW_MODULES
@@ -22,7 +27,6 @@ _IMPLICIT_CALLS: Final = ("__call__", "__getattr__", "__getitem__", "forward", "
 _STANDARD_LIBRARY: Final = os.path.join(os.path.dirname(os.__file__), "")
 _SITES: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 ADDITIONS: Final = ("append", "extend")
-_ATTRIBUTE_READS: Final = frozenset({"LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM"})
 _LOOPS: Final = ("items", "values")
 _CONSUMER: Final = re.compile("POP_TOP|STORE|JUMP|RETURN|YIELD|ITER|UNPACK|COMPARE")
 _REPORTER: Final = re.compile(
@@ -39,11 +43,6 @@ def is_own_module(name: object) -> bool:
         return False
     file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
     return name == "__main__" or (isinstance(file, str) and _is_own_file(file))
-
-
-def module_of(function: object) -> str:
-    """Return the name of the module that defines a function, a partial one or a callable."""
-    return str(getattr(getattr(function, "func", function), "__module__", ""))
 
 
 @cache
@@ -91,10 +90,16 @@ class ReadNames:
         """Return whether the code may read the values of a dict without using their keys."""
         return name in self._looped or (name in self.passed and "values" in self.methods)
 
-    def _add_computed_reads(self, code: CodeType, steps: Sequence[dis.Instruction]) -> None:
+    def _add_computed_reads(self, code: CodeType, steps: Sequence[Instruction]) -> None:
         if {"vars", "__dict__", "attrgetter"} & {*code.co_names}:
             self.computes_attributes = True
             self.loops_over_attributes |= "values" in code.co_names
+        if not is_readable():
+            texts = (*(one.argval for one in steps), *code.co_consts)
+            self.passed.update(one.lstrip("_") for one in texts if isinstance(one, str))
+            self._looped.update(self.passed)
+            self.computes_attributes = True
+            return
         for index, one in enumerate(steps[:-2]):
             if not (one.opname.startswith("LOAD") and isinstance(one.argval, str)):
                 continue
@@ -111,15 +116,15 @@ class ReadNames:
         if code in self.functions:
             return
         self.functions.add(code)
-        instructions = _instructions_of(code)
+        instructions = instructions_of(code)
         self._add_computed_reads(code, instructions)
         for instruction, following in pairwise(instructions):
-            if instruction.opname == "LOAD_METHOD" or "NULL|self" in instruction.argrepr:
+            if instruction.opname == "LOAD_METHOD":
                 self.methods.add(instruction.argval)
-            elif instruction.opname in _ATTRIBUTE_READS:
+            elif instruction.opname in {"LOAD_ATTR", "IMPORT_FROM"}:
                 if following.argval not in ADDITIONS:  # a step may share code with validation
                     self.attributes.add(instruction.argval)
-            elif instruction.opname in {"LOAD_GLOBAL", "LOAD_NAME"}:
+            elif instruction.opname == "LOAD_GLOBAL":
                 self.globals.setdefault(module, set()).add(instruction.argval)
         texts = {constant for constant in code.co_consts if isinstance(constant, str)}
         self.constants.update(texts)
@@ -179,34 +184,24 @@ class ReadNames:
                 self.add(code, module)
 
 
-def _instructions_of(code: CodeType) -> list[dis.Instruction]:
-    """Return the instructions, with two for each pair such as ``LOAD_FAST_LOAD_FAST`` of 3.13."""
-    steps: list[dis.Instruction] = []
-    for one in dis.get_instructions(code):
-        if len(names := re.findall("(?:LOAD|STORE)_FAST", one.opname)) == 2:
-            pairs = zip(names, one.argval, strict=True)
-            steps += (one._replace(opname=name, argval=variable) for name, variable in pairs)
-        else:
-            steps.append(one)
-    return steps
-
-
 @cache
 def is_only_reported(code: CodeType, offset: int) -> bool:
     """Return whether an instruction's value reaches only statements that log or print."""
-    steps = _instructions_of(code)
+    if not is_readable():
+        return False
+    steps = instructions_of(code)
     starts = [max(index for index, one in enumerate(steps) if one.offset <= offset)]
     for start in starts:
         end = next((one for one in steps[start:] if _CONSUMER.search(one.opname)), steps[-1])
         if end.opname == "STORE_FAST":
-            loads = (n for n, one in enumerate(steps) if one.opname.startswith("LOAD_FAST"))
+            loads = (n for n, one in enumerate(steps) if one.opname == "LOAD_FAST")
             starts += [n for n in loads if steps[n].argval == end.argval and n not in starts]
         elif end.opname != "POP_TOP" or not _REPORTER.fullmatch(_callee(steps[: start + 1])):
             return False
     return True
 
 
-def _callee(steps: Sequence[dis.Instruction]) -> str:
+def _callee(steps: Sequence[Instruction]) -> str:
     """Return the last part of the dotted name with which the last statement begins."""
     first = max((n for n, one in enumerate(steps) if _CONSUMER.search(one.opname)), default=0)
     loads = [one for one in steps[first:] if one.opname.startswith("LOAD")]
@@ -214,7 +209,7 @@ def _callee(steps: Sequence[dis.Instruction]) -> str:
     return str([*loads[:1], *attributes][-1].argval) if loads else ""
 
 
-def _has_constant_name(steps: Sequence[dis.Instruction]) -> bool:
+def _has_constant_name(steps: Sequence[Instruction]) -> bool:
     """Return whether the remaining arguments of a call are a constant and a simple default."""
     arguments = [one.opname for one in takewhile(lambda one: "CALL" not in one.opname, steps)]
     while arguments[:1] == ["LOAD_ATTR"]:  # the end of the preceding argument
@@ -223,10 +218,10 @@ def _has_constant_name(steps: Sequence[dis.Instruction]) -> bool:
     return is_simple and arguments[:1] == ["LOAD_CONST"]
 
 
-def _selects_constant(steps: Sequence[dis.Instruction]) -> bool:
+def _selects_constant(steps: Sequence[Instruction]) -> bool:
     """Return whether some instructions take a constant key or attribute of the preceding value."""
     if steps[0].opname == "LOAD_CONST":
-        return steps[1].opname.endswith("_SUBSCR") or steps[1].argrepr == "[]"
+        return steps[1].opname.endswith("_SUBSCR")
     if steps[0].argval == "get":
         return _has_constant_name(steps[1:])
     return steps[0].opname == "LOAD_ATTR" and not hasattr(dict, steps[0].argval)
@@ -234,12 +229,9 @@ def _selects_constant(steps: Sequence[dis.Instruction]) -> bool:
 
 def own_code() -> Iterator[CodeType]:
     """Yield the code of the script's loaded modules, and of all their functions."""
-    pending: list[CodeType] = []
-    for name, module in list(sys.modules.items()):
+    for name, module in reversed(list(sys.modules.items())):
         if is_own_module(name):
             with suppress(OSError, SyntaxError, ValueError, KeyError, TypeError):
                 file = vars(module)["__file__"]
-                pending.append(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True))
-    while pending:
-        yield (code := pending.pop())
-        pending += (constant for constant in code.co_consts if isinstance(constant, CodeType))
+                source = Path(file).read_bytes()
+                yield from nested_code(compile(source, file, "exec", dont_inherit=True))

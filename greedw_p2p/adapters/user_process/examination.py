@@ -57,7 +57,7 @@ class FirstStep:
         self._excluding_time: Final = excluding_time
         self._record: Final = FirstStepRecord(recipe)
         self.summary: Final = summary
-        self.schedule: Final = ScheduleGuard(recipe)
+        self.schedule: Final = ScheduleGuard(recipe.optimization)
         self.changes: ScriptChanges | None = None
         """The record of the set-up. A script that fails a later check needs it for restarts."""
 

@@ -23,7 +23,8 @@ from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
 from greedw_p2p.adapters.recipes.weight_averages import tensors_of, update_now
 from greedw_p2p.adapters.restart.start_state import place_moments
-from greedw_p2p.adapters.script_code.own_code import is_own_module, module_of
+from greedw_p2p.adapters.script_code.origins import module_of
+from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.adapters.user_process.divergence import (
     CHANGED_HOOKS,
     OTHER_SCHEDULE,
@@ -41,15 +42,15 @@ from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_note, print_warning
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.pytorch.tensor_watch import is_watched
-from greedw_p2p.pytorch.tensors import flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Optimizer, flatten_arguments, torch
 
 _PROBE_INTERVAL_FACTOR: Final = 100
 """The probes between kept steps take at most a hundredth of the time."""
 
 
-def lasting_divergence(recipe: Recipe, inputs: InputGuard) -> Divergence | None:
+def lasting_divergence(optimizer: Optimizer, inputs: InputGuard) -> Divergence | None:
     """Return why no job could compute the script's next step, if a cheap check shows that."""
-    if _has_own_hooks(recipe.optimizer):
+    if _has_own_hooks(optimizer):
         return Divergence("registered a hook on its optimizer", is_lasting=True)
     if inputs.obstacle:
         return Divergence.unverified(inputs.obstacle)
@@ -107,7 +108,7 @@ class JobFollower:
 
     def _record(self, inputs: InputGuard) -> None:
         self._inputs = inputs
-        self._schedule = ScheduleGuard(self._recipe)
+        self._schedule = ScheduleGuard(self._recipe.optimization)
         self._digests = self._state_digests()
         self._state = with_aliases(self._recipe.state_tensors())
 
@@ -139,7 +140,7 @@ class JobFollower:
         Unless ``is_quick``, everything is compared after a kept step. A script that ``is_paused``
         between two steps may still restore the training modes, and update its averages.
         """
-        if divergence := lasting_divergence(self._recipe, self._inputs):
+        if divergence := lasting_divergence(self._recipe.optimizer, self._inputs):
             return divergence
         if self._schedule.obstacle:
             return Divergence.unverified(self._schedule.obstacle)
@@ -505,7 +506,7 @@ def _digests_of(groups: dict[str, list[Any]]) -> dict[str, int]:
     return {name: digest_of(values) for name, values in groups.items() if not is_offloaded(values)}
 
 
-def _has_own_hooks(optimizer: Any) -> bool:  # noqa: ANN401
+def _has_own_hooks(optimizer: Optimizer) -> bool:
     """Return whether code of the script would run in steps without gradients."""
     tables = optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks  # noqa: SLF001
     return any(is_own_module(module_of(hook)) for table in tables for hook in table.values())

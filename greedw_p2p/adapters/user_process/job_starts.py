@@ -16,6 +16,7 @@ from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_
 from greedw_p2p.adapters.recipes.sample_undo import restoring_samples
 from greedw_p2p.adapters.recipes.weight_averages import AverageRule
 from greedw_p2p.adapters.restart.script_changes import ScriptChanges
+from greedw_p2p.adapters.restart.script_generators import GENERATORS, own_generator_states
 from greedw_p2p.adapters.restart.worker_copies import WORKER_VALUES
 from greedw_p2p.adapters.user_process import script_role as roles
 from greedw_p2p.adapters.user_process.alone_reasons import AloneReasons
@@ -58,7 +59,7 @@ class JobStarts:
         self._on_use: Final = on_use
         self._role: roles.Role = roles.Starting()
         self._has_followed = False
-        self.order: Final = OrderGuard(recipe)
+        self.order: Final = OrderGuard(recipe.orders, recipe.settings)
         self.reasons: Final = AloneReasons(run.explain_alone)
         self.backoff: Final = Backoff()
         """Delays a further job after a failure."""
@@ -344,6 +345,7 @@ class JobStarts:
     def restart_parts(self, step: int) -> dict[str, object]:
         """Return a restart checkpoint's parts that continue the loader after a step."""
         parts = self.order.restart_parts()
+        parts[GENERATORS] = own_generator_states(self.recipe.search)
         is_following = isinstance(self.role, roles.Following)
         if self.changes and (values := self.changes.workers.state(step, has_job=is_following)):
             parts[WORKER_VALUES] = values
@@ -390,7 +392,7 @@ class JobStarts:
             self._run.offer(pending, recipe, summary, encoded, waits=waits)
             with restoring_samples(recipe, recipe.generators):
                 inputs = InputGuard(recipe, step, self.changes.ignored)
-                guard = PendingGuard(recipe, inputs, ScheduleGuard(recipe))
+                guard = PendingGuard(recipe, inputs, ScheduleGuard(recipe.optimization))
             self._note_offer(pending, guard, step)
             unless_offered.pop_all()
         if waits and isinstance(self.role, roles.Offered) and pending.wait_at_start():

@@ -15,8 +15,9 @@ from greedw_p2p.adapters.refusals.backward_passes import (
     UpdateCounter,
     watch_backward,
 )
-from greedw_p2p.adapters.refusals.loop_observer import OBSERVED_STEPS, LoopObserver, package_name
+from greedw_p2p.adapters.refusals.loop_observer import OBSERVED_STEPS, LoopObserver
 from greedw_p2p.adapters.refusals.rank_support import RankSupport, RankVariableWatch
+from greedw_p2p.adapters.script_code.origins import package_name
 from greedw_p2p.adapters.user_process.script_errors import suppressing_failures
 from greedw_p2p.import_hooks import after_import
 from greedw_p2p.program_errors import TRAINING_CALLS_HINT, NeedsRanksError, ProgramError

@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Final
 
 from greedw_p2p.adapters.loaders.order_files import append_order
-from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.restart.checkpoint import try_encode
-from greedw_p2p.adapters.restart.script_generators import GENERATORS, own_generator_states
 from greedw_p2p.adapters.user_process.divergence import Divergence
+from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.host import print_warning
 
@@ -28,11 +28,10 @@ _CHANGED: Final = "changed the order of the samples"
 class OrderGuard:
     """The guard of one training call. ``step`` is always the number of steps taken."""
 
-    def __init__(self, recipe: Recipe) -> None:
-        self._recipe: Final = recipe
-        self._orders: Final = recipe.orders
-        self._settings: Final = recipe.settings
-        self._followed = range(recipe.settings.first_step, recipe.settings.first_step)
+    def __init__(self, orders: SamplerOrders, settings: ScriptSettings) -> None:
+        self._orders: Final = orders
+        self._settings: Final = settings
+        self._followed = range(settings.first_step, settings.first_step)
         """The steps that the script has taken from its newest job."""
 
         self._own_steps = 0
@@ -80,11 +79,10 @@ class OrderGuard:
         self._followed = range(step, step)
 
     def restart_parts(self) -> dict[str, object]:
-        """Return a restart checkpoint's parts with the order and the generators."""
+        """Return a restart checkpoint's parts with the order."""
         parts: dict[str, object] = {
             SCRIPT_ORDER: self._orders.record(),
             JOB_ORDER: self._orders.adopted or b"",
-            GENERATORS: own_generator_states(self._recipe),
         }
         watch = self._orders.watch
         reads = watch.reads.state() if watch.job_presets is None else None  # a job draws its own

@@ -1,7 +1,7 @@
 """The weights in the process of a following script, and the steps that they lack."""
 
 import time
-from collections.abc import Container, Generator, Iterable, Sequence
+from collections.abc import Container, Generator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
@@ -9,14 +9,17 @@ from greedw_p2p.adapters.objects.contents import MISSING, are_equal
 from greedw_p2p.adapters.objects.side_effects import same_groups
 from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_finite_gradient
 from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.recipe_summary import are_close
-from greedw_p2p.adapters.recipes.used_settings import Groups, numeric_settings
+from greedw_p2p.adapters.recipes.used_settings import (
+    Groups,
+    have_settings,
+    numeric_settings,
+)
 from greedw_p2p.adapters.recipes.weight_averages import load_average, tensors_of, update_now
 from greedw_p2p.adapters.restart.start_state import place_moments
 from greedw_p2p.adapters.user_process.kept_states import KeptState
 from greedw_p2p.pytorch.state.paged_state import clear_moments, retained_moments
 from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
-from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Tensor, host_copy, torch
 
 _ASSIGNED_SETTINGS: Final = frozenset({"lr", "momentum", "betas", "weight_decay", "eps"})
 """Scripts assign these, with Lightning even during ``step``. An optimizer such as Prodigy keeps its
@@ -73,7 +76,8 @@ class OutdatedWeights:
 
     def has_used_settings(self, step: int, groups: Sequence[dict[str, Any]]) -> bool:
         """Return whether the script has taken one of these steps with the groups' numbers."""
-        return all(map(_has_same_numbers, groups, self._groups[step - self.loaded_step - 1]))
+        used = self._groups[step - self.loaded_step - 1]
+        return have_settings(used, numeric_settings(groups))
 
     @contextmanager
     def loading(self) -> Generator[Rollback]:
@@ -81,7 +85,7 @@ class OutdatedWeights:
         before = self.save_rollback()
         groups = self._recipe.optimizer.param_groups
         averages = {n: self.averages[n][0] for n in self._followed_averages()}
-        copies = {n: _host_copies(tensors_of(one)) for n, one in averages.items()}
+        copies = {n: list(map(host_copy, tensors_of(one))) for n, one in averages.items()}
         try:
             yield before
         except BaseException:
@@ -125,7 +129,7 @@ class OutdatedWeights:
 
     def save_rollback(self) -> Rollback:
         """Copy the loaded state to the host."""
-        tensors = _host_copies(one for _, one in self._recipe.state_tensors())
+        tensors = [host_copy(one) for _, one in self._recipe.state_tensors()]
         moments = retained_moments(self._recipe.optimizer)
         return Rollback(self.loaded_step, tensors, moments, self._groups, self.updates)
 
@@ -188,23 +192,6 @@ class _GroupWrites(NamedTuple):
                 )
                 if not (is_assigned or are_equal(old, value)):
                     group[name] = value
-
-
-def _host_copies(tensors: Iterable[Tensor]) -> list[Tensor]:
-    return [one.detach().to("cpu", copy=True) for one in tensors]
-
-
-def _has_same_numbers(stored: dict[str, Any], own: dict[str, Any]) -> bool:
-    """Compare the numeric settings of two parameter groups."""
-
-    def numbers(group: dict[str, Any]) -> list[float]:
-        values: Any = flatten_arguments([group.get(name) for name in stored if name != "params"])
-        scalars = (one for one in values if not torch.is_tensor(one) or one.numel() == 1)
-        return [
-            float(one) for one in scalars if hasattr(one, "__float__") and type(one) is not bool
-        ]
-
-    return are_close(numbers(stored), numbers(own))
 
 
 def _copy_group(group: dict[str, Any]) -> dict[str, Any]:

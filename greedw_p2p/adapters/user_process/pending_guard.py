@@ -62,7 +62,7 @@ class PendingGuard:
         """Return why no job could compute the script's steps, if that is known."""
         if self.schedule.obstacle:
             return Divergence.unverified(self.schedule.obstacle)
-        return lasting_divergence(self._recipe, self.inputs)
+        return lasting_divergence(self._recipe.optimizer, self.inputs)
 
     def check(self, steps_done: int, *, is_paused: bool = True) -> Divergence | None:
         """Compare everything. A script that ``is_paused`` may still restore its training modes.

@@ -11,7 +11,6 @@ ask for its error. If catching up fails too, the script is restarted from its re
 error of its own then occurs again, in its own loop.
 """
 
-import inspect
 import math
 import shutil
 import time
@@ -25,10 +24,10 @@ from typing import Final, TypeVar
 from greedw_p2p.adapters.inputs.input_records import undone
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.weight_averages import INTERCEPTORS, AverageRule, averages_of
-from greedw_p2p.adapters.refusals.loop_observer import package_name
 from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
 from greedw_p2p.adapters.restart.own_states import SavingTime, unused_parts
 from greedw_p2p.adapters.restart.worker_copies import is_in_shared_memory
+from greedw_p2p.adapters.script_code.origins import call_stack, package_name
 from greedw_p2p.adapters.user_process import alone_reasons, failures
 from greedw_p2p.adapters.user_process import script_role as roles
 from greedw_p2p.adapters.user_process.divergence import Divergence, divergence_of
@@ -550,7 +549,7 @@ def _is_inner_step(optimizer: object) -> bool:
     """Return whether a hook belongs to ``super().step()``, for which PyTorch runs hooks too."""
     wrappers = (
         frame
-        for frame, _ in traceback.walk_stack(inspect.currentframe())
+        for frame in call_stack()
         if frame.f_code.co_qualname == "Optimizer.profile_hook_step.<locals>.wrapper"
     )
     return sum(frame.f_locals.get("self") is optimizer for frame in wrappers) > 1

@@ -7,9 +7,9 @@ from functools import cached_property
 from typing import Any, Final, cast
 
 from greedw_p2p.adapters.inputs.metric_watch import RETURNS_UPDATES
-from greedw_p2p.adapters.objects.side_effects import assigned
-from greedw_p2p.adapters.recipes.recipe import class_names
+from greedw_p2p.adapters.objects.side_effects import assigned, set_items
 from greedw_p2p.adapters.recipes.step_values import BatchValues, Combination, ValueColumn, record
+from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 
@@ -76,8 +76,7 @@ class MetricStates:
         finally:
             self.results.clear()
             for one, attributes in saved:
-                attributes_of(one).clear()
-                attributes_of(one).update(attributes)
+                set_items(attributes_of(one), attributes)
 
     def checked(self, column: ValueColumn) -> ValueColumn:
         """Return a state's column, given the way in which the state accumulates over batches."""

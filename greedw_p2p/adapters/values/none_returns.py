@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from types import CodeType, FrameType
 from typing import Any, Final
 
+from greedw_p2p.adapters.script_code.origins import package_name
 from greedw_p2p.adapters.script_code.profiling import profiling
 from greedw_p2p.programs.type_guards import is_mapping
 from greedw_p2p.pytorch.tensors import torch
@@ -24,7 +25,7 @@ def may_return_none(step: Callable[[], object]) -> bool:
     returned: list[tuple[CodeType, object]] = []
 
     def record(frame: FrameType, event: str, value: Any) -> None:  # noqa: ANN401
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        package = package_name(frame)
         if event != "return" or package in _IGNORED_PACKAGES:
             return
         if value.numel() == 1 if torch.is_tensor(value) else is_mapping(value):

@@ -132,7 +132,9 @@ def test_hand_over_finds_one_sample_that_has_changed_through_shared_memory(monke
     monkeypatch.setattr("greedw_p2p.adapters.guards.sample_digests._READING_S", 600)
     data = Relabeled()
     recipe, changes = set_up(data=data)
-    guard = PendingGuard(recipe, InputGuard(recipe, 0, changes.ignored), ScheduleGuard(recipe))
+    guard = PendingGuard(
+        recipe, InputGuard(recipe, 0, changes.ignored), ScheduleGuard(recipe.optimization)
+    )
     assert guard.check_hand_over(0, None) is None
 
     data.label[0] = 1

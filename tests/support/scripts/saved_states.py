@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import torch
 
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
-from greedw_p2p.adapters.recipes.recipe import PeriodicScheduler, Recipe
+from greedw_p2p.adapters.recipes.optimization import PeriodicScheduler
+from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.restart.checkpoint import ChangedAttributes, RestartCheckpoint
 from greedw_p2p.adapters.restart.script_changes import ScriptChanges
 from greedw_p2p.description.program_settings import ScriptSettings

@@ -87,7 +87,7 @@ def _write_state(files: OwnWeightFiles, recipe: Recipe, trained: Container[int],
 
 def _optimizer_tree(recipe: Recipe, step: int) -> dict[str | int, object]:
     """Return the state under the keys that it has in a job, whose part 0 is the clipping."""
-    state = optimizer_state_of(recipe)
+    state = optimizer_state_of(recipe.optimization)
     return {
         "steps": step,
         "total_steps": recipe.settings.steps,
