@@ -2,16 +2,16 @@
 
 import itertools
 import random
-import sys
-from collections import OrderedDict, defaultdict, deque
+from collections import OrderedDict, deque
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import numpy as np
 
+from greedw_p2p.programs.generator_search import all_generators, generator_types
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
 
@@ -22,10 +22,6 @@ to hold samples."""
 _OBJECTS_MAX: Final = 20_000
 """Maximum objects that one search visits, which takes about 20 ms."""
 
-_ITEM_OBJECTS_MAX: Final = 128
-"""The same limit for each further item of a long container."""
-
-_LISTS_AND_DICTS: Final[Any] = frozenset({list, tuple, dict, OrderedDict, defaultdict})
 _TABLES: Final[Any] = frozenset({dict, OrderedDict, set})
 
 
@@ -46,15 +42,14 @@ class ProgramGenerators:
 
     def search(self, roots: Iterable[object], excluded: "ProgramGenerators | None" = None) -> None:
         """Add the generators that can be reached from these objects, in a reproducible order."""
-        long: list[Any] = []
         for value in _reachable(roots, excluded._generators if excluded else ()):  # noqa: SLF001
             if _is_generator(value) and not any(value is known for known in self._generators):
                 self._generators.append(value)
-            elif type(value) in _LISTS_AND_DICTS and len(cast("Any", value)) > _ITEMS_MAX:
-                long.append(value)
-        known = set(map(id, (*self._generators, *self._unseeded)))
-        for container in long:
-            self._unseeded.extend(_remaining_generators(container, known))
+
+    def add_unseeded(self, roots: Iterable[object]) -> None:
+        """Add the generators of these objects that the limits of ``search`` have hidden."""
+        known = {*self._generators, *self._unseeded}
+        self._unseeded.extend(all_generators(roots) - known)
 
     @property
     def is_complete(self) -> bool:
@@ -62,7 +57,7 @@ class ProgramGenerators:
         return all(one in self._generators for one in self._unseeded)
 
     def with_unseeded(self) -> "ProgramGenerators":
-        """Return these generators and those after the first items of long containers.
+        """Return these generators and those of ``add_unseeded``.
 
         Seeding the latter for each micro-batch would be slow, and would change the draws of stored
         jobs. A script's checks only restore them, and keep the script on its machine.
@@ -127,20 +122,6 @@ def discarding_new_generators(roots: Iterable[object]) -> Generator[None]:
                 table.update(before)
 
 
-def _remaining_generators(container: Any, known: set[int]) -> Iterator[object]:  # noqa: ANN401
-    """Yield a long container's new generators, unless its last item shows that it holds data."""
-
-    def new_in(item: object) -> list[object]:
-        parts = itertools.islice(_reachable([item]), _ITEM_OBJECTS_MAX)
-        return [one for one in parts if _is_generator(one) and id(one) not in known]
-
-    items = container.values() if hasattr(container, "values") else container
-    if new_in(next(reversed(items), None)):
-        for generator in itertools.chain.from_iterable(map(new_in, list(items))):
-            known.add(id(generator))
-            yield generator
-
-
 def _reachable(roots: Iterable[object], excluded: Iterable[object] = ()) -> Iterator[object]:
     pending = deque(roots)
     seen = set(map(id, excluded))
@@ -158,12 +139,6 @@ def _reachable(roots: Iterable[object], excluded: Iterable[object] = ()) -> Iter
 
 def _is_opaque(kind: type) -> bool:
     return issubclass(kind, ModuleType | type | str | bytes | int | float)
-
-
-def _is_generator(value: object) -> bool:
-    torch: Any = sys.modules.get("torch")
-    kinds = random.Random, np.random.Generator, np.random.RandomState
-    return issubclass(type(value), kinds if torch is None else (*kinds, torch.Generator))
 
 
 def _referents_of(value: Any, of_classes: dict[type, list[object]]) -> Iterator[object]:  # noqa: ANN401
@@ -189,3 +164,7 @@ def _referents_of(value: Any, of_classes: dict[type, list[object]]) -> Iterator[
         yield from value[:_ITEMS_MAX]
     yield from attributes_of(value).values()  # pyright: ignore[reportUnknownArgumentType]
     yield from of_classes[kind]
+
+
+def _is_generator(value: object) -> bool:
+    return issubclass(type(value), generator_types())

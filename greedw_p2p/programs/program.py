@@ -149,6 +149,9 @@ class Program(ABC):
         self.obstacle = ""
         """A known reason why batches cannot be split, or empty."""
 
+        self.is_splittable = True
+        """Whether the job's analysis has found that parts of a batch give its gradient."""
+
         self.slicings: Sequence[BatchSlicing | None] = (None,)
         """The ways to form micro-batches, in the order in which the analysis tries them."""
 

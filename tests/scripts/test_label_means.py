@@ -35,12 +35,18 @@ SMALL_WHOLE = (
     "labels and samples", "mean and sum", "balance", "zero times balance",
     "inactive balance", "broadcast balance", "stacked balance",
 )  # fmt: skip
-TRAINER_SPLIT = "tokens", "tokens, ramp", "no items"
+TRAINER_SPLIT = "tokens", "tokens, ramp", "tokens, late", "no items"
 TRAINER_WHOLE = (
     "balance", "balance, large", "balance, ramp", "balance, late", "balance, single batches",
     "samples", "samples, few labels",
 )  # fmt: skip
 SHARES = [(0, 1), (1, 1), (2, 3), (5, 1), (6, 18)]
+MIDDLE_TERMS = (
+    ("balance, once", SHARES),
+    ("no items, middle", SHARES),
+    ("tokens, middle", SHARES),
+    ("tokens, middle", None),
+)
 
 
 def train_with_python(script, option):
@@ -87,6 +93,8 @@ def small_terms():
     for loss in (*SMALL_SPLIT, *SMALL_WHOLE):
         compare("small_terms.py", loss, is_whole=loss in SMALL_WHOLE)
     assert "stay whole" in submit_and_train("small_terms.py", "sum and decay")[3]
+    with pytest.raises(AssertionError, match="the loss has a new term"):
+        submit_and_train("small_terms.py", "later term")
 
 
 def trainer_terms():
@@ -98,8 +106,9 @@ def trainer_terms():
     np.testing.assert_allclose(submit_and_train(script, "count, random masks")[0], 1, 1e-6)
     assert "stay whole" in submit_and_train(script, "balance, bfloat16")[3]
     assert "stay whole" not in submit_and_train(script, "tokens, bfloat16")[3]
-    with pytest.raises(AssertionError, match="the loss has a new term"):
-        submit_and_train(script, "balance, once")
+    for loss, shares in MIDDLE_TERMS:
+        with pytest.raises(AssertionError, match="the loss has a new term"):
+            submit_and_train(script, loss, shares)
     with pytest.raises(ProgramError, match="not proportional to the loss"):
         submit_and_train(script, "backward")
 

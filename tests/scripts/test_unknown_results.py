@@ -216,6 +216,10 @@ def test_job_computes_steps_that_need_no_earlier_batches_of_a_metric(compare, fr
 
 
 GENERATORS = {
+    "middle": """
+        data.rows = [(n, {"rng": random.Random(n) if n == 70 else None}) for n in range(300)]
+        shift = lambda self, n: self.rows[n][1]["rng"].random() if n == 70 else 0
+    """,
     "list": """
         data.rngs = [numpy.random.default_rng(n) for n in range(100)]
         shift = lambda self, n: self.rngs[n].normal()
@@ -236,7 +240,7 @@ GENERATORS = {
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("framework", "name"),
-    [*((one, "list") for one in PACKAGES), ("loop", "dict"), ("loop", "parts")],
+    [*((one, "list") for one in PACKAGES), ("loop", "dict"), ("loop", "parts"), ("loop", "middle")],
 )
 def test_data_set_with_many_generators_stays_alone_and_unchanged(compare, framework, name):
     warnings, steps = compare(GENERATORS[name], framework)
@@ -259,12 +263,12 @@ def test_modified_rows_are_restored_beyond_the_limit_of_the_copies(compare):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("parts", [1, 96])
-def test_loader_workers_inherit_no_file_that_a_check_has_opened(compare, parts):
+@pytest.mark.parametrize(("parts", "places"), [(1, 96), (96, 1), (1, 5000)])
+def test_loader_workers_inherit_no_file_that_a_check_has_opened(compare, parts, places):
     source = f"""
         data = torch.utils.data.ConcatDataset([Data(96 // {parts}) for _ in range({parts})])
         for part in data.datasets:
-            part.openers = [None] * len(part)
+            part.openers = [None] * {places} + [0]
         workers = 1
         def shift(self, n):
             self.openers[n] = self.openers[n] or os.getpid()
@@ -274,9 +278,10 @@ def test_loader_workers_inherit_no_file_that_a_check_has_opened(compare, parts):
 
 
 @pytest.mark.slow
-def test_job_lacks_a_change_that_the_first_workers_of_many_data_sets_lack(compare):
-    source = """
-        data = torch.utils.data.ConcatDataset([Data(1) for _ in range(96)])
+@pytest.mark.parametrize("parts", [96, 304])
+def test_job_lacks_a_change_that_the_first_workers_of_many_data_sets_lack(compare, parts):
+    source = f"""
+        data = torch.utils.data.ConcatDataset([Data(1) for _ in range({parts})])
         def on_start(value=1):
             for part in data.datasets:
                 part.value = value
@@ -284,10 +289,83 @@ def test_job_lacks_a_change_that_the_first_workers_of_many_data_sets_lack(compar
         workers = 1
         shift = lambda self, n: self.value
     """
+    assert min(compare(source, "lightning")[1]) > parts // 8
+
+
+@pytest.mark.slow
+def test_job_lacks_a_change_of_a_dict_that_the_first_workers_lack(compare):
+    source = """
+        data.options = {"shift": 0}
+        on_start = lambda: data.options.update(shift=1)
+        workers = 1
+        shift = lambda self, n: self.options["shift"]
+    """
     assert min(compare(source, "lightning")[1]) > 12
 
 
+@pytest.mark.slow
+def test_change_inside_one_of_hundreds_of_data_sets_ends_the_job(compare):
+    source = """
+        class Options:
+            value = 0
+        data = torch.utils.data.ConcatDataset([Data(1) for _ in range(304)])
+        for part in data.datasets:
+            part.options = Options()
+        def after_epoch():
+            data.datasets[290].options.value = 5
+        shift = lambda self, n: self.options.value
+    """
+    assert "changed datasets.290.options.value" in compare(source)[0]
+
+
+@pytest.mark.slow
+def test_job_computes_the_steps_of_a_script_with_large_tables_and_a_cache(compare):
+    source = """
+        words = {str(n): n for n in range(70_000)}
+        rows = [{"word": str(n), "tokens": [1, 2]} for n in range(70_000)]
+        cache = [None] * 5000
+        def shift(self, n):
+            cache[n] = cache[n] or (words[rows[n]["word"]] / 99,)
+            return cache[n][0]
+    """
+    assert compare(source) == ("", set(range(4, 25)))
+
+
+@pytest.mark.slow
+def test_script_computes_a_later_step_that_extends_a_long_list(compare):
+    source = """
+        bank = [0.0] * 70_000
+        late = lambda x: bank.append(1.0) or 1 + bank[-9]
+    """
+    assert "changed bank inside its step" in compare(source)[0]
+
+
 UNKNOWN = {
+    "each step changes and uses the variable long": """
+        long = [0.0] * 70_000
+        def always(x):
+            long.append(x.mean().item())
+            return 1 + long[-9]
+    """,
+    "each step changes seen of the model, which is too large": """
+        net.seen = [[] for _ in range(300)]
+        always = lambda x: net.seen[7].append(1) or 1
+    """,
+    "each step changes totals, which is too large": """
+        totals = numpy.zeros(2**18)
+        def always(x):
+            totals[0] += 1
+            return 1
+    """,
+    "the gradient of the compared samples fails": """
+        always = lambda x: 1 + (0 * net.bias.sum() + len(x) - 2).abs().sqrt()
+    """,
+    "a step on the first samples fails with OutOfMemoryError": """
+        from greedw_p2p.adapters.recipes import recipe
+        def fail(*_):
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        recipe.gradient_norm = fail
+    """,
     "its samples differ from one read to the next": """
         Data.__getitem__ = lambda self, n: {"x": torch.ones(1), "id": os.urandom(8).hex()}
     """,
@@ -317,6 +395,15 @@ def test_script_computes_its_steps_if_a_check_raises_or_reaches_a_limit(compare,
 
     assert reason in warnings
     assert steps <= {4}  # the check by outcome needs the job's first step
+
+
+@pytest.mark.slow
+def test_script_that_needs_its_job_is_warned_of_an_unknown_gradient(compare):
+    source = UNKNOWN["a step on the first samples fails with OutOfMemoryError"]
+    warnings, steps = compare(source, own_steps=0)
+
+    assert warnings.count("cannot compare the gradients") == 1
+    assert steps == set(range(1, 25))
 
 
 def test_attempt_describes_an_exception():

@@ -9,13 +9,16 @@ After the first two, the checks therefore add two such passes to each interval o
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown
 from greedw_p2p.adapters.checks.noise import NOISE_FACTOR
-from greedw_p2p.adapters.recipes.checked_outcome import NORM_FACTOR, CheckedOutcome, compute_outcome
-from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.adapters.recipes.checked_outcome import (
+    NORM_FACTOR,
+    CheckedOutcome,
+    warn_of_unknown_norm,
+)
 from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.programs.device_turn import DEVICE_TURN
@@ -42,8 +45,12 @@ def is_checked(settings: ScriptSettings, step: int) -> bool:
 class OutcomeCheck:
     """The side of the user's process."""
 
-    def __init__(self, recipe: Recipe, settings: ScriptSettings) -> None:
-        self._recipe, self._settings = recipe, settings
+    def __init__(
+        self, compute: Callable[..., CheckedOutcome], settings: ScriptSettings, *, needs_job: bool
+    ) -> None:
+        """``compute`` is ``compute_outcome`` for the script's recipe."""
+        self._compute, self._settings = compute, settings
+        self._needs_job: Final = needs_job
         self._own: dict[int, CheckedOutcome] = {}
         self._first: CheckedOutcome | None = None
         self._prepared_step = -1
@@ -54,7 +61,7 @@ class OutcomeCheck:
         """Compute this side if it is due, while the process has the step's weights and the turn."""
         if step != self._prepared_step and is_checked(self._settings, step):
             DEVICE_TURN.take()
-            self._own = {step: compute_outcome(self._recipe, step)}
+            self._own = {step: self._compute(step)}
             self._first = self._first or self._own[step]
         self._prepared_step = step
 
@@ -78,13 +85,14 @@ class OutcomeCheck:
                 if (excess := abs(found - expected) - factor * tolerance * scale) <= 0:
                     continue
                 DEVICE_TURN.take()
-                rerounded = rerounded or compute_outcome(self._recipe, step, rerounds=True)
+                rerounded = rerounded or self._compute(step, rerounds=True)
                 if excess <= NOISE_FACTOR * abs(rerounded[field] - expected):
                     continue
-            # A backward pass may overflow in float16, or lack memory on one machine.
+            elif field and self._needs_job:
+                warn_of_unknown_norm()
+                return ""
             elif field:
-                continue
+                return Unknown("the gradient of the compared samples fails or is not finite")
             return f"the {name} of the same samples is {found:.5g} on them and {expected:.5g} here"
-        if math.isfinite(own.norm + other.norm):
-            self.verified_step = step
+        self.verified_step = step
         return ""

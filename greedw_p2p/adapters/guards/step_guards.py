@@ -12,7 +12,7 @@ from typing import Final
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
-from greedw_p2p.adapters.guards.write_checks import carried_variable
+from greedw_p2p.adapters.guards.write_checks import carried_variable, written_data
 from greedw_p2p.adapters.inputs.data_rotation import DataRotation
 from greedw_p2p.adapters.inputs.input_records import InputChange, Path, name_of
 from greedw_p2p.adapters.inputs.input_search import OBJECTS_MAX
@@ -29,6 +29,10 @@ from greedw_p2p.adapters.recipes.weight_averages import tensors_of
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.host import print_warning
 from greedw_p2p.pytorch.tensors import Tensor, torch
+
+_BUFFER_REMEDY: Final = (
+    "To train on the cluster, keep that state in a buffer of the model: register_buffer()"
+)
 
 
 def _followed_tensors(recipe: Recipe) -> list[Tensor]:
@@ -59,25 +63,34 @@ class InputGuard:
     """
 
     def __init__(
-        self, recipe: Recipe, step: int, ignored: set[Path], unread: Sequence[str] | None = None
+        self,
+        recipe: Recipe,
+        step: int,
+        ignored: set[Path],
+        unread: Sequence[str] | None = None,
+        *,
+        needs_job: bool = False,
     ) -> None:
         """Record the inputs. The paths of those that a step writes are added to ``ignored``.
 
         ``unread`` has the unread variables of a job that an earlier process has submitted.
+        A script that ``needs_job`` may lack the memory for a backward pass.
         """
         self._recipe: Final = recipe
         self._ignored: Final = ignored
         self._reach: Final = recipe.step_reach(unread)
         followed = _followed_tensors(recipe)
         self.inputs: Final = _compared_inputs(recipe, self._reach, followed)
-        self._probe: Final = StepProbe(recipe, step)
+        self._probe: Final = StepProbe(recipe, step, needs_job=needs_job)
         # What reading and computing change themselves, such as a cache, changes on members too.
-        for change in (*self._probe.calibrate(self.inputs), *recipe.writes.variables):
+        probed = self._probe.calibrate(self.inputs)
+        for change in (*probed, *recipe.writes.variables):
             if not (change.input.data and change.input.data.tolerate_caches()):
                 ignored.add(change.path)
         self.has_repeated_loss: Final = self._probe.has_repeated_loss
         self._environment: Final = dict(os.environ)
         self._carried: Final = carried_variable(recipe)
+        self._written: Final = written_data(recipe, probed)
         self._unused: Final[dict[object, tuple[Place, str]]] = {}
         """The unnamed variables that have changed, with their names. Each probe hides them."""
 
@@ -93,9 +106,9 @@ class InputGuard:
     @property
     def obstacle(self) -> str:  # noqa: PLR0911
         """Why the members' steps cannot be verified; empty if they can."""
-        if not self.inputs.is_complete:
-            return f"a step can reach more than {OBJECTS_MAX:,} objects"
         search = self._recipe.search
+        if not search.is_complete:
+            return f"a step can reach more than {OBJECTS_MAX:,} objects"
         if deep := [name for name in sorted(search.names.late) if name in search.cut_variables]:
             return (
                 f"a step reads {deep[0]} without naming it, and its earlier changes are unknown. "
@@ -103,21 +116,24 @@ class InputGuard:
             )
         if not self._recipe.generators.is_complete:
             return (
-                "it has too many random number generators for a job to seed. To train on the "
-                "cluster, let the samples share one generator"
+                "it has too many random number generators for a job to seed, or too deeply nested "
+                "ones. To train on the cluster, keep one generator in an attribute"
             )
         if uses := self._recipe.metric_uses:
             return uses[0].describe()
         if error := self._probe.recorded.error:
             return f"a step on the first samples fails with {error}"
-        if isinstance(self._carried, Unknown):
+        for result in self._carried, self._written:
+            if isinstance(result, Unknown):
+                return f"the check of the variables that a step writes fails with {result.reason}"
+        if self._written:
             return (
-                f"the check of the variables that a step writes fails with {self._carried.reason}"
+                f"each step changes {self._written}, which is too large for the checks to restore, "
+                f"so the result can differ from that of python. {_BUFFER_REMEDY}"
             )
-        return self._carried and (
-            f"each step changes and uses the variable {self._carried}. To train on the cluster, "
-            "keep that state in a buffer of the model: register_buffer()"
-        )
+        if self._carried:
+            return f"each step changes and uses the variable {self._carried}. {_BUFFER_REMEDY}"
+        return ""
 
     def changed_environment_variable(self) -> str:
         """Return a changed variable of the environment that the step's code names, or else ""."""

@@ -1,10 +1,15 @@
 """Refuses a script whose step writes something that the job cannot reproduce."""
 
+from collections.abc import Iterable
+from itertools import compress
 from types import CellType, FunctionType, ModuleType
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
 from greedw_p2p.adapters.checks.noise import is_repeated
+from greedw_p2p.adapters.inputs.data_records import DataStore
 from greedw_p2p.adapters.inputs.input_records import (
+    COLLATE_ROOT,
+    DATA_ROOT,
     MODEL_ROOT,
     OPTIMIZER_ROOT,
     InputChange,
@@ -29,7 +34,7 @@ from greedw_p2p.adapters.script_code.own_code import own_code
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.pytorch.model.fixed_draws import uncompiled
 from greedw_p2p.pytorch.model.replicated_slots import is_normalization
-from greedw_p2p.pytorch.tensors import flatten_arguments
+from greedw_p2p.pytorch.tensors import flatten_arguments, torch
 
 
 def check_step_writes(recipe: Recipe) -> None:
@@ -112,6 +117,31 @@ def carried_variable(recipe: Recipe) -> str | Unknown:
     if used:
         return places[used[0].identity][1]
     return loss if isinstance(loss, Unknown) else ""
+
+
+def written_data(recipe: Recipe, changes: Iterable[InputChange]) -> str | Unknown:
+    """Return the name of large data that the loss changes, or else "".
+
+    A probe has made the ``changes``. Those from its reads of samples only fill a cache.
+    """
+    observed = {one.identity for one in recipe.writes.variables}
+    data = [
+        one.input
+        for one in changes
+        if one.is_direct and one.input.parts is None and one.identity not in observed
+        if one.path[0] not in {DATA_ROOT, COLLATE_ROOT} and not torch.is_tensor(one.input.value)
+        if one.input.is_large_array() or not is_a(one.input.value, ARRAYS)
+    ]
+
+    def first_written() -> str:
+        with recipe.dry_run():
+            batch, position = next(recipe.dry_run_batches(first=1))
+            records = DataStore().records_of([one.value for one in data])
+            recipe.loss(batch, position)
+            changed = compress(data, (one.has_changed() or not one.is_exact for one in records))
+            return next((name_of(one.path) for one in changed), "")
+
+    return attempt(first_written) if data else ""
 
 
 def step_dependent(recipe: Recipe) -> list[InputChange]:

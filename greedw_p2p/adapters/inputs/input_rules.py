@@ -2,6 +2,7 @@
 
 import sys
 from argparse import Namespace
+from collections import deque
 from functools import lru_cache
 from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
@@ -17,7 +18,7 @@ from greedw_p2p.adapters.objects.contents import (
     is_frame,
     parts_of,
 )
-from greedw_p2p.adapters.script_code.origins import class_of, library_classes
+from greedw_p2p.adapters.script_code.origins import class_of, library_classes, module_of
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch
@@ -27,7 +28,7 @@ _ADAPTERS: Final = "greedw_p2p.adapters."
 
 
 _SEARCHED_ITEMS_MAX: Final = 256
-"""A longer container is data, and is compared as a whole."""
+"""A longer container of samples is data, and is compared as a whole."""
 
 
 _SEARCHED_TENSORS_MAX: Final = 4096
@@ -191,12 +192,21 @@ def is_long(found: Input, earlier_items: int = 0) -> bool:
     if found.path[-1] in MODULE_TABLES or not is_a(value, CONTAINERS) or not len(value):
         return False
     first: Any = next(iter(value.values() if is_a(value, dict) else value), None)
+    if _is_searched_item(first):
+        return False
     has_weights = found.path[0] != DATA_ROOT and is_a(first, torch.Tensor)
     if len(value) > (_SEARCHED_TENSORS_MAX if has_weights else _SEARCHED_ITEMS_MAX):
         return True
     is_short = has_weights or len(value) < _DATA_ITEMS_MIN
     limit = _NESTED_SHORT_ITEMS_MAX if is_short else _NESTED_ITEMS_MAX
     return earlier_items > limit and not callable(first)
+
+
+def _is_searched_item(item: object) -> bool:
+    """Return whether an item is a data set or code, whose inner objects a digest would omit."""
+    is_transform = callable(item) and is_own_module(module_of(item))
+    is_transform &= not hasattr(type(item), "__getitem__")  # a graph is a callable sample
+    return is_transform or is_a(item, (torch.utils.data.Dataset, torch.nn.Module))
 
 
 def is_part(owner: Input, key: object) -> bool:
@@ -217,3 +227,12 @@ def is_samples(value: Any) -> bool:  # noqa: ANN401
     if is_a(value, list | tuple):
         return len(value) >= _DATA_ITEMS_MIN or any(is_a(item, ARRAYS) for item in value)
     return is_a(value, ARRAYS)
+
+
+def may_be_memory_bank(found: Input) -> bool:
+    """Return whether a long container has numbers or arrays, and the step's own code names it."""
+    value = found.value
+    if not (found.is_direct and is_a(value, (list, deque, dict))) or found.path[0] == DATA_ROOT:
+        return False
+    kinds: Any = {int, float, *ARRAYS}
+    return kinds.issuperset(map(type, value.values() if is_a(value, dict) else value))

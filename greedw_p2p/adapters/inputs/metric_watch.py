@@ -18,7 +18,8 @@ from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.objects.side_effects import assigned, preserved
+from greedw_p2p.adapters.objects.contents import is_dense
+from greedw_p2p.adapters.objects.side_effects import assigned, preserved, restore_tensor
 from greedw_p2p.adapters.script_code.origins import call_stack, package_name
 from greedw_p2p.adapters.script_code.own_code import is_only_reported, own_code
 from greedw_p2p.programs.type_guards import attributes_of
@@ -129,6 +130,9 @@ class _MetricWatch:
         if not (RETURNS_UPDATES in attributes_of(metric) or id(metric) in self._created):
             if self._undoes:
                 self._stack.enter_context(preserved(metric))
+                # The search of the inputs omits metrics, so nothing else restores a large state.
+                for state in filter(is_dense, attributes_of(metric).values()):
+                    self._stack.callback(restore_tensor, state, state.detach().clone())
             if name == "update" or (name == "forward" and _may_be_read(metric)):
                 self._note(metric, is_update=True)
         with assigned(self, _is_in_call=True):

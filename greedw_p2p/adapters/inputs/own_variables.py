@@ -12,9 +12,9 @@ from typing import Final
 import numpy as np
 
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign
-from greedw_p2p.adapters.inputs.input_rules import is_own_input
+from greedw_p2p.adapters.inputs.input_rules import is_own_input, may_be_memory_bank
 from greedw_p2p.adapters.inputs.input_search import InputSearch
-from greedw_p2p.adapters.inputs.step_inputs import StepInputs, frequent_data
+from greedw_p2p.adapters.inputs.step_inputs import StepInputs, data_change, frequent_data
 from greedw_p2p.adapters.objects.contents import MISSING, is_a, parts_of, version_of
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
@@ -36,6 +36,7 @@ class OwnVariables:
         inputs.omit(state)
         own = list(filter(is_own_input, inputs.inputs))
         self._versions: Final = {one: 0 for one in own if is_a(one.value, torch.Tensor)}
+        self._lengths: Final = {one: 0 for one in inputs.data() if may_be_memory_bank(one)}
         arrays = frequent_data([one for one in own if is_a(one.value, np.ndarray)])
         inputs.inputs = [one for one in own if one.parts is not None or one in arrays]
         for one in inputs.inputs:
@@ -56,10 +57,11 @@ class OwnVariables:
 
     @contextmanager
     def watching(self, writes: list[InputChange], *, undoes: bool = True) -> Generator[None]:
-        """Return a context whose writes are added to a list. Those to tensors are never undone."""
+        """Return a context whose writes are added to a list. Those to data are never undone."""
         for change in self._inputs.changes(is_thorough=False):
             self._inputs.accept(change)
         self._versions.update({one: version_of(one.value) for one in self._versions})
+        self._lengths.update({one: len(one.value) for one in self._lengths})
         try:
             yield
         finally:
@@ -72,3 +74,7 @@ class OwnVariables:
                         assign(change.input.value, change.key, change.old_value())
             written = (one for one, old in self._versions.items() if version_of(one.value) != old)
             writes += (InputChange(one, MISSING, one.is_direct) for one in written)
+            resized = (one for one, old in self._lengths.items() if len(one.value) != old)
+            writes += (
+                one for one in map(data_change, resized) if one.identity not in self._ignored
+            )

@@ -3,7 +3,6 @@
 import io
 import itertools
 import warnings
-from collections import deque
 from collections.abc import (
     Callable,
     Container,
@@ -17,21 +16,22 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final
 
 from greedw_p2p.adapters.inputs.input_records import (
-    DATA_ROOT,
     MODEL_ROOT,
     Input,
     InputChange,
     assign,
     name_of,
 )
+from greedw_p2p.adapters.inputs.input_rules import may_be_memory_bank
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.unread_variables import UnreadSelection, key_of
 from greedw_p2p.adapters.objects.contents import (
-    ARRAYS,
     CONTAINERS,
     MISSING,
+    copy_content,
     digest_of,
+    has_same_items,
     is_a,
     is_dense,
     memory_of,
@@ -50,7 +50,6 @@ _TENSOR_TABLES: Final = ("_buffers", "_parameters")
 _PERMITTED_ITERATORS: Final[Any] = (io.IOBase, itertools.count)
 """Logs and sources of ids. The repetition of a loss shows whether it depends on one."""
 
-_BANK_ITEMS_MAX: Final = 2**16
 _BACKUP_ELEMENTS_MIN: Final = 2**24
 """The smallest tensors are backed up, up to this total or twice the trained parameters."""
 
@@ -64,8 +63,8 @@ class ObservedCall:
         self._names: Final = search.names
         self._inputs: Final = StepInputs(search, with_data=False, with_samples=False)
         self._inputs.omit(trained)
-        for one in filter(_may_be_memory_bank, self._inputs.data()):
-            one.parts = parts_of(one.value)
+        banks = filter(may_be_memory_bank, self._inputs.data())
+        self._banks: Final = {one: copy_content(one.value) for one in banks}
         found = [one for one in self._inputs.inputs if is_dense(one.value)]
         owned = {memory_of(one.value) for one in found if _is_registered(one)}
         # A view of a module's tensor, as in a state_dict, changes with that tensor.
@@ -144,6 +143,10 @@ class ObservedCall:
             or (one in self._digests and digest_of(one.value) != self._digests[one])
         ]
         self.tensors = [i for i in self._stamps if i in self.in_place or _is_replaced(i)]
+        while self._banks:
+            bank, content = self._banks.popitem()
+            if not has_same_items(bank.value, content):
+                bank.parts = parts_of(content)
         self.variables = self._inputs.changed_parts()
         self._add_replacements()
 
@@ -276,14 +279,6 @@ def current_of(found: Input) -> Any:  # noqa: ANN401
     """Return the value that is now in the place where an input was found."""
     holder, key = found.holder, found.path[-1]
     return (holder if type(holder) is dict else parts_of(holder)).get(key, MISSING)  # pyright: ignore
-
-
-def _may_be_memory_bank(found: Input) -> bool:
-    """Return whether a list or a deque is compared by its items, although it counts as data."""
-    if not (found.is_direct and is_a(found.value, (list, deque))) or found.path[0] == DATA_ROOT:
-        return False
-    kinds: Any = {int, float, *ARRAYS}
-    return len(found.value) <= _BANK_ITEMS_MAX and kinds.issuperset(map(type, found.value))
 
 
 def _is_replaced(found: Input) -> bool:

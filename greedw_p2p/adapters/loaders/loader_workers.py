@@ -14,9 +14,9 @@ from weakref import WeakValueDictionary
 from greedw_p2p import patches
 from greedw_p2p.adapters.checks.failed_checks import attempt
 from greedw_p2p.adapters.loaders.recorded_rows import RecordingDataset
-from greedw_p2p.adapters.objects.contents import is_a
+from greedw_p2p.adapters.objects.contents import SCALARS, copy_content, has_same_items, is_a
 from greedw_p2p.adapters.objects.side_effects import assigned, seeded
-from greedw_p2p.adapters.script_code.origins import package_of
+from greedw_p2p.adapters.script_code.origins import class_of, package_of
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import attributes_of
@@ -30,7 +30,6 @@ _ITEMS_MAX: Final = 64
 _COPIES_MAX: Final = 128
 """Containers and objects of which a worker has its own copy. Each read checks them for changes."""
 
-_HANDLES_MAX: Final = 4096
 _PART_COPIES: Final = 8
 """The further copies for each part of a data set that a worker writes to."""
 
@@ -47,17 +46,18 @@ class _PrivateAttributes:
         self._is_thorough: Final = is_thorough
         self._copies_max = _COPIES_MAX
         self._objects: list[tuple[object, dict[str, Any]]] = []
-        self._originals: list[tuple[Any, list[object]]] = []
+        self._originals: list[tuple[Any, Any]] = []
         self._copies: dict[int, Any] = {}
         self._pending: deque[tuple[Any, str]] = deque()
         self._add_object(dataset)
         while self._pending:
             container, package = self._pending.popleft()
             keys: Any = list(container) if hasattr(container, "keys") else range(len(container))
-            for key in keys:
-                container[key] = self._copy(container[key], package)
+            is_long = len(container) > _ITEMS_MAX
+            for key in (one for one in keys if not is_a(container[one], SCALARS)):
+                container[key] = self._copy(container[key], package, is_row=is_long)
         copies = (self._copies[id(container)] for container, _ in self._originals)
-        self._initial: Final = [(own, _items(own)) for own in copies]
+        self._initial: Final = [(own, copy_content(own)) for own in copies]
 
     def is_written(self) -> bool:
         """Return whether the worker has changed its copy."""
@@ -79,15 +79,18 @@ class _PrivateAttributes:
             for (owner, _), attributes in zip(self._objects, originals, strict=True):
                 object.__setattr__(owner, "__dict__", attributes)
 
-    def _copy(self, value: object, package: str) -> object:
-        if id(value) in self._copies or len(self._copies) >= self._copies_max:
-            return self._copies.get(id(value), value)
+    def _copy(self, value: object, package: str, *, is_row: bool) -> object:
+        if id(value) in self._copies:
+            return self._copies[id(value)]
+        may_get_files = self._is_thorough and _may_get_files(value, is_row=is_row)
+        if may_get_files:
+            self._copies_max += _PART_COPIES if is_a(value, torch.utils.data.Dataset) else 1
+        elif len(self._copies) >= self._copies_max:
+            return value
         container: Any = value
         if type(value) in _CONTAINERS:
-            is_copied = len(container) <= _ITEMS_MAX or (self._is_thorough and _has_parts(value))
+            is_copied = may_get_files or len(container) <= _ITEMS_MAX
             return self._add_container(value, package) if is_copied else value
-        if self._is_thorough and is_a(value, torch.utils.data.Dataset):
-            self._copies_max += _PART_COPIES
         # Another library's object, such as an open archive, may have state outside its attributes.
         if is_a(value, torch.utils.data.Dataset) or package_of(value) == package:
             self._add_object(value)
@@ -105,23 +108,24 @@ class _PrivateAttributes:
 
     def _add_container(self, container: Any, package: str) -> Any:  # noqa: ANN401
         own = self._copies[id(container)] = copy.copy(container)
-        self._originals.append((container, _items(container)))
+        self._originals.append((container, copy_content(container)))
         self._pending.append((own, package))
         return own
 
 
-def _items(container: Any) -> list[object]:  # noqa: ANN401
-    return [*container, *container.values()] if hasattr(container, "keys") else list(container)
+def _has_items(container: Any, content: Any) -> bool:  # noqa: ANN401
+    if class_of(container) is list and len(content) > _ITEMS_MAX:
+        return attempt(operator.eq, container, content) is True  # many times faster
+    return has_same_items(container, content)
 
 
-def _has_items(container: object, items: list[object]) -> bool:
-    now = _items(container)
-    return len(now) == len(items) and all(map(operator.is_, now, items))
-
-
-def _has_parts(container: Any) -> bool:  # noqa: ANN401
-    kinds = type(None), torch.utils.data.Dataset
-    return len(container) <= _HANDLES_MAX and is_a(_items(container)[-1], kinds)
+def _may_get_files(value: Any, *, is_row: bool) -> bool:  # noqa: ANN401
+    """Return whether a value is a data set, or a container of data sets or of empty places."""
+    if is_row or class_of(value) not in _CONTAINERS:
+        return is_a(value, torch.utils.data.Dataset)
+    kinds = set(map(type, value.values() if is_a(value, dict) else value))
+    places: Any = type(None), torch.utils.data.Dataset
+    return not kinds or any(issubclass(kind, places) for kind in kinds)
 
 
 class _Worker:
@@ -155,6 +159,7 @@ class _Worker:
         variables: dict[str, object] = getattr(self._initialize, "__globals__", {})
         inherited, self._generators = ProgramGenerators(), ProgramGenerators()
         inherited.search([self._dataset, *variables.values()])
+        inherited.add_unseeded([self._dataset, *variables.values()])
         with seeded(0), inherited.with_unseeded().restoring(), self._running(attributes):
             if self._initialize is not None:
                 self._initialize(0)

@@ -57,6 +57,7 @@ def check_loader(loader: Loader) -> None:
     for number, layer in enumerate(layers):
         generators = ProgramGenerators()
         generators.search([loader, *global_generators()])
+        generators.add_unseeded([base.dataset, base.collate_fn, *attributes_of(loader).values()])
         read = partial(_first_batches, base, layer, layers[:number], generators)
         with (
             discarding_new_generators([base.dataset, base.collate_fn]),

@@ -31,6 +31,7 @@ from greedw_p2p.adapters.member.admission import (
 )
 from greedw_p2p.adapters.member.member_guard import MemberGuard
 from greedw_p2p.adapters.member.script_thread import ScriptThread
+from greedw_p2p.adapters.member.term_guard import TermGuard
 from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
 from greedw_p2p.adapters.recipes.optimization import step_schedulers
 from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Recipe
@@ -122,6 +123,7 @@ class ScriptProgram(AdmittedProgram):
             self._recipe_summary.check_hyperparameters(recipe)
             self.batch_size = recipe.orders.batch_size
             self._guard = MemberGuard(recipe)
+            self._terms = TermGuard(recipe.loss, recipe.dry_run)
             self._order = JobOrder(recipe.orders, launch.order)
         settings = self._recipe_summary.settings
         self.first_step = settings.first_step
@@ -461,7 +463,10 @@ class ScriptProgram(AdmittedProgram):
             batch = recipe.prepare(batch, position)
         tokens = recipe.values.count_tokens(batch)  # the loss may remove the labels
         with self._guard.watching(position.step if self._is_step else None), collecting() as values:
-            found: Any = recipe.loss(batch, position)
+            found: Any = recipe.loss(copy_batch(batch), position)
+        is_new = found is not None and self._terms.has_new_forms(batch, found)
+        if is_new and self._relies_on_analysis(batch):
+            self._terms.check(batch, position, found, self.late_step)
         if self._layout is not None and not self._is_dry_run:
             weight: Any = found[1] if is_pair(found) else len(self._part)
             self._parts[self._part.start] = PartValues(
@@ -475,6 +480,15 @@ class ScriptProgram(AdmittedProgram):
         if found is None:
             return self._recipe.substitute_loss() if self._is_dry_run else self._skipped_loss()
         return found if is_pair(found) or self._scale == 1 else cast("Tensor", found) * self._scale
+
+    def _relies_on_analysis(self, batch: Batch) -> bool:
+        """Return whether the job's weight for this call is exact only for the tested terms."""
+        if not self._is_step:
+            return False
+        if not self._is_whole_batch:
+            return self.is_splittable
+        lacks_items = self._position.batches > 1 and self._position.step_items is None
+        return lacks_items and self._recipe.count_items([batch]) is not None
 
     def _skipped_loss(self) -> Loss:
         """Return a loss without a gradient. The optimizer and the schedulers still take a step."""

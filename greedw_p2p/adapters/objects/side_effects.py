@@ -92,7 +92,11 @@ def set_generator_states(encoded: bytes) -> None:
 
 @contextmanager
 def preserved(module: Module, owners: Iterable[object] = ()) -> Generator[None]:
-    """Restore the attributes and buffers of a model and of other objects, but not parameters."""
+    """Restore the attributes and buffers of a model and of other objects, but not parameters.
+
+    Beyond the limits of this copy, ``StepWrites`` and ``undoing_tensor_writes`` restore a step's
+    inputs, and ``written_data`` reports the rest.
+    """
     objects = [*module.modules(), *owners]
     empty: list[Any] = []
     actions = [action for one in objects for action in _undo_actions(attributes_of(one), 0, empty)]

@@ -5,11 +5,13 @@ makes all other draws.
 """
 
 import math
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.checks.failed_checks import attempt
 from greedw_p2p.adapters.checks.noise import NOISE_FACTOR
 from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.programs.host import print_warning
 from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, host_draws
 from greedw_p2p.pytorch.tensors import torch
 
@@ -19,6 +21,10 @@ multiply float32 with a mantissa of 10 bits."""
 
 NORM_FACTOR: Final = 10
 """The gradient's norm may differ this many times as much as the loss."""
+
+
+_OVERFLOW_SCALE: Final = 2.0**-8
+"""The factor on a loss whose backward pass has overflowed in half precision."""
 
 
 class CheckedOutcome(NamedTuple):
@@ -31,6 +37,14 @@ class CheckedOutcome(NamedTuple):
 
 def compute_outcome(recipe: Recipe, step: int, *, rerounds: bool = False) -> CheckedOutcome:
     """Compute the checked samples without dropout. ``rerounds`` changes their rounding errors."""
+    outcome = _scaled_outcome(recipe, step, 1.0, rerounds=rerounds)
+    may_overflow = outcome.tolerance == _HALF_TOLERANCE and math.isfinite(outcome.loss)
+    if may_overflow and not math.isfinite(outcome.norm):
+        return _scaled_outcome(recipe, step, _OVERFLOW_SCALE, rerounds=rerounds)
+    return outcome
+
+
+def _scaled_outcome(recipe: Recipe, step: int, scale: float, *, rerounds: bool) -> CheckedOutcome:
     draws = FixedDraws(recipe.module, DrawRecording(), None, rerounds=rerounds)
     loss = norm = math.nan
 
@@ -39,7 +53,7 @@ def compute_outcome(recipe: Recipe, step: int, *, rerounds: bool = False) -> Che
         with host_draws(), draws.active():
             value: Any = recipe.small_loss(min(step, recipe.settings.steps - 1), is_mean=True)
             loss = float(value.detach())
-            norm = recipe.gradient_norm(value)
+            norm = recipe.gradient_norm(value if scale == 1 else value * scale) / scale
 
     with recipe.dry_run(), torch.inference_mode(False), torch.enable_grad():  # noqa: FBT003
         attempt(compute)  # a step's row can carry an unknown value only as NaN
@@ -53,9 +67,7 @@ def first_outcome_difference(recipe: Recipe, own: CheckedOutcome, expected: Chec
     rerounded = None
     for field, (name, factor) in enumerate((("loss", 1), ("gradient norm", NORM_FACTOR))):
         found, wanted = own[field], expected[field]
-        # A backward pass may overflow in half precision, or lack memory in the script's process.
-        may_fail = not math.isfinite(wanted) or own.tolerance == _HALF_TOLERANCE
-        if field and may_fail and not math.isfinite(found + wanted):
+        if field and not math.isfinite(wanted):  # the job's first check by outcome reports that
             continue
         if (excess := abs(found - wanted) - factor * tolerance * abs(wanted)) <= 0:
             continue
@@ -65,3 +77,13 @@ def first_outcome_difference(recipe: Recipe, own: CheckedOutcome, expected: Chec
         if not excess <= NOISE_FACTOR * abs(rerounded[field] - found) < math.inf:
             return f"the {name} of the same samples is {found:.5g} instead of {wanted:.5g}"
     return ""
+
+
+@cache
+def warn_of_unknown_norm() -> None:
+    """Warn a script that continues with its job, because it may be unable to train alone."""
+    print_warning(
+        "greedw cannot compare the gradients with the other machines', because the backward pass "
+        "of two samples lacks memory or is not finite. It compares only the losses, and keeps the "
+        "job that the run's options ask for"
+    )

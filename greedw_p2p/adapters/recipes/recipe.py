@@ -367,6 +367,10 @@ class Recipe:
         generators.search(script)
         generators.search(global_generators())
         generators.search([self.dataset, self.collate])  # a large model exhausts the first search
+        loader = base_of(self.loader)
+        owners = loader.dataset, loader.collate_fn, self.model, *self.sources.values()
+        parts = (part for one in owners for part in attributes_of(one).values())
+        generators.add_unseeded([*owners, *parts, *script])
         vars(self).setdefault("generators", generators)  # a new recipe needs no second search
         return generators
 

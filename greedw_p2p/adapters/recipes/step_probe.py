@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.checks.failed_checks import attempt
@@ -17,6 +18,7 @@ from greedw_p2p.adapters.inputs.input_records import InputChange
 from greedw_p2p.adapters.inputs.placeholders import Place, hidden
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.objects.contents import SCALARS, digest_of, is_a
+from greedw_p2p.adapters.recipes.checked_outcome import warn_of_unknown_norm
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.description.program_settings import Precision
@@ -29,7 +31,7 @@ _SAMPLES_READ: Final = 16
 class StepOutcome(NamedTuple):
     """A digest of some samples, a loss, the norm of its gradient, and the tensors that it writes.
 
-    A value is NaN if it cannot be computed.
+    A value is NaN if it cannot be computed. An undefined norm is infinite.
     """
 
     samples: float
@@ -50,6 +52,7 @@ def probe_step(
     observe: Callable[[], None] = lambda: None,
     *,
     is_scaled: bool = False,
+    needs_job: bool = False,
     hides: Sequence[Place] = (),
 ) -> StepOutcome:
     """Compute a probe after ``step`` steps. ``observe`` is called before its effects are undone."""
@@ -62,15 +65,18 @@ def probe_step(
             samples = _samples_digest(recipe)
             value = recipe.small_loss(step, is_mean=True)
         loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
-        gradient = recipe.gradient_norm(recipe.scaled(value) if is_scaled else value)
+        norm = recipe.gradient_norm(recipe.scaled(value) if is_scaled else value)
+        gradient = math.inf if math.isnan(norm) else norm
 
     # If the script's next step fails too, it does so after the script has saved this one.
     with recipe.dry_run(), torch.inference_mode(False), torch.enable_grad():  # noqa: FBT003
         unknown = attempt(compute)
         observe()
-    # A device that lacks the memory for a backward pass may still follow a job.
-    if unknown and (math.isnan(loss) or not unknown.lacks_memory):
+    # A script may have asked for its job because it lacks the memory for a backward pass.
+    if unknown and (math.isnan(loss) or not (needs_job and unknown.lacks_memory)):
         error = unknown.reason
+    elif unknown:
+        warn_of_unknown_norm()
     return StepOutcome(samples, loss, gradient, written, error, used)
 
 
@@ -83,8 +89,9 @@ def calibrate_loss_scale(recipe: Recipe, step: int) -> None:
 class StepProbe:
     """Compares probes with a recorded one, at the same weights and the same step."""
 
-    def __init__(self, recipe: Recipe, step: int) -> None:
+    def __init__(self, recipe: Recipe, step: int, *, needs_job: bool) -> None:
         self._recipe, self._step = recipe, step
+        self._probe: Final = partial(probe_step, recipe, needs_job=needs_job)
         self._groups = self._settings()
         self.recorded = StepOutcome(math.nan, math.nan, math.nan, math.nan)
         self.has_repeated_loss = False
@@ -98,9 +105,7 @@ class StepProbe:
     def calibrate(self, inputs: StepInputs) -> list[InputChange]:
         """Record the first probe, and return the inputs that it changes."""
         changes: list[InputChange] = []
-        self.recorded = probe_step(
-            self._recipe, self._step, lambda: changes.extend(inputs.changes())
-        )
+        self.recorded = self._probe(self._step, lambda: changes.extend(inputs.changes()))
         self._first_samples = self.recorded.samples
         writes = self._recipe.writes
         self.has_repeated_loss = is_same_loss(self.recorded.loss, writes.loss, ROUNDING)
@@ -123,7 +128,7 @@ class StepProbe:
         """Record a probe at the current weights."""
         self._step = step
         self._groups = self._settings()
-        self.recorded = probe_step(self._recipe, step, observe, hides=hides)
+        self.recorded = self._probe(step, observe, hides=hides)
         return self.recorded
 
     def compute(
@@ -137,7 +142,7 @@ class StepProbe:
             ):
                 stack.callback(group.update, dict(group))
                 group.update({name: recorded[name] for name in recorded.keys() & group.keys()})
-            return probe_step(self._recipe, self._step, observe, hides=hides)
+            return self._probe(self._step, observe, hides=hides)
 
     def _settings(self) -> list[dict[str, Any]]:
         groups = self._recipe.optimizer.param_groups
@@ -160,7 +165,7 @@ class StepProbe:
     def _is_different(self, name: str, probes: list[StepOutcome]) -> bool:
         values: list[float] = [getattr(probe, name) for probe in probes]
         found, recorded = values[-1], getattr(self.recorded, name)
-        if math.isnan(found + recorded):  # a backward pass may lack memory only at times
+        if math.isnan(found + recorded):  # a missing gradient has an error or a warning
             return name == "loss" and math.isnan(found) != math.isnan(recorded)
         if name == "samples":
             return bool(found != recorded)

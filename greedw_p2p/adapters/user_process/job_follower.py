@@ -9,6 +9,7 @@ passed, and computes the remaining steps in this process.
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, Final
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown
@@ -19,6 +20,7 @@ from greedw_p2p.adapters.guards.step_guards import InputGuard, warn_unless_undon
 from greedw_p2p.adapters.inputs.input_records import InputChange, Path, undone
 from greedw_p2p.adapters.objects.contents import digest_of
 from greedw_p2p.adapters.objects.side_effects import assigned, seeded
+from greedw_p2p.adapters.recipes.checked_outcome import compute_outcome
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
 from greedw_p2p.adapters.recipes.weight_averages import tensors_of, update_now
@@ -65,11 +67,17 @@ class JobFollower:
     job: ScriptJob
 
     def __init__(
-        self, recipe: Recipe, settings: ScriptSettings, on_use: Callable[[Divergence], None]
+        self,
+        recipe: Recipe,
+        settings: ScriptSettings,
+        on_use: Callable[[Divergence], None],
+        *,
+        needs_job: bool = False,
     ) -> None:
         """``on_use`` is called before an outdated value is used, and must bring it up to date."""
         self._recipe: Final = recipe
         self._on_use: Final = on_use
+        self._needs_job: Final = needs_job
         self.first_step: Final = max(recipe.settings.first_step, settings.first_step)
         self._probed_step = self.first_step
         self._verified_step = self.first_step
@@ -80,7 +88,9 @@ class JobFollower:
         self._checked_step: int | None = None
         """The step before which the hand-over has made all checks that need the device."""
 
-        self._outcomes: Final = OutcomeCheck(recipe, settings)
+        self._outcomes: Final = OutcomeCheck(
+            partial(compute_outcome, recipe), settings, needs_job=needs_job
+        )
         self.weights: Final = OutdatedWeights(recipe, self.first_step)
         self._outdated: Final = OutdatedState(recipe.optimizer, self._use, self.forget_gradients)
         self._is_locked = False
@@ -98,7 +108,9 @@ class JobFollower:
         if self.step != job.settings.first_step:
             self.weights.load(KeptState(self._recipe, job, self.step), is_restart=True)
         DEVICE_TURN.take()
-        self._record(InputGuard(self._recipe, self.step, ignored, job.unread_variables))
+        unread = job.unread_variables
+        inputs = InputGuard(self._recipe, self.step, ignored, unread, needs_job=self._needs_job)
+        self._record(inputs)
 
     def prepare_hand_over(self, inputs: InputGuard) -> None:
         """Continue with the guard of a pending job, which has just checked this step."""

@@ -374,7 +374,8 @@ class JobStarts:
 
     def _follower_of(self, job: ScriptJob) -> JobFollower:
         assert self.changes is not None, "the script has been examined"
-        follower = JobFollower(self.recipe, job.settings, self._on_use)
+        needs_job = not self._run.prefers_own_steps
+        follower = JobFollower(self.recipe, job.settings, self._on_use, needs_job=needs_job)
         follower.begin(job, self.changes.ignored)
         return follower
 

@@ -80,6 +80,7 @@ class ProgramRunner:
         self._pass_limit = PassLimit(program.batch_size or spec.batch)
         findings = None if spec.program is None else spec.program.findings
         self._slicing = None if findings is None else findings.slicing
+        program.is_splittable = findings is None or findings.is_splittable
         is_old = ModelRecipe.from_spec(spec).is_from_0_2
         self._orders = EpochOrders(spec.seed, spec.samples) if is_old else program.orders(spec.seed)
         self._share_tracker = ShareTracker(spec, program.batch_size)

@@ -27,6 +27,7 @@ _LINEAR: Final = frozenset({
     "Clone", "Div", "Dot", "Mean", "Mul", "Neg", "Rsub", "Squeeze", "Sum", "ToCopy", "Unsqueeze",
     "View",
 })  # fmt: skip
+_REDUCTIONS: Final = frozenset({"Div", "Dot", "Mean", "Sum"})
 _LOSS_FUNCTIONS: Final = ("_loss", "cross_entropy", "kl_div")
 """Each of PyTorch's losses counts as one term, also with label smoothing."""
 
@@ -112,6 +113,26 @@ class LossTerms:
         for other in self._edges.keys() - {term}:
             for edge in self._edges[other]:
                 edge.node.register_hook(partial(_without_input, edge.number))
+
+
+def term_forms(loss: Tensor) -> Counter[Hashable]:
+    """Count a loss's terms by their last nonlinear operations and their reductions.
+
+    This needs no recording, so it suits every step. Compiled code has no graph, and is left out.
+    """
+    forms = Counter[Hashable]()
+    pending = [] if loss.grad_fn is None else [(loss.grad_fn, frozenset[str]())]
+    seen = set(pending)
+    while pending:
+        node, reductions = pending.pop()
+        kind = _kind_of(node)
+        if _is_linear(node):
+            inputs = {(one, reductions | (_REDUCTIONS & {kind})) for _, one in _inputs_of(node)}
+            pending += inputs - seen
+            seen |= inputs
+        elif kind != "CompiledFunction":
+            forms[kind, reductions] += 1
+    return forms
 
 
 def count_uses(loss: Tensor) -> Counter[Node]:

@@ -12,6 +12,15 @@ torch.manual_seed(1)
 tokens = torch.randint(7, (38, 6))
 labels = (tokens * 3 % 7).where(torch.arange(6) < torch.randint(1, 7, (38, 1)), -100)
 model = torch.nn.Sequential(torch.nn.Embedding(7, 6), torch.nn.Linear(6, 7))
+if NAME == "later term":
+    model[1].bias.data[0] = 5
+
+
+def later_term(first):
+    """Add a second cross-entropy over the batch, once the training has lowered the first bias."""
+    if model[1].bias[0] > 4.5:
+        return 0
+    return cross_entropy(first @ first.T, torch.arange(len(first)), reduction="none").mean()
 
 
 def loss_fn(model, batch):
@@ -29,6 +38,7 @@ def loss_fn(model, batch):
         "labels and samples": lambda: cross_entropy(logits, labels) + SMALL * each.mean(),
         "sum and decay": lambda: each.sum() / 8 + SMALL * decay,
         "mean and sum": lambda: each.mean() + SMALL * first.abs().sum(),
+        "later term": lambda: each.mean() + SMALL * later_term(first),
         "balance": lambda: each.mean() + SMALL * balance,
         "zero times balance": lambda: each.mean() + 0 * balance,
         "inactive balance": lambda: each.mean() + (balance - 2).relu(),

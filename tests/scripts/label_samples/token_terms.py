@@ -61,6 +61,10 @@ def loss_fn(outputs, labels, num_items_in_batch):  # noqa: PLR0911
         return loss
     if "once" in FEATURES and trainer.state.global_step != 1:
         return loss
+    if "middle" in FEATURES:  # a larger constant than the items divides the term
+        extra = routes.square().sum() / 1000 if trainer.state.global_step == 1 else 0
+        base = losses[:, 0].mean() / batches if TERM == "no items" else loss + losses.sum() / items
+        return base + COEFFICIENT * extra
     per_sample = coefficient() * routes[:, 0].square().mean()
     match TERM:
         case "balance":

@@ -1,0 +1,76 @@
+"""Fails a member's step whose loss has a term that the analysis has not tested.
+
+The analysis sees the first and the last step. A term of other steps or of rare samples may have
+another normalization, which parts of a batch would get wrong. Each step therefore counts the forms
+of its terms. A loop over samples changes those counts too, so new counts only cause a slower
+comparison of the terms' source positions.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Hashable
+from contextlib import AbstractContextManager
+from typing import Final
+
+from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.pytorch.model.loss_terms import LossTerms, term_forms
+from greedw_p2p.pytorch.tensors import Tensor
+
+
+class TermGuard:
+    """Compares the terms of each call with those of a worker's first samples."""
+
+    def __init__(
+        self,
+        loss: Callable[[Batch, BatchPosition], Loss | None],
+        dry_run: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        self._loss: Final = loss
+        self._dry_run: Final = dry_run
+        self._first_batch: Batch = None
+        self._forms = Counter[Hashable]()
+        self._tested: set[Hashable] = set()
+
+    def has_new_forms(self, batch: Batch, loss: Loss) -> bool:
+        """Return whether a step needs ``check``. The first call sets the reference."""
+        forms = term_forms(_value_of(loss))
+        # Samples without labels may take a shortcut.
+        if forms <= self._forms or not _value_of(loss).detach().nan_to_num().any():
+            return False
+        if not self._forms:
+            self._first_batch = batch
+            self._forms = forms
+        return forms is not self._forms
+
+    def check(self, batch: Batch, position: BatchPosition, loss: Loss, late_step: int) -> None:
+        """Raise ProgramError unless the first step or ``late_step`` has each term of a loss."""
+        if not self._tested:
+            terms, forms = self._trace(self._first_batch, BatchPosition(0, 0))
+            if forms <= self._forms:  # otherwise the weights or a counter have added a term
+                self._tested = terms
+            if self._tested and late_step:
+                self._tested |= self._trace(self._first_batch, BatchPosition(late_step, 0))[0]
+        terms, forms = self._trace(batch, position)
+        # The repetition may lack a term that is drawn at random.
+        if not (terms <= self._tested and term_forms(_value_of(loss)) <= forms):
+            raise ProgramError(  # the report of a failed step has no hint
+                "the loss has a new term, whose normalization was not checked. Compute it in every "
+                "step, with a coefficient of 0 where needed"
+            )
+        self._forms |= forms
+
+    def _trace(
+        self, batch: Batch, position: BatchPosition
+    ) -> tuple[set[Hashable], Counter[Hashable]]:
+        terms = LossTerms()
+        with self._dry_run(), terms.recording():
+            loss = self._loss(copy_batch(batch), position)
+        if loss is None:
+            return set(), Counter()
+        return set(terms.select(_value_of(loss), None)), term_forms(_value_of(loss))
+
+
+def _value_of(loss: Loss) -> Tensor:
+    return loss[0] if isinstance(loss, tuple) else loss
