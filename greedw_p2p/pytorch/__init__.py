@@ -1,4 +1,4 @@
-"""PyTorch training. The rest of the library imports PyTorch through this package.
+"""PyTorch training.
 
 - ``model``: calls of the loss, and the dry run that finds the tensors that it trains or writes.
 - ``state``: the parameters, buffers, gradient sums and optimizer state on the device.
