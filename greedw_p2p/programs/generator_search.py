@@ -10,7 +10,7 @@ import random
 import sys
 from argparse import Namespace
 from collections import deque
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from functools import lru_cache, partial
 from itertools import compress, islice
 from types import CellType, FrameType, FunctionType, GeneratorType, ModuleType, SimpleNamespace
@@ -74,7 +74,7 @@ def _generators_in(container: Any, outside: set[int]) -> set[object]:  # noqa: A
 
 
 class _Search:
-    def __init__(self, *, is_in_data: bool, outside: Container[int] = ()) -> None:
+    def __init__(self, *, is_in_data: bool, outside: Iterable[int] = ()) -> None:
         self._is_in_data: Final = is_in_data
         self._outside: Final = outside
         self.found = set[object]()
@@ -96,14 +96,13 @@ class _Search:
         generators = generator_types()
         entered = {kind for kind in kinds if _is_entered(kind, is_in_data=self._is_in_data)}
         entered.update(kind for kind in kinds if issubclass(kind, generators))
+        if not entered:
+            return []
+        new = self._unseen(list(compress(values, map(entered.__contains__, map(type, values)))))
+        if self._is_in_data and entered.issubset(_CONTAINERS):
+            return new
         selected: list[object] = []
-        for value in (
-            compress(values, map(entered.__contains__, map(type, values))) if entered else ()
-        ):
-            address = object.__hash__(value)  # unlike ``id``, it runs no audit hooks
-            if address in self.seen or address in self._outside:
-                continue
-            self.seen.add(address)
+        for value in new:
             kind = type(cast("object", value))
             if issubclass(kind, generators):
                 self.found.add(value)
@@ -116,6 +115,13 @@ class _Search:
             else:
                 selected.append(value)
         return selected
+
+    def _unseen(self, values: list[Any]) -> list[Any]:
+        # Unlike ``id``, this hash runs no audit hooks.
+        by_address = dict(zip(map(object.__hash__, values), values, strict=True))
+        new = set(by_address).difference(self.seen).difference(self._outside)
+        self.seen.update(new)
+        return list(map(by_address.__getitem__, new))
 
 
 def _base_of(value: object) -> Any:  # noqa: ANN401
