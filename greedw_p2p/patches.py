@@ -128,7 +128,7 @@ def rebind_imports(*patches: AttributePatch) -> None:
     replacements find it there.
     """
     by_original = {id(one.original): one for one in patches if one.original is not one.replacement}
-    for module in tuple(sys.modules.values()):
+    for module in tuple[object, ...](sys.modules.values()):
         variables = _variables(module)
         if not issubclass(type(module), ModuleType) or "__file__" not in variables:
             continue

@@ -27,6 +27,7 @@ IMPURE = (
     "models",
     "notebook_cells.py",
     "optim",
+    "patches.py",
     "programs",
     "adapters",
     "analysis",

@@ -142,9 +142,9 @@ def _load_model(job: TrainedProgram, program: Program) -> _LoadedModel:
     if not job.file.is_torch:
         return _LoadedModel(job.model(program), program.collate or stack_samples, nullcontext)
     from greedw_p2p.pytorch.devices import select_device  # noqa: PLC0415
-    from greedw_p2p.pytorch.tensors import torch  # noqa: PLC0415
+    from greedw_p2p.pytorch.tensors import default_collate, torch  # noqa: PLC0415
 
     device = select_device(job.host)
-    collate = program.collate or torch.utils.data.default_collate
+    collate = program.collate or default_collate
     model = job.model(program, device)
     return _LoadedModel(model, lambda samples: to_device(collate(samples), device), torch.no_grad)

@@ -157,7 +157,7 @@ class TrainedProgram:
             return arrays
         from greedw_p2p.pytorch.devices import place_model  # noqa: PLC0415
         from greedw_p2p.pytorch.export.saving import restore  # noqa: PLC0415
-        from greedw_p2p.pytorch.tensors import torch  # noqa: PLC0415
+        from greedw_p2p.pytorch.tensors import default_collate, torch  # noqa: PLC0415
 
         recipe, device = ModelRecipe.from_spec(self.spec), torch.device(device)
         model = place_model(program, model, device)
@@ -166,7 +166,7 @@ class TrainedProgram:
                 suppress(DataSetError),
                 program.wrap_errors("loss()"),
             ):  # sets ``ModelFile.flags``, as in training
-                collate = program.collate or torch.utils.data.default_collate
+                collate = program.collate or default_collate
                 program.loss(model, to_device(collate(dry_run_samples(program, recipe)), device))
         restore(program, model, self.file, self.rows[0], self.rounds, self._frozen_stride)
         return place_model(program, model, device).eval()

@@ -11,7 +11,7 @@ import sys
 from argparse import Namespace
 from collections import deque
 from collections.abc import Iterable
-from functools import lru_cache, partial
+from functools import lru_cache
 from itertools import compress, islice
 from types import CellType, FrameType, FunctionType, GeneratorType, ModuleType, SimpleNamespace
 from typing import Any, Final, cast
@@ -63,7 +63,8 @@ def all_generators(roots: Iterable[object]) -> set[object]:
 
 def _generators_in(container: Any, outside: set[int]) -> set[object]:  # noqa: ANN401
     base = _base_of(container)  # the methods of a subclass may read samples
-    key = id(container), *map(id, islice(base.__iter__(container), 4)), base.__len__(container)
+    items: Iterable[object] = base.__iter__(container)
+    key = id(container), *map(id, islice(items, 4)), base.__len__(container)
     if key in _REMEMBERED:
         return _REMEMBERED[key]
     search = _Search(is_in_data=True, outside=outside)
@@ -125,7 +126,7 @@ class _Search:
 
 
 def _base_of(value: object) -> Any:  # noqa: ANN401
-    return next(filter(partial(issubclass, type(value)), _CONTAINERS), None)
+    return next((base for base in _CONTAINERS if issubclass(type(value), base)), None)
 
 
 def _is_long(value: object) -> bool:

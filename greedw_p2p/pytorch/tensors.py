@@ -13,7 +13,7 @@ from torch.nn import Module as Module
 from torch.optim import Optimizer as Optimizer
 
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.program import Batch, Program
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 from greedw_p2p.pytorch.variables import variables_of
 
@@ -167,6 +167,11 @@ def module_slots(root: Module, prefix: str) -> Iterator[TensorSlot]:
 def is_lazy(value: object) -> bool:
     """Return whether a value is a tensor that a lazy module has not created yet."""
     return issubclass(type(value), private_torch.nn.parameter.UninitializedTensorMixin)
+
+
+def default_collate(samples: list[Any]) -> Batch:
+    """Call PyTorch's function of this name, which has no annotations."""
+    return torch.utils.data.default_collate(samples)
 
 
 def host_copy(tensor: Tensor) -> Tensor:

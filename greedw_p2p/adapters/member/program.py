@@ -464,8 +464,11 @@ class ScriptProgram(AdmittedProgram):
         tokens = recipe.values.count_tokens(batch)  # the loss may remove the labels
         with self._guard.watching(position.step if self._is_step else None), collecting() as values:
             found: Any = recipe.loss(copy_batch(batch), position)
-        is_new = found is not None and self._terms.has_new_forms(batch, found)
-        if is_new and self._relies_on_analysis(batch):
+        if (
+            found is not None
+            and self._terms.has_new_forms(batch, found)
+            and self._relies_on_analysis(batch)
+        ):
             self._terms.check(batch, position, found, self.late_step)
         if self._layout is not None and not self._is_dry_run:
             weight: Any = found[1] if is_pair(found) else len(self._part)

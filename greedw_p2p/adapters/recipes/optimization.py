@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.tensors import Module, Optimizer, Tensor, torch
@@ -43,7 +44,7 @@ def repeatable_schedulers(schedulers: Iterable[PeriodicScheduler]) -> list[Perio
     for one in schedulers:
         if is_plateau_scheduler(one.scheduler):
             continue
-        if isinstance(one.scheduler, torch.optim.lr_scheduler.LRScheduler):
+        if is_a(one.scheduler, Scheduler):  # a script may pass any object
             repeatable.append(one)
         elif one.period == 1:
             raise ProgramError(

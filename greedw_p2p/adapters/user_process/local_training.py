@@ -78,7 +78,8 @@ class LocalTrainingDetector:
         from torch.optim.optimizer import register_optimizer_step_pre_hook  # noqa: PLC0415
 
         def before_step(optimizer: object, *_: object) -> None:
-            compiler.disable(self._before_step)(optimizer)  # the step may be compiled
+            uncompiled: Any = compiler.disable(self._before_step)  # the step may be compiled
+            uncompiled(optimizer)
 
         self._hooks.enter_context(register_optimizer_step_pre_hook(before_step))
         self._hooks.callback(watch_backward(self._before_backward))
