@@ -40,7 +40,7 @@ def planned_optimizer(recipe, step):
     locked[id(recipe.optimizer.state)] = defaultdict(dict)
     optimizer, schedulers = copy.deepcopy((recipe.optimizer, recipe.schedulers), locked)
     vars(optimizer).pop("step", None)
-    scripts("recipes.recipe").step_schedulers(schedulers, step)
+    scripts("recipes.optimization").step_schedulers(schedulers, step)
     return optimizer.state_dict() | {"state": {}}
 
 
@@ -52,6 +52,7 @@ class Job:
     core_wait_s = staticmethod(lambda: 0.0)
     unread_variables = None
     stored_steps = staticmethod(list)
+    prefers_own_steps = False
 
     def __init__(self, directory, kills=(), *, is_full=False):
         self.directory, self.kills, self.is_full = directory, list(kills), is_full
