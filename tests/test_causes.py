@@ -41,7 +41,7 @@ MESSAGE = re.compile(
 
 KNOWN_SEARCHES = {
     # Messages of PyTorch, other libraries, users' programs and systemd.
-    "cli/greedw_cli/machine/service.py": 1,
+    "daemon/greedw_daemon/system/user_session.py": 1,
     "cli/greedw_cli/models/trained_program.py": 1,
     "greedw_p2p/adapters/machine/script_device.py": 1,
     "greedw_p2p/adapters/refusals/rank_support.py": 1,

@@ -235,7 +235,7 @@ class WholeRunSimulation:
         orders = [order for group in memory.orders.values() for order in group]
         work = memory.prepared, memory.outcomes, memory.cleaned
         is_free = self.tick >= machine.job_until
-        queue = host.advance_queue(before, host.HostFacts(orders, memory.stops, *work, is_free))
+        queue = host.advance_queue(before, host.QueueFacts(orders, memory.stops, *work, is_free))
         if queue != before and not self._store(queue):
             return
         machine.queue = queue

@@ -52,7 +52,7 @@ class HostQueue(Record, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class HostFacts:
+class QueueFacts:
     """The newest orders, and the results of the host's own work.
 
     Attributes:
@@ -70,7 +70,7 @@ class HostFacts:
     is_device_available: bool
 
 
-def advance_queue(queue: HostQueue, facts: HostFacts) -> HostQueue:
+def advance_queue(queue: HostQueue, facts: QueueFacts) -> HostQueue:
     """Return the next state. No attempt starts in the step in which another one ends."""
     attempts = [_advance(one, facts) for one in _with_orders(queue, facts.orders)]
     if facts.is_device_available and queue.running is None:
@@ -114,7 +114,7 @@ def _with_request(attempt: HostedAttempt, goal: Goal, interrupts: int = 0) -> Ho
     return replace(attempt, order=order)
 
 
-def _advance(attempt: HostedAttempt, facts: HostFacts) -> HostedAttempt:
+def _advance(attempt: HostedAttempt, facts: QueueFacts) -> HostedAttempt:
     if attempt.id.run in facts.stops:
         attempt = _with_request(attempt, Goal.STOP)
     if _is_released(attempt):

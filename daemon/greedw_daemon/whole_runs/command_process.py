@@ -1,11 +1,9 @@
 """The processes of a whole run's command, and their output."""
 
-import fcntl
 import math
 import os
 import select
 import signal
-import struct
 import subprocess
 import termios
 import time
@@ -183,5 +181,5 @@ def _open_terminal(window: tuple[int, int]) -> tuple[int, int]:
     settings = termios.tcgetattr(sink)
     settings[1] &= ~termios.OPOST  # the user's terminal converts the line ends
     termios.tcsetattr(sink, termios.TCSANOW, settings)
-    fcntl.ioctl(sink, termios.TIOCSWINSZ, struct.pack("4H", *window, 0, 0))
+    termios.tcsetwinsize(sink, window)
     return source, sink

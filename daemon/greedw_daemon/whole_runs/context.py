@@ -45,7 +45,7 @@ class WholeRunContext(JobContext, Protocol):
         ...
 
 
-class RepeatedWork:
+class RetriedWork:
     """Runs each wanted piece of work until it succeeds. ``errors`` has the newest failures."""
 
     def __init__(self, wake: Callable[[], None]) -> None:

@@ -20,7 +20,7 @@ from greedw_daemon.whole_runs.context import (
     GROWING_BYTES,
     LIST_NAME,
     STREAM_NAMES,
-    RepeatedWork,
+    RetriedWork,
     WholeRunContext,
     Work,
     entries_of,
@@ -40,7 +40,7 @@ from greedw_p2p.errors import DataSetError, PeerError, StateDirError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.manifest import DataStream
-from greedw_p2p.whole_runs.host import HostFacts, HostQueue, advance_queue, next_attempt
+from greedw_p2p.whole_runs.host import HostQueue, QueueFacts, advance_queue, next_attempt
 from greedw_p2p.whole_runs.records import (
     AttemptId,
     AttemptOutcome,
@@ -68,7 +68,7 @@ class RunHost:
         self.queue = read_host_queue(context.state_dir)
         self.orders: Final[dict[NodeId, tuple[RunOrder, ...]]] = {}
         self.stops: Final[set[JobId]] = set()
-        self.work: Final = RepeatedWork(wake)
+        self.work: Final = RetriedWork(wake)
         self._context = context
         self._wake = wake
         self._preparer = RunPreparer(context)
@@ -86,7 +86,7 @@ class RunHost:
         stops = set(self.stops)
         is_available = self.queue.running is None and self._take_device()
         orders = [order for group in self.orders.values() for order in group]
-        facts = HostFacts(
+        facts = QueueFacts(
             orders, stops, self._prepared, self._outcomes, self._cleaned, is_available
         )
         queue = advance_queue(self.queue, facts)

@@ -54,9 +54,17 @@ class _SharedWork:
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     attempts: set[AttemptId] = field(default_factory=set[AttemptId])
-    activity: Callable[[], str] = str
+    download: ProgramDataCopy | None = None
+    installation: JobEnvironment | None = None
     copy_bytes: int | None = None
     environment: RunEnvironment | None = None
+
+    def activity(self) -> str:
+        if (copy := self.download) is not None:
+            done = copy.missing_bytes - copy.remaining_bytes
+            return f"its files: {share_text(done, copy.missing_bytes)}"
+        step = "" if self.installation is None else self.installation.activity
+        return step and f"its packages: {step}"
 
 
 class RunPreparer:
@@ -145,7 +153,7 @@ class RunPreparer:
         if total and origin == context.me.node:
             raise DataSetError("its files are no longer stored", hint="submit the run again")
         copy_bytes = manifest.nbytes + len(manifest.files) * _BLOCK_BYTES
-        shared.activity = lambda: f"its files: {share_text(copy.written_bytes, total)}"
+        shared.download = copy
         with store.pinning(*copy.packs):
             await asyncio.to_thread(copy.reserve)
             download = DataDownload(context.fetch, origin, is_busy=lambda: False)
@@ -153,7 +161,7 @@ class RunPreparer:
             await download.run(key, copy.stream_bytes, copy.ranges, copy.write, lambda: None)
             if total:
                 await asyncio.to_thread(store.sync, copy.packs)
-        shared.activity = str
+        shared.download = None
         return copy_bytes
 
     async def _provide_environment(self, attempt: AttemptId, directory: Path) -> RunEnvironment:
@@ -163,7 +171,7 @@ class RunPreparer:
         async with shared.lock:
             if shared.environment is None or not _exists(shared.environment):
                 job = JobEnvironment(attempt.run, self._context)
-                shared.activity = lambda: job.activity and f"its packages: {job.activity}"
+                shared.installation = job
                 shared.environment = await _build(job, directory, packages)
             return shared.environment
 

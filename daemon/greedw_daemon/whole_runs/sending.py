@@ -13,7 +13,7 @@ from greedw_daemon.cluster.state_files import Reserve
 from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.store.local import remove_tree
 from greedw_daemon.system.log_setup import get_logger
-from greedw_daemon.whole_runs.context import RepeatedWork, WholeRunContext, Work, entries_of
+from greedw_daemon.whole_runs.context import RetriedWork, WholeRunContext, Work, entries_of
 from greedw_daemon.whole_runs.directories import (
     SentFiles,
     read_command,
@@ -55,7 +55,7 @@ class RunSender:
     def __init__(self, context: WholeRunContext, wake: Callable[[], None]) -> None:
         self.runs: dict[JobId, SentRun] = {}
         self.progress: Final[dict[NodeId, dict[AttemptId, AttemptProgress]]] = {}
-        self.work: Final = RepeatedWork(wake)
+        self.work: Final = RetriedWork(wake)
         self._context = context
         self._wake = wake
         self._downloads: dict[AttemptId, ResultDownload] = {}

@@ -43,7 +43,7 @@ def _forgets_removed(_queue: host.HostQueue, order: RunOrder) -> bool:
     return _original_is_new(host.HostQueue(), order)
 
 
-def _ignores_jobs(queue: host.HostQueue, facts: host.HostFacts) -> host.HostQueue:
+def _ignores_jobs(queue: host.HostQueue, facts: host.QueueFacts) -> host.HostQueue:
     return _original_advance(queue, with_fields(facts, is_device_available=True))
 
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, read_status
+from greedw_cli.jobs.host_advice import alone_advice
 from greedw_cli.jobs.run_advice import refusal_hint
 from greedw_cli.scripts.execution import CommandExecution
 from greedw_cli.scripts.script_clock import write_alone_reason
@@ -33,6 +34,8 @@ def report_undistributed(execution: CommandExecution, obstacle: Exception) -> No
         reason = with_hint(obstacle, refusal_hint(obstacle, record))
     reason = " ".join(reason.splitlines())
     print_stderr(f"warning: the script continues on this machine only, because {reason}")
+    if advice := alone_advice(directory.state_dir, record):
+        print_stderr(advice)
     write_alone_reason(execution.path, reason)
     if not (record.job or execution.has_ended()):
         directory.record_when_possible(run_events.OwnStepsCounted(UNCOUNTED_STEPS))

@@ -33,6 +33,7 @@ from greedw_cli.scripts.supervisor.command_process import (
     exit_code_of,
     handle_sigterm,
 )
+from greedw_cli.scripts.supervisor.device_wait import wait_for_whole_run
 from greedw_cli.scripts.supervisor.restart_tracer import RestartTracer
 from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_daemon.control import calls
@@ -62,7 +63,7 @@ _LAUNCH_S_MAX: Final = 60.0
 class _Supervisor:
     """One execution of a run's command: the first, or a restart for a job that exists."""
 
-    def __init__(self, directory: RunDirectory, *, is_forced: bool) -> None:
+    def __init__(self, directory: RunDirectory, waited_s: float, *, is_forced: bool) -> None:
         """Start the command, which ``is_forced`` after ``needs_restart``; raises OSError."""
         self._directory = directory
         choose_resume_point(directory)
@@ -95,7 +96,7 @@ class _Supervisor:
         self._child = CommandProcess(directory, environment, enter_tracing)
         # The parent is the user's ``greedw`` command, unless that has ended already.
         launch_s = min(process_age_s(os.getppid()), time.time() - record.started_s + _LAUNCH_S_MAX)
-        self._start = max(launch_s, 0.0), time.monotonic()
+        self._start = max(launch_s - waited_s, 0.0), time.monotonic()
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 
     def run(self) -> int:
@@ -276,12 +277,13 @@ def _supervise(directory: RunDirectory, *, is_forced: bool = False) -> int:
     record = directory.read()
     if record.shared:
         die_with_parent(os.getppid())
+    waited_s = 0.0 if is_forced else wait_for_whole_run(directory)
     if record.ranks is not None:
         from greedw_cli.scripts.supervisor.rank_supervisor import supervise_ranks  # noqa: PLC0415 - slow
 
         return supervise_ranks(directory)
     try:
-        supervisor = _Supervisor(directory, is_forced=is_forced)
+        supervisor = _Supervisor(directory, waited_s, is_forced=is_forced)
     except OSError as error:
         report_error(str(start_error("command", error)))
         if not record.job:
