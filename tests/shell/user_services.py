@@ -97,6 +97,18 @@ def test_daemon_survives_the_logout_and_gets_the_vote_of_a_laptop(machines):
     assert "desk has the tie-b" in shown(laptop, "greedw up --tie-breaker ada@desk.lan")
 
 
+def test_whole_run_survives_a_crash_of_its_hosts_service(machines):
+    laptop, desk, _ = machines
+    command = "touch $HOME/started; until [ -e $HOME/go ]; do sleep 0.1; done; hostname > result"
+    line = f"mkdir project && cd project && greedw run --on desk --detach sh -c '{command}'"
+    run = laptop.output(line).strip()
+    wait_for((desk.files / "started").exists, "the command")
+    desk.output(f"kill -9 {status_of(desk)['pid']}")
+    wait_for_member(desk)
+    desk.output("touch go")
+    assert laptop.output(f"greedw run --attach {run} && cat project/result") == "desk\n"
+
+
 def test_refused_lingering_is_reported_and_the_remedy_works(machines):
     laptop, _, shed = machines
     rule = shed.files.parent / ".system" / "rules" / "00-deny.rules"

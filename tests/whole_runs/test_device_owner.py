@@ -1,11 +1,15 @@
 """Whole runs, jobs, scripts and ranks wait for each other by name."""
 
+import os
 import shutil
 from pathlib import Path
 
 import pytest
 
+from greedw_daemon.configuration.secondary_role import ROLE_VARIABLE
+from greedw_daemon.control.whole_run_calls import ChooseHosts
 from greedw_daemon.jobs.device_owner import DeviceOwner
+from greedw_daemon.system.gpus import GPUS_VARIABLE
 from tests.runs.conftest import SCRIPT as GATED
 from tests.whole_runs.conftest import WAIT_S
 
@@ -108,6 +112,34 @@ def test_local_script_takes_its_turn_and_learns_of_the_free_machine(own_office):
     messages = command.communicate(timeout=WAIT_S)[1]
     assert "desk is free. To use it: greedw run --on any train.py" in messages
     office.wait_for(second, "finished")
+
+
+@pytest.mark.slow
+def test_each_gpu_takes_one_run_and_a_machine_without_one_takes_none(own_office, tmp_path):
+    office = own_office()
+    (tmp_path / "nvidia-smi").write_text(
+        "#!/bin/sh\ncase $1 in *memory*) printf '0, GPU-a, 8192 MiB\\n1, GPU-b, 24576 MiB\\n';;\n"
+        "*) printf 'GPU-%s\\n' a b;; esac"
+    )
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    office.desk.environment |= {"PATH": path, ROLE_VARIABLE: "", GPUS_VARIABLE: "0,1"}
+    office.restart(office.desk)
+
+    def gpus():
+        return sum(host.device.has_gpu for host in office.laptop.send(ChooseHosts()).hosts)
+
+    office.wait(lambda: gpus() == 2, "both GPUs")
+    code = f"gate(os.environ['{GPUS_VARIABLE}'])"
+    office.detach(code, on="any")
+    office.reach("1")
+    office.detach(code, on="any")
+    office.reach("0")
+    third = office.detach(code, on="any")
+    office.wait_for(third, "which uses the device of desk")
+    office.open("0")
+    office.wait_for(third, "finished")
+    assert [len(office.starts(gpu)) for gpu in "01"] == [2, 1]
 
 
 @pytest.mark.slow

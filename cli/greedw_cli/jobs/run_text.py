@@ -49,7 +49,8 @@ def notable_runs(node: NodeDetails) -> list[RunStatus]:
         run_of_newest_job(node),
         *(run for run in node.runs[-1:] if run.ranks or run.own_steps),
     ]
-    newest += (run for run in node.runs[-_WHOLE_RUNS_SHOWN:] if run.whole)
+    ended = [run for run in node.runs if run.has_ended]
+    newest += (run for run in ended[-_WHOLE_RUNS_SHOWN:] if run.whole)
     hidden = {run.id for run in _queued_whole_runs(node)[_WHOLE_RUNS_SHOWN:]}
     runs = (run for run in node.runs if not run.has_ended or run in newest)
     return [run for run in runs if run.id not in hidden]

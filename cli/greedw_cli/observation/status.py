@@ -472,7 +472,7 @@ def _run_lines(node: NodeDetails) -> list[Line]:
         if run.ranks and run is current_ranks(node) and (table := device_lines(run.ranks)):
             lines.append(("ranks", "\n".join(table)))
     if more := more_runs_note(node):
-        lines.append(("runs", more))
+        lines.append(("queue", more))
     return lines
 
 

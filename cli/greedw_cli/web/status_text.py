@@ -226,7 +226,7 @@ def next_steps(node: NodeDetails, *, has_checkpoint: bool = True) -> list[NextSt
 
 
 def _run_steps(run: RunStatus) -> list[NextStep]:
-    if run.is_closed or run.ranks or run.state is RunState.FINISHING:
+    if run.is_closed or run.ranks or run.whole or run.state is RunState.FINISHING:
         return [NextStep(f"Read the output on {run.machine}", f"greedw run --attach {run.id}")]
     command = "greedw resume" if run.has_ended or run.needs_job else "greedw run --attach"
     return [NextStep(f"Complete the run on {run.machine}", f"{command} {run.id}")]

@@ -41,7 +41,7 @@ RUN_MARK: Final = "_GREEDW_WHOLE_RUN"
 """The variable with a run's directory, which identifies its processes in any session."""
 
 _ACTIVITY_BYTES: Final = 512
-_ACTIVITY_INTERVAL_S: Final = 0.5
+_ACTIVITY_INTERVAL_S: Final = 1.0
 
 
 class SentFiles:
@@ -83,7 +83,7 @@ class HostedFiles:
         self.log: Final = path / "log"
         self.stop_request: Final = path / "stop"
         self._activity: Final = path / "activity"
-        self._next_activity_s = 0.0
+        self._next_activity_s: float | None = None
 
     @classmethod
     def of(cls, state_dir: Path, attempt: AttemptId) -> Self:
@@ -121,6 +121,7 @@ class HostedFiles:
 
     def report_activity(self, text: str) -> None:
         """Overwrite the activity in place, which also works on a full disk."""
+        self._next_activity_s = None
         content = text.encode(errors="replace")[:_ACTIVITY_BYTES].ljust(_ACTIVITY_BYTES)
         with suppress(OSError):
             self._activity.touch()
@@ -128,10 +129,11 @@ class HostedFiles:
                 file.write(content)
 
     def report_progress(self, text: str) -> None:
-        """Like ``report_activity``, but at intervals."""
-        if time.monotonic() >= self._next_activity_s:
-            self._next_activity_s = time.monotonic() + _ACTIVITY_INTERVAL_S
+        """Like ``report_activity``, but at intervals, and not for work that ends at once."""
+        if self._next_activity_s is not None and time.monotonic() >= self._next_activity_s:
             self.report_activity(text)
+        if self._next_activity_s is None:
+            self._next_activity_s = time.monotonic() + _ACTIVITY_INTERVAL_S
 
 
 def sent_record_path(state_dir: Path, run: str) -> Path:

@@ -53,6 +53,7 @@ class _AttemptSupervisor:
         """Run the command with a job environment's interpreter, and that of its base."""
         files = self._files
         emergency_space.reserve(files.path)
+        files.report_activity("")  # allocates its block
         try:
             launch = LaunchSettings.read(self._program)
             self._workspace.fill()
