@@ -745,6 +745,11 @@ class NodeRuntime:
         """Return whether a node is this one, or has another GPU of its machine."""
         return node in machine_nodes(self.state_dir)
 
+    def is_responding(self, node: NodeId) -> bool:
+        """Return whether a peer responds. The connection to a suspended machine stays open."""
+        member = self.mesh.member_of(node)
+        return member is not None and self._node.is_responding(member.id)
+
     def clear_device(self) -> bool:
         """End the workers that only expect a job, and return whether all ending ones are gone."""
         self.pending.give_way()

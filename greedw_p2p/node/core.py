@@ -18,7 +18,7 @@ from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JobRecord
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.gossip_update import Liveness
-from greedw_p2p.membership.peers import Peers
+from greedw_p2p.membership.peers import Condition, Peers
 from greedw_p2p.membership.roster import Roster
 from greedw_p2p.node import events
 from greedw_p2p.node.consensus.admissions import Admissions
@@ -260,6 +260,10 @@ class Node:
             checks_links=self._context.is_paused_for_check,
             progress=self._submission.describe_progress(facts.turn) if facts.turn else "",
         )
+
+    def is_responding(self, member: MemberId) -> bool:
+        """Return whether a peer is connected, and not suspected by the failure detector."""
+        return self._context.peers.condition(member) is Condition.ALIVE
 
     def relays_to(self, node: NodeId) -> tuple[NodeId, ...]:
         """Return the peers that report reaching a member."""

@@ -68,6 +68,20 @@ def test_run_leaves_a_silent_host_only_after_its_eviction(own_office):
     assert office.wait_for(run, "finished")["whole"]["host"] not in {host, "laptop"}
 
 
+def test_suspended_host_keeps_its_run_and_gets_no_new_one(own_office):
+    office = own_office()
+    run = office.detach("gate('go'); write('model', 'trained')")
+    office.reach("go")
+    office.desk.freeze()
+    office.wait_for(run, "desk, which is not connected")
+    others = [office.detach("gate('other')", on="any") for _ in range(3)]
+    office.open("other", "go")
+    assert {office.wait_for(one, "finished")["whole"]["host"] for one in others} == {"laptop"}
+    office.desk.thaw()
+    office.wait_for(run, "finished")
+    assert (Path("model").read_text(), len(office.starts("go"))) == ("trained", 1)
+
+
 def test_credential_is_never_stored_and_a_queued_run_waits_for_it(own_office, monkeypatch):
     office = own_office()
     monkeypatch.setenv("SERVICE_API_KEY", secret := "k3Yq81LmZp0aXv77")

@@ -40,6 +40,10 @@ class WholeRunContext(JobContext, Protocol):
         """Return whether a node is this one, or has another GPU of its machine."""
         ...
 
+    def is_responding(self, node: NodeId) -> bool:
+        """Return whether a peer is connected and responds."""
+        ...
+
     def clear_device(self) -> bool:
         """End the workers that only expect a job, and return whether all ending ones are gone."""
         ...

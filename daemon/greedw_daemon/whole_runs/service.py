@@ -66,9 +66,9 @@ class WholeRunService:
 
     @property
     def hosts(self) -> dict[NodeId, KnownHost]:
-        """The connected nodes that have sent a report, including this one."""
-        member_of = self._context.mesh.member_of
-        return {n: host for n, host in self._hosts.items() if n == self._me or member_of(n)}
+        """The responding nodes that have sent a report, including this one."""
+        responds = self._context.is_responding
+        return {n: host for n, host in self._hosts.items() if n == self._me or responds(n)}
 
     def programs(self) -> list[ContentDigest]:
         """Return the commands whose credentials are needed."""
