@@ -54,14 +54,14 @@ class EarlyImports:
         before = set(sys.modules)
         try:
             with self._recording_variables(self._pytorch_variables):
-                torch = importlib.import_module("torch")
-            generators = _generator_states(torch)
+                importlib.import_module("torch")
+            generators = _generator_states()
             with self._recording_variables(self._variables):
                 for name in filter(is_library_module, modules):
                     _import_if_installed(name)
         except Exception as error:  # noqa: BLE001 - the script's own import reports it
             _give_up(f"an import has raised {type(error).__name__}")
-        if _generator_states(torch) != generators:
+        if _generator_states() != generators:
             _give_up("an import has drawn random numbers")
         self._packages |= {name for name in sys.modules.keys() - before if "." not in name}
 
@@ -138,9 +138,11 @@ def _origin_of(package: str) -> str | None:
     return next((spec.origin for spec in specs if spec is not None), None)
 
 
-def _generator_states(torch: Any) -> tuple[object, ...]:  # noqa: ANN401
+def _generator_states() -> tuple[object, ...]:
+    import torch  # noqa: PLC0415 - optional
+
     numpy_state = repr(np.random.get_state())  # noqa: NPY002 - scripts use the global generator
-    return random.getstate(), numpy_state, torch.get_rng_state().tolist()
+    return random.getstate(), numpy_state, torch.get_rng_state().tolist()  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
 
 
 def _give_up(reason: str) -> NoReturn:

@@ -14,10 +14,14 @@ import struct
 import sys
 from collections.abc import Callable
 from multiprocessing.reduction import ForkingPickler
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from greedw_daemon.system.system_calls import MAP_PREFAULT, MFD_CLOEXEC, memfd_create
 from greedw_p2p.programs.program import Batch
+
+if TYPE_CHECKING:
+    import torch
+
 
 _ALIGNMENT: Final = 64
 """Array alignment in bytes, as in PyTorch and numpy. Kernels may take another path without it."""
@@ -79,19 +83,24 @@ def _offsets(sizes: list[int]) -> tuple[list[int], int]:
 
 def _tensor_reducers() -> dict[Any, Callable[[Any], Any]]:
     """Return the pickle reducer for tensors. PyTorch's own reducer copies them several times."""
-    torch: Any = sys.modules.get("torch")
-    return {} if torch is None else {torch.Tensor: _reduce_tensor}
+    if sys.modules.get("torch") is None:
+        return {}
+    import torch  # noqa: PLC0415 - optional
+
+    return {torch.Tensor: _reduce_tensor}
 
 
-def _reduce_tensor(tensor: Any) -> Any:  # noqa: ANN401 - a tensor, and what __reduce_ex__ returns
+def _reduce_tensor(tensor: "torch.Tensor") -> object:
     is_plain = tensor.device.type == "cpu" and not tensor.requires_grad and not tensor.is_sparse
     if is_plain and tensor.is_contiguous():
         try:
             return _tensor, (tensor.numpy(),)
         except (RuntimeError, TypeError):
             pass  # numpy does not support this dtype
-    return tensor.__reduce_ex__(5)
+    return tensor.__reduce_ex__(5)  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
 
 
-def _tensor(array: Any) -> Any:  # noqa: ANN401
-    return sys.modules["torch"].from_numpy(array)
+def _tensor(array: Any) -> "torch.Tensor":  # noqa: ANN401
+    import torch  # noqa: PLC0415 - optional
+
+    return torch.from_numpy(array)  # pyright: ignore[reportUnknownMemberType]

@@ -14,7 +14,7 @@ import warnings
 from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 import threadpoolctl
 
@@ -155,8 +155,9 @@ def _run_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
         release_inherited_snapshots()
         _reopen_files()
         threadpoolctl.threadpool_limits(1)
-        torch: Any = sys.modules.get("torch")
-        if torch is not None:
+        if sys.modules.get("torch") is not None:
+            import torch  # noqa: PLC0415 - optional
+
             torch.set_num_threads(1)
         while packet := channel.recv(_REQUEST.size):
             _read_one(channel, read, MicroBatch(*_REQUEST.unpack(packet)))
