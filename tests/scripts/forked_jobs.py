@@ -272,6 +272,9 @@ class ForkedRun:
     def explain_alone(self, reason):
         self.alone_reason = reason
 
+    def suggest_other_machine(self):
+        pass
+
     def note_outage(self):
         pass
 

@@ -101,7 +101,8 @@ class WholeRunCalls:
 def _knows_hosts(runtime: "NodeRuntime", on: str) -> bool:
     hosts = runtime.whole_runs.hosts
     if on == calls.ANY_HOST:
-        return all(member.node in hosts for member in runtime.contacts())
+        silent = {one.node for one in runtime.mesh.members() if not runtime.is_responding(one.node)}
+        return all(one.node in hosts or one.node in silent for one in runtime.contacts())
     return any(on in {node, host.name} and host.is_permitted for node, host in hosts.items())
 
 

@@ -48,9 +48,10 @@ _RECURRING_CHANGES: Final = 3
 class AloneReasons:
     """The reasons of one training call."""
 
-    def __init__(self, record: Callable[[str], None]) -> None:
-        """``record`` keeps a reason for the closing line."""
+    def __init__(self, record: Callable[[str], None], suggest: Callable[[], None]) -> None:
+        """``record`` keeps a reason for the closing line, and ``suggest`` follows a lasting one."""
         self._record: Final = record
+        self._suggest: Final = suggest
         self._printed: Final[set[str]] = set()
         self._changes = 0
 
@@ -69,6 +70,8 @@ class AloneReasons:
                 f"{period}the script continues on this machine only, because {failure.text}"
             )
         self._printed.add(pattern)
+        if failure.kind is FailureKind.LASTING:
+            self._suggest()
 
     def note_change(self, step: int, change: Divergence, *, is_printed: bool = False) -> None:
         """Report a lasting change, the first other change, and changes that keep recurring."""
@@ -80,13 +83,14 @@ class AloneReasons:
         if is_printed:
             if change.is_lasting and (advice := RANK_ADVICE.text()):
                 print_note(advice)
-            return
-        if change.is_lasting:
+        elif change.is_lasting:
             print_warning(_with_remedy(change.describe(step), change))
         elif self._changes == 1:
             print_note(f"the script trains alone until its training is stable, because {reason}")
         elif self._changes == _RECURRING_CHANGES:
             print_warning(f"no job can take over while the training keeps changing: {reason}")
+        if change.is_lasting or self._changes == _RECURRING_CHANGES:
+            self._suggest()
 
 
 def _with_remedy(text: str, change: Divergence) -> str:

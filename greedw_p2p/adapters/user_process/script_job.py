@@ -196,6 +196,10 @@ class ScriptRun(Protocol):
         """Keep the reason for the script's own steps for the closing line."""
         ...
 
+    def suggest_other_machine(self) -> None:
+        """Print the command that runs the whole script elsewhere, if that would help."""
+        ...
+
     def note_outage(self) -> None:
         """Note that the user has been told of a missing daemon or quorum."""
         ...

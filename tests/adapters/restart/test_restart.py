@@ -81,6 +81,9 @@ class Job:
     def note_own_steps(self, count, _step_s, _delay_s):
         assert not count
 
+    def suggest_other_machine(self):
+        pass
+
     def explain_alone(self, *_reason):
         pass
 

@@ -1,5 +1,7 @@
 """The closing line of a script that ends alone has the remedy for its own reason."""
 
+from unittest.mock import Mock
+
 import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -23,15 +25,16 @@ from greedw_p2p.adapters.user_process.divergence import OTHER_SCHEDULE, Divergen
     ],
 )
 def test_remedy_fits_the_change(change, remedy):
-    reasons = []
-    AloneReasons(reasons.append).note_change(5, change, is_printed=True)
+    reasons, suggest = [], Mock()
+    AloneReasons(reasons.append, suggest).note_change(5, change, is_printed=True)
 
     assert remedy in reasons[-1]
+    assert suggest.called == change.is_lasting
 
 
 def test_reason_with_its_own_remedy_gets_no_second_one(capsys):
     reasons = []
-    AloneReasons(reasons.append).note_change(5, OTHER_SCHEDULE)
+    AloneReasons(reasons.append, Mock()).note_change(5, OTHER_SCHEDULE)
 
     assert "remove that cause" not in reasons[-1] + capsys.readouterr().err
     assert "compute the rate only" in reasons[-1]

@@ -452,7 +452,11 @@ class RemotePendingJob:
             return ""
         if self._promises_gain(is_loaded=False):
             shortage = self._shortage  # the script's thread changes it
-            return self._notices.explain_memory(status, shortage) if shortage else ""
+            if shortage is None:
+                return ""
+            reason = self._notices.explain_memory(status, shortage)
+            self._notices.suggest_other_machine(self._directory.state_dir)
+            return reason
         step_us = forecast.step_us + self.correction.step_us
         is_faster = is_worthwhile(forecast.alone_us, step_us, 2**40, 0, 0)
         return self._notices.explain_forecast(status, forecast, is_faster=is_faster)

@@ -2,12 +2,14 @@
 
 from collections.abc import Iterable
 from enum import Enum
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
+from greedw_cli.jobs.host_advice import alone_advice
 from greedw_cli.jobs.job_text import quorum_text, without_options
 from greedw_cli.jobs.jobs import reply_lines
 from greedw_cli.jobs.member_notices import print_submission_warning
@@ -67,6 +69,11 @@ class PendingNotices:
             return
         if self._is_new(reason := step_limit_reason(reply.step_limit, self._record)):
             print_stderr(f"note: {reason}")
+
+    def suggest_other_machine(self, state_dir: Path) -> None:
+        """Print the command that runs the whole script elsewhere, if that would help."""
+        if self._is_new("other machine") and (advice := alone_advice(state_dir, self._record)):
+            print_stderr(advice)
 
     def skip_outage(self) -> None:
         """Note that the user has been told of a missing daemon or quorum."""

@@ -326,6 +326,10 @@ class TrainingCall:
         """Keep the reason for the script's own steps for the closing line."""
         self._run.alone_reason = reason
 
+    def suggest_other_machine(self) -> None:
+        """Print the command that runs the whole script elsewhere, if that would help."""
+        self._notices.suggest_other_machine(self._directory.state_dir)
+
     def note_outage(self) -> None:
         """Note that the user has been told of a missing daemon or quorum."""
         self._notices.skip_outage()
