@@ -180,13 +180,22 @@ def test_pending_jobs_worker_gives_way_and_its_script_continues(own_office):
 
 
 @pytest.mark.slow
-def test_plain_loop_is_told_of_the_other_machine(office):
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "for _ in range(9): model(torch.ones(1)).backward(), optimizer.step()",
+        "import greedw\nloader = torch.utils.data.DataLoader(torch.ones(36, 1), 4)\n"
+        "for _ in greedw.train(model, loader, optimizer, lambda m, x: m(x).mean(), epochs=1):\n"
+        "    optimizer.register_step_post_hook(lambda *_: None)",
+    ],
+    ids=["plain loop", "lasting change"],
+)
+def test_script_that_stays_alone_is_told_of_the_other_machine(office, loop):
     pytest.importorskip("torch")
     Path("loop.py").write_text(
         "import torch\nmodel = torch.nn.Linear(1, 1)\n"
-        "optimizer = torch.optim.SGD(model.parameters())\n"
-        "for _ in range(9): model(torch.ones(1)).backward(), optimizer.step()"
+        f"optimizer = torch.optim.SGD(model.parameters())\n{loop}"
     )
     done = office.greedw("run", "loop.py")
     assert done.code == 0
-    assert "greedw run --on desk loop.py\n" in done.err
+    assert done.err.count("greedw run --on desk loop.py\n") == 1, done.err
