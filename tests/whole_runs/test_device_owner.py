@@ -184,9 +184,11 @@ def test_pending_jobs_worker_gives_way_and_its_script_continues(own_office):
     "loop",
     [
         "for _ in range(9): model(torch.ones(1)).backward(), optimizer.step()",
-        "import greedw\nloader = torch.utils.data.DataLoader(torch.ones(36, 1), 4)\n"
-        "for _ in greedw.train(model, loader, optimizer, lambda m, x: m(x).mean(), epochs=1):\n"
-        "    optimizer.register_step_post_hook(lambda *_: None)",
+        (
+            "import greedw\nloader = torch.utils.data.DataLoader(torch.ones(36, 1), 4)\n"
+            "for _ in greedw.train(model, loader, optimizer, lambda m, x: m(x).mean(), epochs=1):\n"
+            "    optimizer.register_step_post_hook(lambda *_: None)"
+        ),
     ],
     ids=["plain loop", "lasting change"],
 )

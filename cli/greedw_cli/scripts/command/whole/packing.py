@@ -255,4 +255,4 @@ class PackedRun:
 
 
 def _existing_directory(path: str) -> str:
-    return next(str(one) for one in (path, *Path(path).parents) if os.path.isdir(one))
+    return next(filter(os.path.isdir, (path, *map(str, Path(path).parents))))
