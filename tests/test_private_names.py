@@ -40,7 +40,7 @@ UNRELATED = {
     "greedw": {
         "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_draw", "_own_modules",
         "_notebook", "_undone_variables", "_drawn_samples", "_generators", "_record",
-        "_replay", "_seeded", "_greedw_returns_updates", "_is_in_call",
+        "_replay", "_seeded", "_greedw_returns_updates", "_is_in_call", "_GREEDW_WHOLE_RUN",
     },
     "no object, as parts of longer names": {
         "_ATTR", "_GLOBAL", "_METHOD", "_SUBSCR", "__pycache", "_epoch", "_hooks", "_like", "_loss",
