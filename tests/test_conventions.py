@@ -85,7 +85,7 @@ UNREGISTERED = {
     "greedw's own objects": {
         ("local_cluster.py", "setattr"), ("mutant.py", "setattr"), ("tasks.py", "setattr"),
         ("kernels.py", "LOOPS.provide"), ("loop_variables.py", "setattr"),
-        ("step_writes.py", "vars(module)['_buffers']"), ("preparation.py", "shared.activity"),
+        ("step_writes.py", "vars(module)['_buffers']"),
     },
     "data, such as a script's variables, tensors and gradients": {
         ("contents.py", "delattr"), ("contents.py", "setattr"), ("first_step_record.py", "setattr"),

@@ -31,7 +31,7 @@ def note(name, _result=None):
 
 flat, values = FlatLayout.from_arrays((), [TrainedArray("w", (10,))]), torch.ones(10)
 vector, state = np.zeros(flat.elements, np.float32), Object(device="cpu", buffers=Object(stored=0))
-sink = reductions.VectorSink(flat, "cpu", vector, lambda _: None)
+sink = reductions.VectorSink(flat, torch.device("cpu"), vector, lambda _: None)
 note("gradient", sink.put(sink.target()))
 for module in (trainer, low_rank):
     module.split_result(state, flat, [torch.from_numpy(vector)], must_copy=False)

@@ -39,7 +39,7 @@ def filled_vector(variant, write):
         sums.gradients.add(2, 5.0)
     sums.gradients.add_all(0.3)
     vector = np.full(flat.elements, np.nan, np.float32)
-    sums.flush(VectorSink(flat, "cpu", vector, lambda _: None, write))
+    sums.flush(VectorSink(flat, torch.device("cpu"), vector, lambda _: None, write))
     assert sums.pop_means() == [None] * len(SHAPES)
     assert np.isfinite(vector).all()
     return vector.tobytes()

@@ -65,7 +65,7 @@ def test_buckets_are_reported_in_order_as_soon_as_they_are_complete(
     )
     vector = np.full(flat.elements, np.nan, np.float32)
     sums = ShareSums(state, keeps_bfloat16=False)
-    sink = VectorSink(state.flat, "cpu", vector, ready_buckets.append)
+    sink = VectorSink(state.flat, torch.device("cpu"), vector, ready_buckets.append)
     sums.add_forward(3, 0.0)
     sums.add_changes(3, AccumulatedBatch(), sink)
     assert ready_buckets == [0] * bool(buffers)

@@ -129,7 +129,8 @@ def test_only_the_same_run_of_a_requeued_job_is_resumed(monkeypatch, task, comma
     earlier = SharedDirectory(TASK)
     earlier.claim(RECORD, resume=False)
     earlier.publish_token("old")
-    earlier.update(resume_step=40, environment={b"RATE": b"1", b"SLURM_JOB_NODELIST": b"n1"})
+    variables = {b"RATE": b"1", b"SLURM_JOB_NODELIST": b"n1"}
+    earlier.write(msgspec.structs.replace(earlier.read(), resume_step=40, environment=variables))
     monkeypatch.setenv("RATE", rate)
 
     later = SharedDirectory(task)
