@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.whole_runs.records import Goal, HostPhase, HostReport
+from greedw_p2p.whole_runs.records import AttemptId, Goal, HostPhase, HostReport
 from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 
 
@@ -92,7 +92,17 @@ class HostLoads:
             return False
         if run.order.attempt in self._stalled:
             return run.phase is SentPhase.QUEUED  # else the origin itself may be the cause
-        return self._loads[node] > 1 or not self._hosts[node].report.device.is_available
+        # If the first run could move too, two origins might withdraw and offer in step forever.
+        stays = run.order.goal is Goal.RUN and run.order.attempt == self._first_attempt(node)
+        is_behind = self._loads[node] > 1 and not stays
+        return is_behind or not self._hosts[node].report.device.is_available
+
+    def _first_attempt(self, node: NodeId) -> AttemptId | None:
+        """Return the attempt that has a host's device, or else the oldest one that awaits it."""
+        attempts = [one for one in self._hosts[node].report.attempts if one.id not in self._stalled]
+        running = [one.id for one in attempts if one.phase is HostPhase.RUNNING]
+        waiting = [one.id for one in attempts if one.phase < HostPhase.RUNNING]
+        return next(iter(running or waiting), None)
 
     def _rank(self, node: NodeId) -> tuple[int, int, int, int, int, NodeId]:
         host = self._hosts[node]

@@ -4,13 +4,15 @@ from greedw_p2p.whole_runs.origin import OriginFacts, advance_runs
 from greedw_p2p.whole_runs.placement import KnownHost
 from greedw_p2p.whole_runs.records import (
     AttemptId,
+    Goal,
     HostDevice,
+    HostedAttempt,
     HostReport,
     RunOrder,
     StoredBytes,
     Submission,
 )
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentRun
+from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 
 SUBMISSION = Submission(StoredBytes(), StoredBytes(), "train.py", "laptop", 0)
 
@@ -45,6 +47,15 @@ def test_moved_run_that_its_new_host_refuses_waits_for_its_first_host():
     hosts = {"laptop": KnownHost("laptop", HostReport(HostDevice()))}
     assert advance_runs([run], OriginFacts(hosts, (), (), ())) == [run]
     assert advance_runs([run], OriginFacts(hosts, ["desk"], (), ()))[0].outcome.reason == "no torch"
+
+
+def test_only_the_later_one_of_two_origins_moves_its_run():
+    orders = [RunOrder(AttemptId(origin, "run", 1), SUBMISSION) for origin in "ab"]
+    shared = HostReport(HostDevice(), tuple(map(HostedAttempt, orders)))
+    hosts = {"desk": KnownHost("desk", shared), "idle": KnownHost("idle", HostReport(HostDevice()))}
+    runs = [SentRun(one, 0, HostChoice(), phase=SentPhase.OFFERED, host="desk") for one in orders]
+    goals = [advance_runs([run], OriginFacts(hosts, (), (), ()))[0].order.goal for run in runs]
+    assert goals == [Goal.RUN, Goal.WITHDRAW]
 
 
 def test_run_waits_while_its_named_host_is_absent():
