@@ -28,7 +28,7 @@ PYTORCH_MESSAGES: Final = {
 }
 
 BLOCK: Final = re.compile(r"(?ms)^```(\w*)\n(.*?)^```$")
-CODE: Final = re.compile(r"greedw (?!cannot |has )|--|.*= ")
+CODE: Final = re.compile(r"greedw |--|.*= ")
 PLACEHOLDER: Final = re.compile(r"\.\.\.|\b\d+(?:\.\d+)*(?: m?s)?\b|\b(?:attic|desk)\b")
 REASON: Final = re.compile(r"(?!note: |warning: )[a-z{]\S*(?: \S+){3}")
 """A phrase of at least four words. A remedy is a sentence, and begins with a capital."""
