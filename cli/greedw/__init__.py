@@ -1,7 +1,8 @@
 """The training loop for scripts that use neither ``transformers.Trainer`` nor Lightning.
 
-Under ``python``, ``train`` runs an ordinary loop. Under ``greedw run``, the cluster computes the
-same steps. Importing this module does not import PyTorch.
+Under ``python``, ``train`` computes the steps itself. Under ``greedw run``, the cluster computes
+the same steps. It seeds the sampler for each epoch, so ``shuffle=True`` gives another order than in
+a plain loop. Importing this module does not import PyTorch.
 """
 
 from collections.abc import Callable, Iterable, Iterator

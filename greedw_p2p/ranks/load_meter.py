@@ -14,6 +14,7 @@ from greedw_p2p.ranks.sums import RankUsage
 
 STEPS_MIN: Final = 5
 _STEPS_MAX: Final = 31
+"""The number of the newest steps whose medians are reported."""
 
 
 class LoadMeter:

@@ -35,6 +35,8 @@ from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.garbage import fewer_collections
 
 _CORRECTION_S: Final = 150.0
+"""The lifetime of a ``ForecastCorrection``. It doubles to five minutes after the first slow job."""
+
 _REASON_FILE: Final = "alone"
 _SHARES_FILE: Final = "shares"
 _OWN_STEPS_MIN: Final = 20

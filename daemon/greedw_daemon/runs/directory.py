@@ -29,6 +29,8 @@ from greedw_p2p.record import pack, unpack
 
 DIRECTORY: Final = "runs"
 RUNS_KEPT: Final = 20
+"""Older runs are deleted once they are closed, with the measurements that place later ranks."""
+
 
 PREEMPTION_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1)
 """Signals that announce the end of a Slurm job. Slurm may send them to all its processes."""

@@ -43,6 +43,8 @@ from greedw_p2p.pytorch.tensors import torch
 
 COPIED_ARRAY_BYTES_MAX: Final = 2**20
 _COPIED_BYTES_MAX: Final = 2**25
+"""The budget for the shallow copies of all data."""
+
 SMALL_WORK_MAX: Final = 2**27
 _RECORDING_S: Final = 0.05
 """The CPU time after which a fork is worth its cost."""

@@ -62,6 +62,7 @@ _PLAIN_SCALARS: Final[Any] = frozenset({type(None), bool, int, float, str})
 
 
 OBJECTS_MAX: Final = 200_000
+"""A step that can reach more objects outside its data is unverified, so its script trains alone."""
 
 
 _OPTIMIZER_STATE: Final = frozenset(

@@ -21,6 +21,8 @@ JOB_MAY_STAY: Final = "the script's unused job may stay on the cluster"
 
 _FIRST_PAUSE_S: Final = 5.0
 _PAUSE_S_MAX: Final = 600.0
+"""The pause before a new attempt doubles with each failure, between these limits."""
+
 _COST_FACTOR: Final = 50
 """Attempts that keep failing take at most a fiftieth of the time."""
 
