@@ -36,6 +36,7 @@ from greedw_p2p.shipping.package_listing import list_packages
 from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE, PackageList
 
 PANEL: Final = "Your own program"
+_SENT_PANEL: Final = "Files and variables to send"
 
 BUNDLED_BYTES_MAX: Final = 1 * MIB
 """Total size of the data files that are packed with the source. Such files, like a vocabulary, stay
@@ -65,11 +66,12 @@ Extra = Annotated[
         metavar="PATH",
         exists=True,
         show_default=False,
-        rich_help_panel=PANEL,
+        rich_help_panel=_SENT_PANEL,
         help=(
-            "Also send this file or directory, which is inside the program's directory. Modules "
-            "that the program imports from there, and files that it opens with Python, are sent "
-            "automatically. With --ranks or --on, a directory may be anywhere. May be repeated."
+            "Also send this file or directory, from the script's project or the program's "
+            "directory. Modules that your code imports from there, and files that it opens with "
+            "Python, are sent automatically. With --ranks or --on, a directory may be anywhere. "
+            "May be repeated."
         ),
     ),
 ]
@@ -80,9 +82,9 @@ Variables = Annotated[
         metavar="NAME[=VALUE]",
         callback=export_credentials,
         show_default=False,
-        rich_help_panel=PANEL,
+        rich_help_panel=_SENT_PANEL,
         help=(
-            "Set an environment variable for the program, by default to this shell's value. It is "
+            "Set an environment variable for your code, by default to this shell's value. It is "
             "sent to all machines, and stored with the job unless it is a credential. May be "
             "repeated."
         ),

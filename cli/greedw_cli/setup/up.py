@@ -126,11 +126,12 @@ def up(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Start the daemon in the background, and found or join a cluster.
+    """Set up a cluster: start greedw here, and install it on other machines through SSH.
 
-    Without arguments, it prints the line to paste on the other machines. With hosts, it installs
-    greedw on them through ssh and lets them join. Where systemd allows it, each daemon is a user
-    service that starts at boot. The command is safe to repeat; greedw down undoes it.
+    It starts the daemon in the background, and founds or joins a cluster. Without arguments, it
+    prints the line to paste on the other machines. With hosts, it installs greedw on them and lets
+    them join. Where systemd allows it, each daemon is a user service that starts at boot. The
+    command is safe to repeat; greedw down undoes it.
     """
     directory = chosen_state_dir(context, state_dir)
     token, hosts = _split_targets(targets or [])

@@ -14,6 +14,7 @@ from greedw_daemon.rank_process.launching.orders import LAUNCHER_MARK
 from greedw_p2p.limits import NAME_CHARS_MAX
 from greedw_p2p.ranks.records import WORLD_SIZE_MAX, RankOptions
 
+_PANEL: Final = "Scripts for torchrun or Accelerate"
 _ALL: Final = "all"
 _EXAMPLE: Final = "desk=2,laptop=1"
 _RESTARTS_MAX: Final = 1000
@@ -24,6 +25,7 @@ Ranks = Annotated[
     typer.Option(
         metavar="N|all|NAME=N,...",
         show_default=False,
+        rich_help_panel=_PANEL,
         help=(
             "Run the script's own loop as torchrun would: as N ranks that are placed by speed, "
             "once per device, or as in desk=2,laptop=1."
@@ -37,6 +39,7 @@ MinRanks = Annotated[
         min=0,
         max=WORLD_SIZE_MAX,
         show_default=False,
+        rich_help_panel=_PANEL,
         help="With --ranks: let a DDP script continue without dead ranks, while N are left.",
     ),
 ]

@@ -61,7 +61,7 @@ def resume(
         typer.Argument(
             metavar="JOB",
             show_default=False,
-            help="The job's id, or a prefix of it. Default: the job of the newest checkpoint.",
+            help="The id of a run or a job, or a prefix of it. Default: the newest one.",
         ),
     ] = None,
     *,
@@ -125,9 +125,10 @@ def resume(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Resume an unfinished job from its newest checkpoint on this machine.
+    """Continue a stopped or failed script, or an unfinished job.
 
-    A run of greedw run continues with its script, unless an option changes the training.
+    A job continues from its newest checkpoint on this machine. A run of greedw run continues with
+    its script, unless an option changes the training. A run with --on starts its command again.
     """
     request = ResumeRequest(
         job=job or "",

@@ -46,6 +46,8 @@ from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.log.history import RunState
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
 
+_WHOLE_PANEL: Final = "Any script, on one machine"
+
 _QUORUM_WAIT_S: Final = 5.0
 """Time that a machine gets to reach the other members after it has started or woken up."""
 
@@ -59,8 +61,8 @@ def run(
             metavar="COMMAND [ARGUMENTS]...",
             show_default=False,
             help=(
-                "A Python file, -m MODULE, or a command that starts Python, with its own "
-                "arguments. greedw's options come first."
+                "A Python file, a notebook, -m MODULE, or a command that starts Python, with its "
+                "own arguments. greedw's options come first."
             ),
         ),
     ] = None,
@@ -73,6 +75,7 @@ def run(
         typer.Option(
             metavar="NAME|any",
             show_default=False,
+            rich_help_panel=_WHOLE_PANEL,
             help=(
                 "Run the whole command on that machine, or on the best free one, in a copy of this "
                 "project. Any script works, and its files come back."
@@ -82,7 +85,9 @@ def run(
     detach: Annotated[
         bool,
         typer.Option(
-            "--detach", help="With --on: print the run's id, and return once a machine has the run."
+            "--detach",
+            rich_help_panel=_WHOLE_PANEL,
+            help="With --on: print the run's id, and return once a machine has the run.",
         ),
     ] = False,
     ranks: Ranks = None,
@@ -134,11 +139,12 @@ def run(
     state_dir: StateDir = None,
     **options: Value | None,
 ) -> None:
-    """Run a training script as python would, with the cluster computing its steps.
+    """Train a script on several machines, or run any command on another machine.
 
     The script may use transformers.Trainer, Lightning's Trainer.fit, or greedw.train. With --ranks,
     it may be a data-parallel script for torchrun. With --on, any command runs on one other machine.
-    It keeps running after one Ctrl-C or a closed terminal. A second Ctrl-C within three seconds
+
+    A run continues after one Ctrl-C or a closed terminal. A second Ctrl-C within three seconds
     interrupts it, and greedw stop ends it. In a Slurm job, the job's tasks form a temporary
     cluster.
     """
