@@ -1,7 +1,8 @@
-"""Draw the README's bar chart from the stored cells of wall_clock.py.
+"""Draw the README's bar chart from the stored cells of wall_clock.py and whole_runs.py.
 
     python benchmarks/wall_clock.py --rows real-lora-equal,real-lora-unequal,real-lora-failure
     python benchmarks/wall_clock.py --rows minilm --contenders python,greedw,ddp
+    python benchmarks/whole_runs.py --only sweep
     python benchmarks/headline_chart.py
 
 Each panel shows a row's whole commands, relative to ``python``. All panels have the same scale.
@@ -16,31 +17,37 @@ from typing import Final
 
 from contest.cells import Cell, Results
 from contest.rows import ROWS
+from contest.sweep import SWEEP, load_sweep, sweep_file
 from network.peers import ROOT
 from report import failed, output_path
 from wall_clock import CELLS, names
 
 PICTURE: Final = ROOT / "docs" / "headline.svg"
-TITLE: Final = "Time of the whole command, on two machines at 1 Gbit/s (shorter is better)"
+TITLE: Final = "Time of the whole command, on two machines (shorter is better)"
+RATIOS: Final = (
+    "In parentheses: the time relative to python on the better machine. 0.50 is twice as fast."
+)
 PANELS: Final = {
-    "real-lora-equal": ("Equal machines", "LoRA on SmolLM2-135M"),
     "real-lora-unequal": ("One machine is half as fast", "LoRA on SmolLM2-135M"),
     "real-lora-failure": (
         "One machine fails for 3 minutes",
         "LoRA; torchrun saves every 5 minutes",
     ),
+    SWEEP: ("A sweep of six runs", "A small CNN, with --on any; equal machines"),
+    "real-lora-equal": ("Equal machines", "LoRA on SmolLM2-135M"),
     "minilm": ("Large gradients, short steps", "Full fine-tune of MiniLM"),
 }
 """The heading and the workload of each row that emulates no device."""
 
 HEADLINE: Final = tuple(PANELS)
 BARS: Final = {"python": "python", "ddp": "torchrun", "greedw": "greedw run"}
+SWEEP_BARS: Final = {"python": "python", "ssh": "rsync + ssh", "greedw": "greedw run"}
 LOSS_PERCENT_MAX: Final = 0.5
 """Times are comparable only at the same loss. With dropout, it differs slightly."""
 
 _WIDTH: Final = 760
 _MARGIN: Final = 16
-_HEADER: Final = 36
+_HEADER: Final = 52
 _FOOTER: Final = 42
 _PANEL_WIDTH: Final = 372
 _PANEL_HEIGHT: Final = 106
@@ -55,7 +62,7 @@ text { font: 12px system-ui, Helvetica, Arial, sans-serif; fill: #1f2328 }
 text.greedw { font-weight: 600 }
 .page { fill: #ffffff }
 rect.python { fill: #8c959f }
-rect.ddp { fill: #d9822b }
+rect.ddp, rect.ssh { fill: #d9822b }
 rect.greedw { fill: #0969da }
 @media (prefers-color-scheme: dark) {
   text { fill: #f0f6fc }
@@ -76,7 +83,7 @@ class UnusableCellError(Exception):
 def chart(results: Results, rows: Sequence[str] = HEADLINE) -> str:
     """Return an SVG document with a panel for each row; raises UnusableCellError."""
     panels = {row: _load(results, row) for row in rows}
-    ratio_max = max(_ratio(panel, contender) for panel in panels.values() for contender in BARS)
+    ratio_max = max(_ratio(panel, contender) for panel in panels.values() for contender in panel)
     bottom = _HEADER + _PANEL_HEIGHT * ((len(panels) + 1) // 2)
     height = bottom + _FOOTER
     size = f'width="{_WIDTH}" height="{height}"'
@@ -86,6 +93,7 @@ def chart(results: Results, rows: Sequence[str] = HEADLINE) -> str:
         f"<style>{_STYLE}</style>",
         f'<rect class="page" {size} rx="6"/>',
         _text(_MARGIN, 24, "heading", TITLE),
+        _text(_MARGIN, 41, "note", RATIOS),
     ]
     for number, (row, panel) in enumerate(panels.items()):
         x = _MARGIN + _PANEL_WIDTH * (number % 2)
@@ -102,10 +110,15 @@ def chart(results: Results, rows: Sequence[str] = HEADLINE) -> str:
 def _load(results: Results, row: str) -> Panel:
     panel: dict[str, Cell] = {}
     losses: dict[str, float] = {}
-    for contender in BARS:
-        file = results.cell_file(ROWS[row], contender)
-        remedy = f"run wall_clock.py --rows {row} --contenders {contender}"
-        cell = results.load(ROWS[row], contender)
+    for contender in _bars_of(row):
+        if row == SWEEP:
+            file = sweep_file(results.cells)
+            remedy = "run whole_runs.py --only sweep"
+            cell = load_sweep(results.cells).get(contender)
+        else:
+            file = results.cell_file(ROWS[row], contender)
+            remedy = f"run wall_clock.py --rows {row} --contenders {contender}"
+            cell = results.load(ROWS[row], contender)
         if cell is None or cell.loss is None:
             raise UnusableCellError(f"{file} is missing or has no final loss; {remedy}")
         panel[contender] = cell
@@ -118,16 +131,27 @@ def _load(results: Results, row: str) -> Panel:
     return panel
 
 
+def _bars_of(row: str) -> Mapping[str, str]:
+    return SWEEP_BARS if row == SWEEP else BARS
+
+
+def _verdict(panel: Panel) -> str:
+    if _ratio(panel, "greedw") >= 1:
+        return ": no gain"
+    if "ddp" in panel and _ratio(panel, "ddp") < _ratio(panel, "greedw"):
+        return ": torchrun wins"
+    return ""
+
+
 def _ratio(panel: Panel, contender: str) -> float:
     return panel[contender].total_s / panel["python"].total_s
 
 
 def _panel_lines(row: str, panel: Panel, python_width: float) -> Iterator[str]:
     heading, workload = PANELS[row]
-    verdict = ": no gain" if _ratio(panel, "greedw") >= 1 else ""
-    yield _text(0, 16, "heading", heading + verdict)
-    yield _text(0, 32, "note", f"{workload}; {ROWS[row].steps} steps")
-    for number, (contender, label) in enumerate(BARS.items()):
+    yield _text(0, 16, "heading", heading + _verdict(panel))
+    yield _text(0, 32, "note", workload if row == SWEEP else f"{workload}; {ROWS[row].steps} steps")
+    for number, (contender, label) in enumerate(_bars_of(row).items()):
         cell = panel[contender]
         ratio = _ratio(panel, contender)
         width = round(python_width * ratio)
@@ -144,7 +168,7 @@ def _notes(cells: Sequence[Cell]) -> list[str]:
     commits = ", ".join(sorted({cell.commit or "unknown" for cell in cells}))
     mark = " † Busy host." if any(cell.contention.is_distorting for cell in cells) else ""
     return [
-        "Each machine is one CPU core of the same host; python uses only the best one. No GPUs.",
+        "Each machine is one CPU core of the same host, without a GPU. Gradients cross 1 Gbit/s.",
         f"One run per bar. Final losses within {LOSS_PERCENT_MAX} %. Commit: {commits}.{mark}",
     ]
 

@@ -5,6 +5,7 @@
 Needs root, two cores, iproute2, rsync, OpenSSH and PyTorch. A laptop and a desk have one core and
 one network namespace each. Their link is not limited, and both tools encrypt it. rsync copies the
 project before the command and back after it. Traffic is what the laptop sends, with all headers.
+The sweep's times are also stored in benchmarks/cells, for headline_chart.py.
 """
 
 import argparse
@@ -23,6 +24,9 @@ from typing import Final
 import numpy as np
 import psutil
 
+from contest.cells import Cell, Point
+from contest.measurement import current_commit
+from contest.sweep import save_sweep
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.namespace_network import NamespaceNetwork, run_command
 from greedw_daemon.harness.process import DaemonProcess
@@ -32,11 +36,13 @@ from greedw_p2p.errors import DaemonError
 from greedw_p2p.whole_runs.sent_run import SentPhase
 from idle import sent_bytes
 from report import failed, spread, table
+from wall_clock import CELLS
 
 NAMES: Final = "laptop", "desk"
 FILES: Final = 20_000
 FILE_BYTES: Final = 50_000
 SEEDS: Final = range(6)
+EPOCHS: Final = 24
 REPEATS: Final = 5
 TIMEOUT_S: Final = 3600
 
@@ -104,22 +110,20 @@ class Contest:
         own, other = (" && ".join(map(self._local, arguments[n::2])) for n in range(2))
         beside = shlex.join([*self._network.prefix_of("desk"), "sh", "-c", other])
         detached = " && ".join(self._submitted("any --detach", one) for one in arguments)
-        lines = (f"({one}) & {own} && wait $!" for one in (beside, self._copied(other)))
-        digits = load_digits("").train
-        times_s: list[float] = []
-        losses: list[str] = []
-        for line in (*lines, detached):
-            self._enter("sweep", (Path(__file__).parent / "models" / "seeded_loop.py").read_text())
-            np.savez(self._project / "digits.npz", images=digits.images, labels=digits.labels)
-            started_s = time.monotonic()
-            for run in self._run(line).split():
-                self._wait_for_end(run)
-            times_s.append(time.monotonic() - started_s)
-            losses.append(
-                f"{np.mean([np.load(self._project / f'loss-{s}.npy') for s in SEEDS]):.6f}"
-            )
-        yield ["six trainings", *(f"{one:.0f} s ({one / times_s[0]:.2f})" for one in times_s)]
-        yield ["their mean final loss", *losses]
+        lines = {
+            "python": f"{own} && {other}",
+            "parallel": f"({beside}) & {own} && wait $!",
+            "ssh": f"({self._copied(other)}) & {own} && wait $!",
+            "greedw": detached,
+        }
+        cells = {name: self._sweep_cell(line) for name, line in lines.items()}
+        if epochs == EPOCHS:
+            save_sweep(CELLS, cells)
+        alone, *shared = cells.values()
+        times = (f"{one.total_s:.0f} s ({one.total_s / shared[0].total_s:.2f})" for one in shared)
+        yield ["six trainings on one machine", f"{alone.total_s:.0f} s", "", ""]
+        yield ["six trainings on both", *times]
+        yield ["their mean final loss", *(f"{one.loss:.6f}" for one in shared)]
 
     def queue(self, count: int) -> Rows:
         """Queue many runs of a project of 10 MB behind a running one."""
@@ -133,6 +137,18 @@ class Contest:
         megabytes = (self._stored_bytes() - before) / 1e6
         cell = f"{self._processes() - 2} processes, {megabytes:.1f} MB"
         yield [f"{count} queued runs of 10 MB add", "", "", cell]
+
+    def _sweep_cell(self, line: str) -> Cell:
+        digits = load_digits("").train
+        self._enter("sweep", (Path(__file__).parent / "models" / "seeded_loop.py").read_text())
+        np.savez(self._project / "digits.npz", images=digits.images, labels=digits.labels)
+        started_s = time.monotonic()
+        for run in self._run(line).split():
+            self._wait_for_end(run)
+        total_s = time.monotonic() - started_s
+        loss = float(np.mean([np.load(self._project / f"loss-{seed}.npy") for seed in SEEDS]))
+        end = Point(len(SEEDS), total_s, loss)
+        return Cell("finished", total_s, held_out=[end], commit=current_commit())
 
     def _enter(self, name: str, script: str) -> None:
         self._project = self._cluster.directory / name
@@ -217,7 +233,7 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--only", nargs="+", choices=("start", "sweep", "data", "queue"))
-    parser.add_argument("--epochs", type=int, default=24, help="enough for about a minute")
+    parser.add_argument("--epochs", type=int, default=EPOCHS, help="enough for about a minute")
     parser.add_argument("--queued", type=int, default=200)
     try:
         rows = measure(parser.parse_args())

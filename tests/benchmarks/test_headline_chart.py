@@ -8,6 +8,7 @@ import pytest
 
 from contest.cells import Cell, Point, Results
 from contest.rows import ROWS
+from contest.sweep import SWEEP, save_sweep
 from headline_chart import HEADLINE, PANELS, PICTURE, UnusableCellError, chart
 from wall_clock import CELLS
 
@@ -25,7 +26,8 @@ def panels(picture: str) -> dict[str, ElementTree.Element]:
 @pytest.fixture
 def results(tmp_path: Path) -> Results:
     stored = Results(tmp_path)
-    for row in HEADLINE:
+    save_sweep(tmp_path, {"python": finished(400), "ssh": finished(300), "greedw": finished(200)})
+    for row in set(HEADLINE) - {SWEEP}:
         times_s = (300, 450, 300) if row == "minilm" else (1200, 900, 600)
         for contender, total_s in zip(("python", "ddp", "greedw"), times_s, strict=True):
             stored.save(ROWS[row], contender, finished(total_s))
@@ -38,14 +40,14 @@ def test_committed_chart_shows_the_committed_cells() -> None:
 
 
 def test_no_panel_has_emulated_devices() -> None:
-    for row in (ROWS[name] for name in PANELS):
+    for row in (ROWS[name] for name in PANELS if name != SWEEP):
         assert (row.is_emulated, len(row.speeds), row.mbit) == (False, 2, 1000)
 
 
 def test_bars_are_relative_to_python_on_one_scale(results: Results) -> None:
     bars = [bar for panel in panels(chart(results)).values() for bar in panel.findall("{*}rect")]
     ratios = [int(bar.attrib["width"]) / int(bars[0].attrib["width"]) for bar in bars]
-    assert ratios == pytest.approx([1, 0.75, 0.5] * 3 + [1, 1.5, 1], abs=0.01)
+    assert ratios == pytest.approx([1, 0.75, 0.5] * 4 + [1, 1.5, 1], abs=0.01)
 
 
 def test_labels_follow_the_cells(results: Results) -> None:
@@ -54,6 +56,12 @@ def test_labels_follow_the_cells(results: Results) -> None:
         "python", "20.0 min", "torchrun", "15.0 min (0.75)", "greedw run", "10.0 min (0.50)",
     ]  # fmt: skip
     assert [row for row in drawn if "no gain" in "".join(drawn[row].itertext())] == ["minilm"]
+
+
+def test_heading_says_if_torchrun_is_faster(results: Results) -> None:
+    assert "torchrun wins" not in chart(results)
+    results.save(ROWS["real-lora-equal"], "ddp", finished(500))
+    assert "Equal machines: torchrun wins" in chart(results)
 
 
 def test_chart_discloses_other_commits_and_a_busy_host(results: Results) -> None:
