@@ -69,6 +69,9 @@ from greedw_p2p.snapshot import Snapshot
 
 _POLL_S: Final = 0.05
 _STATUS_INTERVAL_S: Final = 0.5
+_USUAL_WAIT_S_MAX: Final = 3.0
+"""A wait of up to twice the previous step's time, and at most this long, needs no status."""
+
 _CLEANING_INTERVAL_S: Final = 10.0
 _SILENCE_S: Final = 600.0
 """Time for which optional calls are omitted after a timeout, unless the daemon answers again."""
@@ -151,6 +154,8 @@ class RemoteJob:
         """False until the first step. Before it, a restarted script depends on the job's state."""
 
         self._steps_done, self._steps_taken = 0, self._last_step
+        self._step_ended_s = math.inf
+        self._usual_wait_s = _STATUS_INTERVAL_S
         self._has_ended = False
         """Whether the newest status has shown that the job computes no further step."""
 
@@ -223,6 +228,8 @@ class RemoteJob:
                 f"step {step:,} has failed: {causes or 'its loss is not finite'}",
                 cause=diagnose_old_reason(causes).cause,
             )
+        if step != self._steps_taken:
+            self._time_step()
         self._last_step = self._steps_taken = step
         if time.monotonic() >= self._next_cleaning_s:
             self._next_cleaning_s = time.monotonic() + _CLEANING_INTERVAL_S
@@ -230,6 +237,12 @@ class RemoteJob:
         if self._should_return:
             self._stop_for_return(step)
         return loss
+
+    def _time_step(self) -> None:
+        now_s = time.monotonic()
+        doubled_s = 2 * (now_s - self._step_ended_s)
+        self._usual_wait_s = min(max(doubled_s, _STATUS_INTERVAL_S), _USUAL_WAIT_S_MAX)
+        self._step_ended_s = now_s
 
     def _stop_for_return(self, step: int) -> None:
         """Stop the job. The script continues from its last state, which is ``step`` or later."""
@@ -488,7 +501,7 @@ class RemoteJob:
         With ``may_end``, a job that ends before the step is no error, and ``read`` must notice it.
         """
         started_s, self._missing_since_s = time.monotonic(), math.inf
-        next_status_s = started_s + (_STATUS_INTERVAL_S if step > self._steps_done else 0)
+        next_status_s = started_s + (self._usual_wait_s if step > self._steps_done else 0)
         self.notices.poll(self._status)
         outages = OutageTimer()
         with contextlib.closing(self._wait_line):

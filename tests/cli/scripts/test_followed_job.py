@@ -1,4 +1,4 @@
-"""The states in which the end of a script's training stops its job."""
+"""A script's calls to its daemon, while it follows a job and when its training ends."""
 
 from types import SimpleNamespace
 from unittest import mock
@@ -7,6 +7,8 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
+from greedw_cli.jobs.script_waits import Wait
+from greedw_cli.scripts import followed_job
 from greedw_cli.scripts.followed_job import FollowState, RemoteJob
 from greedw_daemon.runs.abandoned_jobs import is_job_abandoned
 from greedw_daemon.runs.directory import RunDirectory
@@ -56,3 +58,26 @@ def test_job_is_stopped_once_unless_a_restart_needs_it(tmp_path, actions, state,
     assert job.state is state
     assert job._client.send.call_count == is_job_abandoned(directory, JOB) == stops
     assert job.is_trained == (state is FollowState.LEFT)
+
+
+def test_script_asks_for_the_status_only_if_a_step_is_late(tmp_path, monkeypatch):
+    directory = RunDirectory.create(tmp_path, RunRecord(b"", (), 0, name=JOB, job=JOB))
+    summary = SimpleNamespace(settings=ScriptSettings(8, batches=8), value_names=())
+    job = RemoteJob(directory, JOB, summary, "")
+    ends_s = {1: 2, 2: 4, 3: 6, 4: 8, 5: 12}
+    sleeps_s, calls_s = [], []
+    clock = SimpleNamespace(monotonic=lambda: sum(sleeps_s), sleep=sleeps_s.append)
+
+    def obtain(*_, **__):
+        calls_s.append(clock.monotonic())
+        return Wait("")
+
+    monkeypatch.setattr(followed_job, "time", clock)
+    job._obtain = obtain
+    job._status = lambda: None
+    job._read_loss = lambda step: 1.0 if clock.monotonic() >= ends_s[step] else None
+
+    for step in ends_s:
+        job.loss_of(step)
+
+    assert next(one for one in calls_s if one > ends_s[2]) == pytest.approx(11, abs=0.2)
