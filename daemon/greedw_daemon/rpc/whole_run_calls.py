@@ -100,10 +100,12 @@ class WholeRunCalls:
 
 def _knows_hosts(runtime: "NodeRuntime", on: str) -> bool:
     hosts = runtime.whole_runs.hosts
-    if on == calls.ANY_HOST:
-        silent = {one.node for one in runtime.mesh.members() if not runtime.is_responding(one.node)}
-        return all(one.node in hosts or one.node in silent for one in runtime.contacts())
-    return any(on in {node, host.name} and host.is_permitted for node, host in hosts.items())
+    named = [host for node, host in hosts.items() if on in {node, host.name}]
+    is_member = any(on in {one.id, one.name} for one in runtime.status().members)
+    if on != calls.ANY_HOST and (named or is_member):
+        return any(host.is_permitted for host in named)
+    silent = {one.node for one in runtime.mesh.members() if not runtime.is_responding(one.node)}
+    return all(one.node in hosts or one.node in silent for one in runtime.contacts())
 
 
 def _named_host(on: str, names: dict[NodeId, str], hosts: KnownHosts, choice: HostChoice) -> NodeId:
