@@ -251,6 +251,10 @@ class Node:
         """Describe the nodes' activities for a job, which need not be in the log yet."""
         return self._submission.describe_loading(job)
 
+    def describe_progress(self, job: JobId) -> str:
+        """Describe only a job's data transfers, installations and waits for devices."""
+        return self._submission.describe_progress(job)
+
     def rank_facts(self) -> ClusterFacts:
         """Return the knowledge that runs with ranks need."""
         facts = cluster_facts(self._context)

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from greedw_p2p.adapters.guards.outdated_state import GRADIENTS
 from greedw_p2p.adapters.guards.schedule_guard import SET_RATE
 from greedw_p2p.adapters.refusals.rank_advice import RANK_ADVICE
 from greedw_p2p.adapters.user_process.divergence import Divergence
@@ -38,6 +39,10 @@ WEIGHTS_REMEDY: Final = (
 )
 _READ_REMEDY: Final = "A longer training returns to the other machines by itself"
 _LASTING_REMEDY: Final = "To use the other machines, remove that cause"
+_GRADIENTS_REMEDY: Final = (
+    "To use the other machines, remove that code. Trainer can clip with max_grad_norm, Lightning "
+    "with gradient_clip_val, and greedw.train with clip_norm"
+)
 _OWN_REMEDY: Final = re.compile(r"\. To |; to ")
 """The start of the remedy in a reason that has one."""
 
@@ -100,6 +105,8 @@ def _with_remedy(text: str, change: Divergence) -> str:
 
 
 def _remedy_of(change: Divergence) -> str:
+    if change.text.startswith(f"used {GRADIENTS}"):
+        return _GRADIENTS_REMEDY
     if change.is_lasting:
         return _LASTING_REMEDY
     if change.needs_weights:

@@ -18,10 +18,8 @@ from greedw_p2p.adapters.user_process.divergence import OTHER_SCHEDULE, Divergen
         (Divergence("it reads x", is_unverified=True, read_names=("x",)), "A longer training"),
         (Divergence(SET_RATE), "ReduceLROnPlateau, a longer training returns"),
         (Divergence("changed x"), "make such changes rarely"),
-        (
-            Divergence("used the gradients", is_lasting=True, needs_weights=True),
-            "remove that cause",
-        ),
+        (Divergence("used the gradients", is_lasting=True, needs_weights=True), "max_grad_norm"),
+        (Divergence("used the weights", is_lasting=True, needs_weights=True), "remove that cause"),
     ],
 )
 def test_remedy_fits_the_change(change, remedy):

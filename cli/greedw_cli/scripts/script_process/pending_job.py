@@ -381,7 +381,11 @@ class RemotePendingJob:
             kind = FailureKind.TEMPORARY if is_temporary else FailureKind.LASTING
             self.failure = ScriptFailure(RANK_ADVICE.added_to_refusal(status.refusal, causes), kind)
         self._notices.print_warnings(status.warnings)
-        self.reason = self._notices.explain_cluster(status) or self._explain_forecast(status)
+        self.reason = (
+            self._notices.explain_cluster(status)
+            or self._notices.explain_preparations(status, time.monotonic())
+            or self._explain_forecast(status)
+        )
         if time.monotonic() >= self._next_progress_s:
             self._next_progress_s = time.monotonic() + _PROGRESS_INTERVAL_S
             with self._calling, contextlib.suppress(StateDirError):

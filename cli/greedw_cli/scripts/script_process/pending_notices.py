@@ -1,5 +1,6 @@
 """Says why a pending job does not take over. The texts are reasons, as in ``alone_reasons.py``."""
 
+import math
 from collections.abc import Iterable
 from enum import Enum
 from pathlib import Path
@@ -29,7 +30,11 @@ _SLOW_LINKS: Final = (
     "the cluster would not be clearly faster. Methods for slow links would gain time, but may "
     "raise the final loss by about 2 %"
 )
+_NOT_READY: Final = "the other machines are not ready ({preparations}). They join when they are"
 _OUTAGE: Final = "outage"
+
+_ROUTINE_PREPARATION_S: Final = 10.0
+"""A shorter transfer or installation is not worth a message."""
 
 
 class MemoryShortage(Enum):
@@ -56,6 +61,7 @@ class PendingNotices:
     def __init__(self, record: RunRecord) -> None:
         self._record: Final = record
         self._printed: set[str] = set()
+        self._preparing_since_s = math.inf
 
     def print_reply(self, reply: SubmissionReply) -> None:
         """Print the new notes about a job."""
@@ -99,6 +105,19 @@ class PendingNotices:
             return ""
         reason = _BEHIND.format(run=status.run_ahead) if status.has_peers else _NO_PEERS
         if self._is_new(reason):
+            print_stderr(f"The script trains on this machine for now, because {reason}")
+        return reason
+
+    def explain_preparations(self, status: PendingStatus, now_s: float) -> str:
+        """Print and return the reason if too few machines have the job's files and packages."""
+        if status.forecast is not None or not status.preparations:
+            self._preparing_since_s = math.inf
+            return ""
+        self._preparing_since_s = min(self._preparing_since_s, now_s)
+        if now_s - self._preparing_since_s < _ROUTINE_PREPARATION_S:
+            return ""
+        reason = _NOT_READY.format(preparations=status.preparations)
+        if self._is_new(_NOT_READY):
             print_stderr(f"The script trains on this machine for now, because {reason}")
         return reason
 

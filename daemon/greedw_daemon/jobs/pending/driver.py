@@ -195,6 +195,7 @@ class PendingJobs:
             warnings=status.warnings,
             loading=status.loading,
             activities=services.node.describe_loading(update.job),
+            preparations=services.node.describe_progress(update.job),
             forecast=forecast,
             has_worker=status.has_worker,
             wants_state=status.wants_state,

@@ -78,6 +78,7 @@ class PendingStatus(msgspec.Struct, frozen=True):
         device_user: otherwise the run that uses it, if there is one.
         run_ahead: the other run or job whose turn it is.
         absent: the names of the members that are not connected.
+        preparations: the data transfers, installations and waits for devices among the activities.
     """
 
     machine: str = ""
@@ -103,3 +104,4 @@ class PendingStatus(msgspec.Struct, frozen=True):
     absent: tuple[str, ...] = ()
     has_peers: bool = True
     refusal_causes: tuple[Cause, ...] = ()
+    preparations: str = ""
