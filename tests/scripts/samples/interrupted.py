@@ -3,6 +3,7 @@
 Each step adds 1 to the weight, so the saved weight shows which step it belongs to.
 """
 
+import multiprocessing
 import os
 import signal
 import sys
@@ -16,6 +17,8 @@ import greedw
 
 OUTPUT, FRAMEWORK, *FEATURES = sys.argv[1:]
 STEPS = 20_000
+
+multiprocessing.set_start_method("fork", force=True)  # Python 3.14 would import this file again
 
 
 def loss_of(model, batch):

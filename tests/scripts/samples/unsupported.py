@@ -223,5 +223,6 @@ if __name__ == "__main__" and "process" in FEATURES:
     process.start()
     process.join()
     sys.exit(process.exitcode)
-main()
-sys.exit(3 * ("fail" in FEATURES))
+if __name__ == "__main__":
+    main()
+    sys.exit(3 * ("fail" in FEATURES))
