@@ -3,8 +3,7 @@
     python benchmarks/renew.py recovery             # some need root
 
 Each table on that page follows the command that printed it. This script runs every command that
-contains one of the given words, and replaces the table, the date and the machine. The README
-repeats some results, and a test fails if they differ.
+contains one of the given words, and replaces the table, the date and the machine.
 """
 
 import argparse

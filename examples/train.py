@@ -1,10 +1,16 @@
-"""A small BERT learns the category of a noun from its definition: train.py [EPOCHS]."""
+"""A small BERT learns the category of a noun from its definition."""
 
+import argparse
 import gzip
-import sys
 import zlib
 
 import transformers as hf
+
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("epochs", nargs="?", type=float, default=3)
+parser.add_argument("--lr", type=float, default=3e-3)
+parser.add_argument("--out", default="model", help="the directory for the model")
+options = parser.parse_args()
 
 with gzip.open("definitions.tsv.gz", "rt") as file:
     rows = [line.split("\t") for line in file][1:]
@@ -27,11 +33,12 @@ config = hf.BertConfig(vocab_size=4096, num_hidden_layers=2, num_labels=10, **si
 trainer = hf.Trainer(
     hf.BertForSequenceClassification(config),
     hf.TrainingArguments(
-        "checkpoints",
-        num_train_epochs=float(sys.argv[1]) if sys.argv[1:] else 3,
+        options.out,
+        num_train_epochs=options.epochs,
         per_device_train_batch_size=240,
-        learning_rate=3e-3,
+        learning_rate=options.lr,
         logging_strategy="epoch",
+        save_strategy="no",
         dataloader_pin_memory=False,
         disable_tqdm=True,
     ),
@@ -41,4 +48,4 @@ trainer = hf.Trainer(
 )
 trainer.train()
 print(f"accuracy: {trainer.evaluate()['eval_accuracy']:.3f}")
-trainer.save_model("model")
+trainer.save_model()

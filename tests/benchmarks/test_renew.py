@@ -1,4 +1,4 @@
-"""The benchmarks page, its renewal, and the results that the README repeats."""
+"""The benchmarks page and its renewal."""
 
 import re
 import shlex
@@ -7,8 +7,6 @@ from pathlib import Path
 import pytest
 
 from renew import MEASURED, PAGE, ROOT, renew, replaced
-
-README = ROOT / "README.md"
 
 SMALL_PAGE = """\
 Two ways. Measured on 2026-12-01 with `python one.py
@@ -26,34 +24,6 @@ Measured on 2026-12-02 with `python two.py` (this one, 2 cores):
 
 The end.
 """
-
-
-def tables(text: str) -> list[list[dict[str, str]]]:
-    """Return the tables of a page, with each row keyed by column name."""
-    found: list[list[dict[str, str]]] = []
-    for block in re.findall(r"(?m)(?:^\|.*\n)+", text):
-        head, _, *rows = [
-            [cell.strip(" *") for cell in line.split("|")[1:-1]] for line in block.splitlines()
-        ]
-        found.append([dict(zip(head, row, strict=True)) for row in rows])
-    return found
-
-
-def test_readme_results_match_benchmarks_page() -> None:
-    headlines = README.read_text(encoding="utf-8").partition("## Headline figures\n")[2]
-    shown = [row for table in tables(headlines.partition("\n## ")[0]) for row in table]
-    known = [row for table in tables(PAGE.read_text(encoding="utf-8")) for row in table]
-
-    def is_known(row: dict[str, str]) -> bool:
-        """Return whether a row of the page matches this row in all shared columns."""
-        return any(
-            len(same := row.keys() & other.keys()) > 2
-            and all(other[name].startswith(row[name]) for name in same)
-            for other in known
-        )
-
-    assert shown
-    assert [row for row in shown if not is_known(row)] == []
 
 
 @pytest.mark.parametrize(

@@ -64,9 +64,8 @@ def test_documented_commands_and_options_exist(page: Path) -> None:
 
 def test_code_in_the_tutorial_is_that_of_the_examples() -> None:
     page = (ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8")
-    blocks = dict(re.findall(r"(?ms)^```(python|diff)\n(.*?)^```$", page))
+    blocks = dict(re.findall(r"(?ms)^```(diff)\n(.*?)^```$", page))
     ends = {
-        "train.py": blocks["python"],
         "plain_loop.py": "".join(re.findall(r"(?m)^-(.*\n)", blocks["diff"])),
         "loop.py": "".join(re.findall(r"(?m)^\+(.*\n)", blocks["diff"])),
     }

@@ -8,6 +8,7 @@ name. They need root, PyTorch, transformers, accelerate and PEFT::
 
 import contextlib
 import importlib
+import json
 import os
 import re
 import shutil
@@ -15,7 +16,7 @@ import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from importlib import metadata
 from pathlib import Path
 from typing import Final
@@ -31,10 +32,9 @@ NAMES: Final = ("attic", "desk")
 PLAIN_LOOP: Final = "greedw run plain_loop.py"
 EXAMPLE: Final = "greedw run examples/lora_trainer.py"
 EXAMPLE_MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
-INTERRUPTED_AT: Final = {
-    "greedw run --together train.py 100": "'epoch'",
-    EXAMPLE: "Machines: attic and desk",
-}
+SHARED_TRAINING: Final = "greedw run lora_trainer.py"
+SWEEP_RESULTS: Final = "grep '^accuracy' greedw-runs/*/output.log"
+INTERRUPTED_AT: Final = dict.fromkeys((EXAMPLE, SHARED_TRAINING), "Machines: attic and desk")
 """The output of a long run after which the reader presses Ctrl-C."""
 
 STEP_S: Final = 900.0
@@ -125,6 +125,30 @@ def machines(tmp_path: Path, groups: dict[str, CpuGroup], wheels: Path) -> Itera
         shutil.rmtree(tmp_path / name)
 
 
+def wait_for_jobs(machine: Machine, condition: Callable[[dict], bool]) -> None:
+    """Repeat ``greedw jobs`` until its report meets a condition."""
+    deadline_s = time.monotonic() + STEP_S
+    while not condition(report := json.loads(machine.output(". ~/.shell; greedw jobs --json"))):
+        assert time.monotonic() < deadline_s, report
+        time.sleep(5)
+
+
+def has_finished_on_both(report: dict) -> bool:
+    sweep = report["runs"][-4:]
+    hosts = {run["whole"]["host"] for run in sweep}
+    return {run["state"] for run in sweep} == {"finished"} and hosts == set(NAMES)
+
+
+def wait_for_rounds(machine: Machine) -> None:
+    seen: set[int] = set()
+
+    def has_advanced(report: dict) -> bool:
+        seen.add(report["jobs"][-1]["round"])
+        return max(seen) >= min(seen) + 2
+
+    wait_for_jobs(machine, has_advanced)
+
+
 def type_lines(machine: Machine, lines: list[str], groups: dict[str, CpuGroup]) -> dict[str, str]:
     """Return each line's last output. From the first run on, the machines divide the cores."""
     shown: dict[str, str] = {}
@@ -132,6 +156,10 @@ def type_lines(machine: Machine, lines: list[str], groups: dict[str, CpuGroup]) 
         if line.startswith("greedw run"):
             for group in groups.values():
                 group.limit(min(1.0, len(os.sched_getaffinity(0)) / len(groups)))
+        if line == SWEEP_RESULTS:
+            wait_for_jobs(machine, has_finished_on_both)
+        if line == "greedw status":  # the training must also continue without the killed machine
+            wait_for_rounds(machine)
         shown[line] = type_line(machine, line)
     return shown
 
@@ -161,12 +189,17 @@ def test_readme_example_hands_over(machines: list[Machine], groups: dict[str, Cp
 
 def test_tutorial_trains_on_both(machines: list[Machine], groups: dict[str, CpuGroup]) -> None:
     attic = machines[0]
+    for machine in machines:
+        copy_model(machine)
 
     shown = type_lines(attic, documented_commands("docs/tutorial.md"), groups)
 
-    (accuracy,) = re.findall(r"(?m)^accuracy: (\S+)", shown["greedw run --together train.py"])
+    (accuracy,) = re.findall(r"(?m)^accuracy: (\S+)", shown["greedw run --on desk train.py"])
     assert float(accuracy) > 0.5
     assert (attic.files / "nouns" / "model" / "model.safetensors").exists()
+    assert shown[SWEEP_RESULTS].count("accuracy") == 4
+    assert len(list(attic.files.glob("nouns/lr-*/model.safetensors"))) == 4
+    assert "The job continues the training after step" in shown[SHARED_TRAINING]
     assert "greedw.train(model, loader, optimizer" in shown[PLAIN_LOOP]
     assert "Machines: attic and desk" in shown["greedw run --together loop.py"]
     assert "1 of 2 members" in shown["greedw status"]
