@@ -37,6 +37,9 @@ class LoopVariables:
     def __init__(self, frame: FrameType, model: Module, step_type: type[Any]) -> None:
         """``step_type`` is the class of the loop's own variable."""
         self._frame = frame
+        self._has_locals: Final = frame.f_locals is not frame.f_globals
+        """From Python 3.12 on, a module's frame gets locals once a comprehension has an item."""
+
         self._step_type = step_type
         self._copies = [Variables() for _ in self._namespaces()]
         named = [item for namespace in self._namespaces() for item in namespace.items()]
@@ -80,8 +83,8 @@ class LoopVariables:
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), 0)
 
     def _namespaces(self) -> list[dict[str, Any]]:
-        module, local = self._frame.f_globals, self._frame.f_locals
-        return [module] if local is module else [module, local]
+        frame = self._frame
+        return [frame.f_globals, frame.f_locals] if self._has_locals else [frame.f_globals]
 
     def _refresh(self, model: Module) -> None:
         weights = set(map(_storage_of, named_tensors(model).values())) - {0}
