@@ -132,7 +132,8 @@ def test_script_that_cannot_run_says_why(run, source, message):
     Path("gymnasium.py").touch()
     Path("script.py").write_text(source)
     done = run("--together", "script.py")
-    assert (done.code, message in done.err, "runpy" in done.err) == (1, True, False), done
+    unmarked = re.sub(r"(?m)^ +[~^]+\n", "", done.err)  # Python 3.13 underlines calls
+    assert (done.code, message in unmarked, "runpy" in done.err) == (1, True, False), done
 
 
 UNUSUAL_GLOBALS = """

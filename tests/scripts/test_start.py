@@ -47,8 +47,8 @@ def _fork(fork_pytorch):
 @pytest.mark.parametrize("options", [(), ("--fastest",)])
 def test_each_worker_loads_the_script_once_and_all_at_the_same_time(greedw, pair, options):
     cache = pair.first.state_dir.parent / f"cache-{len(options)}"
-    cache.mkdir()
-    loads = cache / "loads"  # the other writes of a member are private
+    loads = cache / "hub" / "loads"  # a member's writes are private outside a library's directory
+    loads.parent.mkdir(parents=True)
     Path("counted.py").write_text(SCRIPT.format(loads=str(loads)))
     here = "--state-dir", pair.first.state_dir
     words = "--together", *options, "--env", f"TORCH_HOME={cache}", "counted.py"

@@ -91,7 +91,7 @@ def test_script_that_changes_its_training_in_each_step_learns_why_it_stays_alone
     assert not outcome.followed
     for text in (warning, outcome.reason):
         assert "learning rate" in text
-        assert "with a scheduler" in text
+        assert "a scheduler that depends on the step alone" in text
 
 
 @pytest.mark.parametrize("operation", ["offer", "complete_offer"])

@@ -95,6 +95,8 @@ class ForkServer:
         changes = import_time_variables(environment).items() ^ self.import_time_variables.items()
         changed, has_scripts = {name for name, _ in changes}, SCRIPTS_VARIABLE in environment
         match command:
+            case [_, "-P", "-m", "greedw_cli.scripts.supervisor.restart_tracer", *_]:
+                return False  # its supervisor would warn of a process with PyTorch but no hook
             case [sys.executable, "-P", "-m", module, *_]:
                 is_subprocess = has_scripts and module.startswith("greedw_cli.")
                 return (is_subprocess or module in self.modules) and not changed
