@@ -67,7 +67,7 @@ def train(recipe):
         )
         for rule in recipe.average_rules
     ]
-    reported = setting_names(recipe)
+    reported = setting_names(recipe.optimization)
     for step in range(settings.first_step + 1, settings.steps + 1):
         recipe.zero_grad()
         outcomes[step] = (
@@ -190,7 +190,7 @@ class ForkedPendingJob:
             admit(self.recipe, summary, ProgramHost(), print)
         self.recipe.orders.adopt(read_order(Path(path)))
         load_tensors(self.recipe, path)
-        load_optimizer_state(self.recipe, path)
+        load_optimizer_state(self.recipe.optimization, path)
         return train(replace(self.recipe, settings=self.settings_at(step)))
 
     @property

@@ -203,7 +203,7 @@ def _positions(
             seed = recipe.orders.watch.reads.begin(None)
             if not remote_training.is_following:
                 earlier = range(number * settings.steps_per_epoch, steps.start)
-                _repeat_reads(recipe, batches, earlier, seed)
+                _repeat_reads(recipe.orders, batches, earlier, seed)
         for step in epoch_steps:
             first = step % settings.steps_per_epoch * settings.accumulate
             epoch.begin_step(range(first, first + settings.batches_in(step)))
@@ -224,11 +224,11 @@ def _own_batches(
 
 
 def _repeat_reads(
-    recipe: Recipe, batches: StepBatches, steps: range, generator_state: Tensor
+    orders: SamplerOrders, batches: StepBatches, steps: range, generator_state: Tensor
 ) -> None:
     """Advance the generators of a restart's loader workers through the epoch's earlier steps."""
     for step in steps:
-        with torch.random.fork_rng(devices=[]), recipe.orders.watch.starting_workers():
+        with torch.random.fork_rng(devices=[]), orders.watch.starting_workers():
             torch.set_rng_state(generator_state)
             earlier = batches.of(step)
         deque(earlier, maxlen=0)

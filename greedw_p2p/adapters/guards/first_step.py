@@ -76,7 +76,7 @@ def check_first_step(
     def record_norm(parameter: Tensor) -> None:  # clipping would hide a wrong scale
         norms[id(parameter)] = _norm([parameter.grad])
 
-    with _enlarged_gradients(recipe), recipe.undoing(), ExitStack() as hooks:
+    with _enlarged_gradients(recipe.trained), recipe.undoing(), ExitStack() as hooks:
         for parameter in recipe.trained:
             hooks.enter_context(parameter.register_post_accumulate_grad_hook(record_norm))
         batches = compute(recipe.optimizer)
@@ -107,9 +107,9 @@ def check_first_step(
 
 
 @contextmanager
-def _enlarged_gradients(recipe: Recipe) -> Generator[None]:
+def _enlarged_gradients(trained: Sequence[Tensor]) -> Generator[None]:
     with ExitStack() as hooks:
-        for parameter in recipe.trained:
+        for parameter in trained:
             if parameter.dtype is not torch.float16:
                 hooks.enter_context(parameter.register_hook(lambda one: one * _ENLARGEMENT))  # pyright: ignore[reportUnknownArgumentType, reportUnknownLambdaType, reportUnknownMemberType]
         yield
@@ -125,7 +125,7 @@ def _own_gradient(
     weights, divisor = list[float](), 0.0
     has_custom_backward = False
     items = recipe.count_items(batches) if recipe.needs_step_items() else None
-    with _enlarged_gradients(recipe), recipe.undoing():
+    with _enlarged_gradients(recipe.trained), recipe.undoing():
         for index, batch in enumerate(batches):
             recipe.seed(index)
             loss: Any = recipe.loss(copy_batch(batch), BatchPosition(0, index, len(batches), items))

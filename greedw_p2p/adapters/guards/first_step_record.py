@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from greedw_p2p.adapters.inputs.input_records import Input, InputChange, assign, undone
+from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.step_writes import ObservedCall
 from greedw_p2p.adapters.objects.contents import ARRAYS, digest_of, is_a
@@ -46,7 +47,7 @@ class FirstStepRecord:
     def __init__(self, recipe: Recipe) -> None:
         self._recipe: Final = recipe
         self._trained: Final = recipe.trained
-        self._at_call: Final = _recorded_inputs(recipe, ())
+        self._at_call: Final = _recorded_inputs(recipe.search, ())
         self._flags: Final = [(one, one.requires_grad) for one in recipe.model.parameters()]
         self._groups: Final = list(recipe.optimizer.param_groups)
         schedulers = (attributes_of(scheduler) for scheduler, _ in recipe.schedulers)
@@ -87,7 +88,7 @@ class FirstStepRecord:
         )
         self.depends_on_first_batch = not trained.isdisjoint(written)
         unchanged = (one for one in self._at_call.data() if id(one.value) not in written)
-        inputs = _recorded_inputs(self._recipe, unchanged)
+        inputs = _recorded_inputs(self._recipe.search, unchanged)
         inputs.omit(self._trained)
         self._after = _AfterCall(call, earlier, inputs, list(map(host_copy, self._trained)))
 
@@ -166,9 +167,9 @@ class FirstStepRecord:
             set_items(table, content)
 
 
-def _recorded_inputs(recipe: Recipe, unchanged: Iterable[Input]) -> StepInputs:
+def _recorded_inputs(search: InputSearch, unchanged: Iterable[Input]) -> StepInputs:
     """Record the inputs, without hashing some data again. A lazy tensor has no values yet."""
-    inputs = StepInputs(recipe.search, with_data=False)
+    inputs = StepInputs(search, with_data=False)
     inputs.inputs = [one for one in inputs.inputs if not is_lazy(one.value)]
     inputs.record_data({id(one.value): one for one in unchanged}, may_fork=True)
     return inputs

@@ -1,6 +1,6 @@
 """Refuses a script whose step writes something that the job cannot reproduce."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import compress
 from types import CellType, FunctionType, ModuleType
 
@@ -163,7 +163,7 @@ def is_temporary(recipe: Recipe, change: InputChange, step: int) -> bool:
     if change.key is MISSING or change.path[0] in {OPTIMIZER_ROOT, *recipe.controls}:
         return False
     # An evaluation may call any function of the step except the outermost one.
-    readers = _readers().get(_variable_of(recipe, change), ())
+    readers = _readers().get(_variable_of(recipe.roots, change), ())
     if any(name.rpartition(".")[2] not in STEP_METHODS for _, name in readers):
         return False
     used: list[Place] = []
@@ -233,7 +233,7 @@ def _check_variables(recipe: Recipe) -> None:
         for variable, functions in _readers().items()
         if (others := [one for one in functions if one not in step_code])
     }
-    if not (read := [one for one in written if _variable_of(recipe, one) in readers]):
+    if not (read := [one for one in written if _variable_of(recipe.roots, one) in readers]):
         return
 
     def digests() -> list[int]:
@@ -246,7 +246,7 @@ def _check_variables(recipe: Recipe) -> None:
         recipe.small_loss(0, first=1)
         read = [c for c, old, new in zip(read, before, digests(), strict=True) if old != new]
     for change in read:
-        reader = readers[_variable_of(recipe, change)].replace("<module>", "the script")
+        reader = readers[_variable_of(recipe.roots, change)].replace("<module>", "the script")
         raise ProgramError(
             f"each step stores a value in {change.name}, and {reader} reads it, but the steps run "
             "on the other machines",
@@ -265,10 +265,10 @@ def _readers() -> dict[tuple[object, bool], list[tuple[str, str]]]:
     return readers
 
 
-def _variable_of(recipe: Recipe, change: InputChange) -> tuple[object, bool]:
+def _variable_of(roots: Mapping[str, object], change: InputChange) -> tuple[object, bool]:
     """Return the name that holds a changed value, and whether it is that of an attribute."""
     path = list(change.path)
-    while len(path) > 1 and is_a(resolve(recipe.roots, (*path[:-1],)), (*CONTAINERS, CellType)):
+    while len(path) > 1 and is_a(resolve(roots, (*path[:-1],)), (*CONTAINERS, CellType)):
         path.pop()
-    owner = resolve(recipe.roots, (*path[:-1],)) if len(path) > 1 else None
+    owner = resolve(roots, (*path[:-1],)) if len(path) > 1 else None
     return path[-1], not is_a(owner, FunctionType | ModuleType)

@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from greedw_p2p.adapters.checks.failed_checks import overridable
+from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.program_errors import is_out_of_memory
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import ProgramHost
-from greedw_p2p.pytorch.devices import describe_device, wait_for_failed_backward
+from greedw_p2p.pytorch.devices import Device, describe_device, wait_for_failed_backward
 from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.shipping.packages import read_package_list, version_mismatches
 
@@ -58,9 +59,9 @@ def platform_of(recipe: Recipe, directory: Path, *, is_from_0_6: bool = False) -
     return zlib.crc32(repr(parts).encode()) + 1
 
 
-def resembles_script(recipe: Recipe, summary: RecipeSummary, directory: Path) -> bool:
+def resembles_script(device: Device, summary: RecipeSummary, directory: Path) -> bool:
     """Return whether a worker has the script's device model and package versions."""
-    return describe_device(recipe.device) == summary.device and not _mismatches(directory)
+    return describe_device(device) == summary.device and not _mismatches(directory)
 
 
 def fits_whole_batches(recipe: Recipe, admission: Admission) -> bool:
@@ -70,9 +71,9 @@ def fits_whole_batches(recipe: Recipe, admission: Admission) -> bool:
     kills a process that exhausts the host's memory, so that need is extrapolated.
     """
     if recipe.device.type == "cpu":
-        return _fits(recipe, admission.headroom)
+        return _fits(recipe.orders, admission.headroom)
     memory = DEVICE_TURN.memory()
-    if memory is not None and _fits(recipe, memory.free_bytes / max(memory.needed_bytes, 1)):
+    if memory is not None and _fits(recipe.orders, memory.free_bytes / max(memory.needed_bytes, 1)):
         return True
     try:
         with recipe.dry_run():
@@ -89,9 +90,9 @@ def fits_whole_batches(recipe: Recipe, admission: Admission) -> bool:
     return True
 
 
-def _fits(recipe: Recipe, headroom: float) -> bool:
+def _fits(orders: SamplerOrders, headroom: float) -> bool:
     """Return whether a batch fits, even if all memory of a small pass grows with its samples."""
-    return _OUTCOME_SAMPLES * headroom >= recipe.orders.batch_size
+    return _OUTCOME_SAMPLES * headroom >= orders.batch_size
 
 
 def _mismatches(directory: Path) -> list[tuple[str, str]]:

@@ -33,7 +33,7 @@ from greedw_p2p.adapters.member.member_guard import MemberGuard
 from greedw_p2p.adapters.member.script_thread import ScriptThread
 from greedw_p2p.adapters.member.term_guard import TermGuard
 from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
-from greedw_p2p.adapters.recipes.optimization import step_schedulers
+from greedw_p2p.adapters.recipes.optimization import Optimization, step_schedulers
 from greedw_p2p.adapters.recipes.recipe import BatchPosition, Loss, Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import ScriptLaunch
 from greedw_p2p.adapters.recipes.scheduler_state import (
@@ -262,7 +262,7 @@ class ScriptProgram(AdmittedProgram):
     @property
     def resembles_submitter(self) -> bool:
         """Whether this worker will probably adopt the analysis of the script's machine."""
-        return resembles_script(self._recipe, self._recipe_summary, self.directory)
+        return resembles_script(self._recipe.device, self._recipe_summary, self.directory)
 
     def admit(self, reference: bytes, host: ProgramHost) -> None:
         """Compare this process with the script's, before it loads a state; raises ProgramError."""
@@ -505,14 +505,14 @@ class ScriptProgram(AdmittedProgram):
     def _optimizer(self, _model: Module, steps: int) -> tuple[object, ...]:
         del steps
         if self.state_file is not None or self._initial_state is None:
-            load_optimizer_state(self._recipe, self.state_file or self._start_file)
+            load_optimizer_state(self._recipe.optimization, self.state_file or self._start_file)
         else:
             set_optimizer_state(self._recipe.optimization, copy.deepcopy(self._initial_state))
         is_in_rows = self._layout is not None and bool(self._layout.settings)
         # The rows of a job of version 0.5 have no room for the settings, but its states do.
         is_reported = is_in_rows or not is_standard_schedule(self._recipe.schedulers)
         schedule = self._schedule = _Schedule(
-            self._recipe, self.first_step, is_reported=is_reported
+            self._recipe.optimization, self.first_step, is_reported=is_reported
         )
         is_measured = GRADIENT_NORM in self._recipe_summary.value_names
         recipe = self._recipe
@@ -579,9 +579,9 @@ class _Schedule(torch.optim.lr_scheduler.LRScheduler):
     The base class only marks it as a scheduler, which local SGD advances by all machines' steps.
     """
 
-    def __init__(self, recipe: Recipe, first_step: int, *, is_reported: bool) -> None:
-        self.optimizer = recipe.optimizer
-        self._schedulers, self.steps_done = recipe.schedulers, first_step
+    def __init__(self, optimization: Optimization, first_step: int, *, is_reported: bool) -> None:
+        self.optimizer = optimization.optimizer
+        self._schedulers, self.steps_done = optimization.schedulers, first_step
         self._is_reported: Final = is_reported
         self._used_settings: dict[str, float] = {}
 

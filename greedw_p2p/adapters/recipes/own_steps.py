@@ -1,6 +1,6 @@
 """Training steps that a process computes itself, from a recipe."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import islice
 from typing import Any
@@ -13,7 +13,7 @@ from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.state.gradient_sums import SCALE_MIN
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.pytorch.tensors import Tensor, torch
 
 
 class StepBatches:
@@ -65,7 +65,7 @@ def compute_gradient(
             continue
         if is_pair(found):  # keep the gradient equal to the weighted mean so far
             factor = (weight or 1.0) / ((weight := weight + found[1]) or 1.0)
-            _scale_gradients(recipe, factor)
+            _scale_gradients(recipe.optimized, factor)
             loss, total = found[0] / (weight or 1.0), total * factor
         else:
             loss = found / divisor
@@ -95,7 +95,7 @@ def compute_finite_gradient(recipe: Recipe, step: int, batches: Iterable[Batch])
     print_warning(f"step {step + 1:,} is skipped, because its gradient is not finite")
 
 
-def _scale_gradients(recipe: Recipe, factor: float) -> None:
-    for parameter in recipe.optimized if factor != 1 else ():
+def _scale_gradients(optimized: Sequence[Tensor], factor: float) -> None:
+    for parameter in optimized if factor != 1 else ():
         if parameter.grad is not None:
             parameter.grad *= factor

@@ -18,6 +18,7 @@ from greedw_p2p.adapters.recipes.checked_outcome import (
     compute_outcome,
     first_outcome_difference,
 )
+from greedw_p2p.adapters.recipes.optimization import Optimization
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.sample_undo import dry_reading
 from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule
@@ -33,7 +34,7 @@ from greedw_p2p.programs.host import print_warning
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 from greedw_p2p.pytorch.devices import describe_device
 from greedw_p2p.pytorch.summaries import summarize
-from greedw_p2p.pytorch.tensors import Optimizer, torch
+from greedw_p2p.pytorch.tensors import Module, Optimizer, torch
 from greedw_p2p.record import Record, pack, unpack
 
 _HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
@@ -143,13 +144,13 @@ class RecipeSummary(Record, frozen=True):
             loss,
             (
                 *recipe.values.names,
-                *setting_names(recipe),
+                *setting_names(recipe.optimization),
                 *(() if self.ignores_checks else (OUTCOME,)),
             ),
             tuple(recipe.average_rules),
             parameters,
             compute_outcome(recipe, 0),
-            _dropout_of(recipe),
+            _dropout_of(recipe.model),
             recipe.writes.unread,
         )
         return self._with(reference)
@@ -212,7 +213,7 @@ class RecipeSummary(Record, frozen=True):
             raise _difference_error("its initial weights differ", _ValueDifferenceError)
         if self.outcome is None:  # earlier releases have seeded their probes in other ways
             return
-        if abs(_dropout_of(recipe) - self.dropout) > ROUNDING:
+        if abs(_dropout_of(recipe.model) - self.dropout) > ROUNDING:
             raise _difference_error("its dropout rates differ", _ValueDifferenceError)
         has_outcome = math.isfinite(self.outcome.loss)
         is_alike = not is_cast and describe_device(recipe.device) == self.device
@@ -324,11 +325,11 @@ class ScriptLaunch(Record, frozen=True):
         return os.fsdecode(self.entry_name or os.path.basename(self.path))
 
 
-def setting_names(recipe: Recipe) -> list[str]:
+def setting_names(optimization: Optimization) -> list[str]:
     """Return the values in which members report a schedule that the script cannot predict."""
-    if is_standard_schedule(recipe.schedulers):
+    if is_standard_schedule(optimization.schedulers):
         return []
-    return list(fingerprints_of(recipe.optimizer.param_groups, 0))[:SETTING_VALUES_MAX]
+    return list(fingerprints_of(optimization.optimizer.param_groups, 0))[:SETTING_VALUES_MAX]
 
 
 def hyperparameters_of(optimizer: Optimizer) -> tuple[float, ...]:
@@ -358,9 +359,9 @@ def _read(recipe: Recipe, errors: list[Exception], numbers: Sequence[int]) -> li
     return samples
 
 
-def _dropout_of(recipe: Recipe) -> float:
+def _dropout_of(model: Module) -> float:
     kinds = torch.nn.Dropout, torch.nn.Dropout1d, torch.nn.Dropout2d, torch.nn.Dropout3d
-    layers: list[Any] = [one for one in recipe.model.modules() if isinstance(one, kinds)]
+    layers: list[Any] = [one for one in model.modules() if isinstance(one, kinds)]
     return math.fsum(float(layer.p) for layer in layers if layer.training)
 
 

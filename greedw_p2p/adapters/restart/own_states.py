@@ -20,7 +20,7 @@ from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.limits import SNAPSHOT_WRITE_BYTES_PER_US
-from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, is_lazy, torch
+from greedw_p2p.pytorch.tensors import Module, Tensor, flatten_arguments, is_lazy, torch
 
 _FREE_S: Final = 1.0
 _FRACTION: Final = 0.01
@@ -128,7 +128,7 @@ def save_own_state(
         require_room(path.parent, expected_bytes(recipe) + len(encoded))
         checkpoint.write({**parts, _HISTORIES: histories} if histories else parts)
         if changes.is_complete:
-            save_state(recipe, path / OWN_STATE, encoded, _small_buffers(recipe))
+            save_state(recipe, path / OWN_STATE, encoded, _small_buffers(recipe.module))
         else:
             save_start(recipe, path / OWN_STATE, encoded, trained_before)
         append_order(path / OWN_STATE, recipe.orders.record())
@@ -139,9 +139,9 @@ def save_own_state(
     return checkpoint
 
 
-def _small_buffers(recipe: Recipe) -> list[tuple[str, Tensor]]:
+def _small_buffers(module: Module) -> list[tuple[str, Tensor]]:
     """Return the buffers that a job may replicate although no step writes them."""
-    buffers = recipe.module.named_buffers()
+    buffers = module.named_buffers()
     return [(n, b) for n, b in buffers if b.numel() * b.element_size() <= _SAVED_BUFFER_BYTES_MAX]
 
 
@@ -157,7 +157,9 @@ def restore_unused_parts(recipe: Recipe, checkpoint: RestartCheckpoint | None) -
     """Load ``unused_parts``. This follows the job's state, which may have outdated buffers."""
     if checkpoint is not None and checkpoint.has(_UNUSED_CHANGES):
         histories = read_histories(checkpoint)
-        apply_unused_changes(recipe, (checkpoint.path / _UNUSED_CHANGES).read_bytes(), histories)
+        apply_unused_changes(
+            recipe.roots, (checkpoint.path / _UNUSED_CHANGES).read_bytes(), histories
+        )
 
 
 def read_histories(checkpoint: RestartCheckpoint) -> EditHistories:

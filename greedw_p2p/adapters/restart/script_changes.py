@@ -34,7 +34,7 @@ from greedw_p2p.adapters.objects.contents import (
     SCALARS,
     is_a,
 )
-from greedw_p2p.adapters.recipes.optimization import Scheduler, group_names, regroup
+from greedw_p2p.adapters.recipes.optimization import Optimization, Scheduler, group_names, regroup
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.scheduler_variables import SchedulerVariables, scheduler_roots
 from greedw_p2p.adapters.restart.histories import HISTORIES, KeyPath, with_starts
@@ -59,7 +59,7 @@ class ScriptChanges:
         self._recipe: Final = recipe
         self._inputs: Final = recipe.step_inputs()
         self.schedule: Final = SchedulerVariables(
-            _schedulers_of(recipe), recipe.optimizer.param_groups
+            _schedulers_of(recipe.optimization), recipe.optimizer.param_groups
         )
         self.is_complete: Final = self._inputs.is_complete and not recipe.settings.first_step
         """Whether the set-up and the changes give all of the model's frozen tensors. A resumed
@@ -84,7 +84,11 @@ class ScriptChanges:
         reach = recipe.step_reach()
         found = self._inputs.changes()
         required = {one.path for one in found if reach.includes(one)}
-        sent = (one for one in found if one.path in required or not _is_of_framework(recipe, one))
+        sent = (
+            one
+            for one in found
+            if one.path in required or not _is_of_framework(recipe.sources, one)
+        )
         changed = {one.path: one for one in sent}
         optional = *self._inputs.direct_numbers(), *self.initialized, *self.schedule.changes()
         changes = {one.path: one for one in optional} | changed
@@ -123,7 +127,9 @@ class ScriptChanges:
         weights = {id(tensor) for _, tensor in self._recipe.state_tensors()}
         found = (one for one in self._inputs.changes() if id(one.input.value) not in weights)
         sent = [
-            one for one in found if reach.includes(one) or not _is_of_framework(self._recipe, one)
+            one
+            for one in found
+            if reach.includes(one) or not _is_of_framework(self._recipe.sources, one)
         ]
         if any(one.key is MISSING and one.old_value() is None for one in sent):
             return True  # large data has no copy
@@ -189,11 +195,11 @@ class ScriptChanges:
         return known
 
 
-def _is_of_framework(recipe: Recipe, change: InputChange) -> bool:
+def _is_of_framework(sources: Mapping[str, object], change: InputChange) -> bool:
     """Return whether a framework's trainer sets a value itself, as it also does in a restart."""
-    if change.path[0] not in recipe.sources or len(change.path) < 2:
+    if change.path[0] not in sources or len(change.path) < 2:
         return False
-    classes = type(recipe.sources[change.path[0]]).__mro__
+    classes = type(sources[change.path[0]]).__mro__
     installed = (one for one in classes if not is_own_module(one.__module__))
     return any(change.path[1] in assigned_attributes(one) for one in installed)
 
@@ -209,8 +215,8 @@ def _is_plain(change: InputChange) -> bool:
     return change.is_direct and is_a(change.value(), (*SCALARS, *ARRAYS))
 
 
-def _schedulers_of(recipe: Recipe) -> list[Scheduler]:
-    return [scheduler for scheduler, _ in recipe.schedulers]
+def _schedulers_of(optimization: Optimization) -> list[Scheduler]:
+    return [scheduler for scheduler, _ in optimization.schedulers]
 
 
 def _dump(value: object, paths: Mapping[int, Path]) -> bytes:
@@ -244,7 +250,7 @@ def apply_changes(recipe: Recipe, encoded: bytes, histories: EditHistories | Non
     """
     edits, orders, flags, groups = pickle.loads(encoded)  # noqa: S301
     recipe.initialize()  # the changes start from an initialized model
-    roots = recipe.roots | scheduler_roots(_schedulers_of(recipe))
+    roots = recipe.roots | scheduler_roots(_schedulers_of(recipe.optimization))
     assignments = _assignments_of(edits, roots, histories or {})
     order_state = _PathUnpickler(orders, roots).load() if orders else None
     for assignment in assignments:
@@ -258,9 +264,11 @@ def apply_changes(recipe: Recipe, encoded: bytes, histories: EditHistories | Non
     recipe.forget_objects()
 
 
-def apply_unused_changes(recipe: Recipe, encoded: bytes, histories: EditHistories) -> None:
+def apply_unused_changes(
+    roots: Mapping[str, object], encoded: bytes, histories: EditHistories
+) -> None:
     """Apply the result of ``ScriptChanges.encode_unused``."""
-    for assignment in _assignments_of(pickle.loads(encoded), recipe.roots, histories):  # noqa: S301
+    for assignment in _assignments_of(pickle.loads(encoded), roots, histories):  # noqa: S301
         assign(*assignment)
 
 

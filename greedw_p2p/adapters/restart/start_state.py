@@ -25,7 +25,7 @@ from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.pytorch.state.paged_state import clear_moments, is_paged, page_moments
 from greedw_p2p.pytorch.state.program_optimizer import load_optimizer
 from greedw_p2p.pytorch.state.state_tree import decode_tree, split_tree
-from greedw_p2p.pytorch.tensors import Optimizer, Tensor, torch
+from greedw_p2p.pytorch.tensors import Module, Optimizer, Tensor, torch
 
 _TREES: Final = "trees"
 
@@ -95,7 +95,7 @@ def load_start(recipe: Recipe, path: Path, histories: EditHistories | None = Non
         apply_changes(recipe, state["changes"].numpy().tobytes(), histories)
     with restoring_samples(recipe):  # a changed recipe observes a step again
         load_tensors(recipe, path)
-    load_optimizer_state(recipe, path)
+    load_optimizer_state(recipe.optimization, path)
 
 
 def load_tensors(recipe: Recipe, path: Path) -> None:
@@ -108,16 +108,16 @@ def load_tensors(recipe: Recipe, path: Path) -> None:
             load_average(average, state["averages"][number])
 
 
-def stored_parameters(recipe: Recipe, path: Path) -> set[int]:
+def stored_parameters(module: Module, path: Path) -> set[int]:
     """Return the ids of the parameters that a saved state has."""
     names = _read(path)["tensors"]
-    return {id(one) for name, one in recipe.module.named_parameters() if name in names}
+    return {id(one) for name, one in module.named_parameters() if name in names}
 
 
-def load_optimizer_state(recipe: Recipe, path: Path) -> None:
+def load_optimizer_state(optimization: Optimization, path: Path) -> None:
     """Load only the optimizer and the schedulers."""
-    set_optimizer_state(recipe.optimization, decode_optimizer_state(_read(path)))
-    place_moments(recipe.optimizer)
+    set_optimizer_state(optimization, decode_optimizer_state(_read(path)))
+    place_moments(optimization.optimizer)
 
 
 def check_readable(path: Path) -> None:

@@ -17,6 +17,7 @@ from greedw_p2p.adapters.recipes.step_values import (
     numbers_of,
     subject_of,
 )
+from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.programs.batches import copy_batch, rows_of
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import is_pair
@@ -68,7 +69,7 @@ def run_trials(recipe: Recipe, loss: LossFunction, *, gets_index: bool = True) -
     trials: list[ValueTrial] = []
     tried = set[int]()
     with uncompiled():
-        for number, position in enumerate(_positions(recipe)):
+        for number, position in enumerate(_positions(recipe.settings)):
             index = position.batch if gets_index else 0
             if index in tried and not recipe.has_read_step():
                 continue
@@ -124,9 +125,8 @@ def label_weight(weighted: Tensor, loss: Tensor, samples: int) -> Tensor:
     return (ratio.nan_to_num(0.0) + (loss.detach() == 0)) * samples
 
 
-def _positions(recipe: Recipe) -> list[BatchPosition]:
+def _positions(settings: ScriptSettings) -> list[BatchPosition]:
     """Return the positions that most conditions on the batch index or on the epoch tell apart."""
-    settings = recipe.settings
     per_epoch, last = settings.steps_per_epoch, settings.steps - 1
     last_batch = last % per_epoch * settings.accumulate + settings.batches_in(last) - 1
     second = min(1, settings.batches - 1)

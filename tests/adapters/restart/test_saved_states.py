@@ -151,4 +151,4 @@ def test_changed_frozen_average_is_in_a_checkpoint_without_changes(tmp_path):
     save_start(recipe, tmp_path / "state", trained_before=changes.changed_unused_parameters())
 
     expected = recipe.model.average.bias, *recipe.model.net.parameters()
-    assert stored_parameters(recipe, tmp_path / "state") == set(map(id, expected))
+    assert stored_parameters(recipe.module, tmp_path / "state") == set(map(id, expected))

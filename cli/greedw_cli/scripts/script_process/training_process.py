@@ -276,7 +276,7 @@ class TrainingProcess:
         if path.name.startswith(CHECKPOINT_PREFIX) and path.suffix == PLAIN_SUFFIX:
             load_start(recipe, path)
             # No later comparison shows that these differ from the set-up's values.
-            self._run.trained |= stored_parameters(recipe, path)
+            self._run.trained |= stored_parameters(recipe.module, path)
 
     def _terminate(self, number: int, _frame: object) -> None:
         """Exit without ending the job: the machine may be shutting down."""
