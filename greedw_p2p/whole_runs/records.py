@@ -6,6 +6,7 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.config import Name
+from greedw_p2p.errors import with_hint
 from greedw_p2p.ids import NO_CONTENT, ContentDigestField, Counter, JobIdField, NodeIdField
 from greedw_p2p.record import Record
 
@@ -184,3 +185,8 @@ class StopWholeRun(Record, frozen=True):
 
 
 WholeRunMessage = RunOrders | HostReport | HostProgress | StopWholeRun
+
+
+def explained(error: Exception) -> str:
+    """Return an error with its remedy."""
+    return as_reason(with_hint(error, getattr(error, "hint", "")) or repr(error))

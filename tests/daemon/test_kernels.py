@@ -46,6 +46,7 @@ def load(tmp_path: Path) -> tuple[list[dict[str, object]], str]:
 
 
 @pytest.mark.slow
+@pytest.mark.boundary
 def test_importing_the_daemon_does_not_import_numba() -> None:
     program = "import sys, greedw_daemon.__main__; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-P", "-c", program], check=False).returncode == 0

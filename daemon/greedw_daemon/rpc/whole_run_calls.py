@@ -9,11 +9,10 @@ from msgspec.structs import replace
 from greedw_daemon.control import whole_run_calls as calls
 from greedw_daemon.control.call import CallRoute, EmptyReply
 from greedw_daemon.programs.files import programs_forbidden
-from greedw_daemon.whole_runs.context import explained
 from greedw_p2p.errors import DaemonError, Exit, PeerError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.whole_runs.placement import KnownHost, KnownHosts, allowed_hosts
-from greedw_p2p.whole_runs.records import HostPhase
+from greedw_p2p.whole_runs.records import HostPhase, explained
 from greedw_p2p.whole_runs.sent_run import HostChoice
 
 if TYPE_CHECKING:

@@ -10,10 +10,10 @@ from greedw_daemon.store.entries import Entry, data_entry, program_entry
 from greedw_daemon.system.failures import report_failure
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.config import Member
-from greedw_p2p.errors import GreedwError, with_hint
+from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.sizes import format_size
-from greedw_p2p.whole_runs.records import RunOrder, Submission, as_reason
+from greedw_p2p.whole_runs.records import RunOrder, Submission
 
 STREAM_NAMES: Final = "stdout", "stderr"
 LIST_NAME: Final = "list"
@@ -110,11 +110,6 @@ def served_as(order: RunOrder, name: str) -> tuple[Entry, str]:
     attempt = order.attempt
     entry = program_entry(order.submission.command.digest)
     return entry, f"{attempt.origin}/{attempt.run}/{attempt.number}/{name}"
-
-
-def explained(error: Exception) -> str:
-    """Return an error with its remedy."""
-    return as_reason(with_hint(error, getattr(error, "hint", "")) or repr(error))
 
 
 def share_text(done: int, total: int) -> str:

@@ -24,7 +24,6 @@ from greedw_daemon.whole_runs.context import (
     WholeRunContext,
     Work,
     entries_of,
-    explained,
     served_as,
 )
 from greedw_daemon.whole_runs.directories import (
@@ -53,6 +52,7 @@ from greedw_p2p.whole_runs.records import (
     HostReport,
     RunOrder,
     as_reason,
+    explained,
 )
 
 _EXPIRY_INTERVAL_S: Final = 3600

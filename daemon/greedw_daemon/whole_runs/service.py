@@ -17,7 +17,7 @@ from greedw_daemon.system.cgroup_limits import processors
 from greedw_daemon.system.failures import report_failure
 from greedw_daemon.system.gpus import gpu_memory_bytes, installed_gpus, uses_gpu
 from greedw_daemon.system.tasks import TaskSet
-from greedw_daemon.whole_runs.context import WholeRunContext, explained
+from greedw_daemon.whole_runs.context import WholeRunContext
 from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_daemon.whole_runs.hosting import RunHost
 from greedw_daemon.whole_runs.sending import RunSender
@@ -28,7 +28,7 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.whole_runs import records
 from greedw_p2p.whole_runs.origin import orders_for
 from greedw_p2p.whole_runs.placement import KnownHost
-from greedw_p2p.whole_runs.records import Goal, HostDevice, HostPhase, WholeRunMessage
+from greedw_p2p.whole_runs.records import Goal, HostDevice, HostPhase, WholeRunMessage, explained
 from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 
 _BUSY_INTERVAL_S: Final = 0.2
