@@ -25,6 +25,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_scripts")]
 
 ERRORS = "daemon", "disk", "bug"
 DEATH = ((6, "die"),)
+REFUSED_OFFER = Scenario("waiting", faults=(Fault("Starting JobOffered", "refusal"),))
+"""The other scenarios give up an offer only if a state happens to be due at their last step."""
 
 
 class Runs:
@@ -119,7 +121,7 @@ def test_run_ends_with_pythons_weights_after_a_failure_at_each_transition(runs, 
         print(scenario, runs.trace, flush=True)  # noqa: T201
         missing.difference_update(transitions_beside_faults(runs.trace))
 
-    for scenario in (*SCENARIOS, Scenario(actions=CHANGE)):
+    for scenario in (*SCENARIOS, Scenario(actions=CHANGE), REFUSED_OFFER):
         run(with_seeded_errors(scenario, rng))
     for transition in sorted(missing):
         paths = [one for one, trace in traces.items() if transition in trace]

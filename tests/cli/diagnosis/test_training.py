@@ -132,8 +132,10 @@ def test_missing_hand_over_is_a_warning(run_check, monkeypatch):
 def test_wrong_gradient_is_a_failure(run_check):
     source = script_runner.SCRIPT.read_text().replace("if options.trainer", "if False")
     # The loss keeps its value, and its gradient is halved.
-    wrong = f"loss = module(**batch)['loss']; return (loss + loss.detach()) / 2 if {UNDER_GREEDW}"
-    source = source.replace('return module(**batch)["loss"]', f"{wrong} else loss")
+    line = 'loss: Tensor = module(**batch)["loss"]'
+    assert line in source
+    wrong = f"loss = (loss + loss.detach()) / 2 if {UNDER_GREEDW} else loss"
+    source = source.replace(line, f"{line}; {wrong}")
 
     case = run_check("lstm", source=source)["lstm"]
 
