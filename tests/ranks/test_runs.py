@@ -86,6 +86,7 @@ def test_a_number_of_ranks_is_placed_by_the_speeds_of_an_earlier_run(run, trio):
 @pytest.mark.slow
 def test_a_second_rank_on_a_node_adds_no_traffic(run, trio):
     Path("times").write_text('{"a": 1, "b": 1}')
+    Path("large").touch()  # the frames' headers depend on the plan, and so on measured links
     sent = []
     for placement in "a=1,b=1", "a=2,b=3":
         assert run(trio, "--ranks", placement, SCRIPT, 12).code == 0
@@ -93,7 +94,7 @@ def test_a_second_rank_on_a_node_adds_no_traffic(run, trio):
         sent.append([load.sent_bytes for load in newest.rank_status.loads])
 
     assert sent[1] == pytest.approx(sent[0], rel=0.05)
-    assert sent[0] == pytest.approx([20_000, 20_000], rel=0.1)
+    assert sent[0] == pytest.approx([1_200_000, 1_200_000], rel=0.05)
 
 
 @pytest.mark.slow

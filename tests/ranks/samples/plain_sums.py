@@ -1,7 +1,8 @@
 """Sums vectors through the daemon without PyTorch: plain_sums.py SUMS [FAULT].
 
 Rank 1 has the fault at the third step. 0 sums means: until the file "enough" exists. The file
-"times" can state each node's time for one rank's step, as in {"a": 1000}.
+"times" can state each node's time for one rank's step, as in {"a": 1000}. With the file
+"large", every step sums 1.2 MB.
 """
 
 import hashlib
@@ -34,7 +35,7 @@ def vector(of, size):
 
 while not is_enough:
     step += 1
-    size = (16, 5_000, 300_000)[step % 3]
+    size = 300_000 if Path("large").exists() else (16, 5_000, 300_000)[step % 3]
     if step == 3 and (fault == "crash" or (fault == "crash-once" and not settings.restarts)):
         sys.exit("out of \x1b[31mluck")
     if step == 3 and fault == "exit":
