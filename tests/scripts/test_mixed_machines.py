@@ -182,7 +182,9 @@ def test_only_copy_of_a_token_survives_the_rollback_after_a_lost_worker(cluster,
 
     train()
     daemon.kill_workers()
-    cluster.wait_for(lambda: "node began a new life" in daemon.log() or None, WAIT_S, "a rollback")
+    # Before the new lineage, the node catches up on the old one, which looks like training.
+    cluster.wait_for(lambda: "lineage begun" in daemon.log() or None, WAIT_S, "a rollback")
+    assert "node began a new life" in daemon.log()
     cluster.wait_for_members(PAIR, WAIT_S)
     train()
     assert laptop("stop", job).code == 0
