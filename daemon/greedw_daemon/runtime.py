@@ -795,6 +795,11 @@ class NodeRuntime:
             j and j.spec.run == run and j.spec.result_number(j.next_round) == number for j in jobs
         )
 
+    async def flush_results(self) -> None:
+        """Write the buffered metrics and script results."""
+        await self._metrics_log.flush()
+        await self.script_results.flush()
+
     def release_states(self, message: StatesReleased) -> None:
         """Delete the states that a script has read, on this node and on its peers."""
         self.script_results.release(message.job, message.step)

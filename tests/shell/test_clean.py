@@ -1,5 +1,6 @@
 """Concurrent submissions and ``greedw clean``, with real daemons."""
 
+import signal
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -40,3 +41,22 @@ def test_jobs_submitted_at_once_finish_and_their_last_copy_is_not_removed_unaske
     (kept,) = on_b(first, last, "caches", "--yes", "--json").json()["items"]
     assert (kept["name"], set(kept["parts"])) == (last, {"checkpoints", "program"})
     assert len(list((b.state_dir / "checkpoints" / last).iterdir())) == 1
+
+
+@pytest.mark.slow
+def test_buffered_metrics_do_not_bring_a_removed_job_back(
+    form: Callable[..., LocalCluster],
+) -> None:
+    cluster = form("a", "b", b={"GREEDW_PROGRAMS": "members"})
+    a = cluster.daemons["a"]
+    (part,) = parts_of(packed_of(TINY), 10**6)
+    a.call("upload", **msgspec.structs.asdict(part))
+    reply = a.call("train", timeout_s=WAIT_S, kind="program", epochs=1, program=part.digest)
+    job = Training(cluster, reply["job"])
+    job.wait_for_end((a,), WAIT_S)
+
+    a.call("clean", names=[job.id])
+    a.signal(signal.SIGTERM)  # the daemon writes all buffered lines before it exits
+    assert a.wait(WAIT_S) == 0
+
+    assert not list((a.state_dir / "metrics").iterdir())

@@ -18,9 +18,16 @@ if TYPE_CHECKING:
 PEER_TIMEOUT_S: Final = 8.0
 """Time after which a member that has not answered counts as having no checkpoints."""
 
+FLUSH_TIMEOUT_S: Final = 2.0
+"""Longest wait for buffered results. A running job with short rounds keeps adding new ones."""
+
 
 async def clean(runtime: "NodeRuntime", names: Collection[str]) -> list[StoredItem]:
     """Remove the named items and return the others; raises as ``StorageInventory.remove``."""
+    if names:
+        # A later write would recreate the files of a job that has just ended.
+        with suppress(TimeoutError):
+            await asyncio.wait_for(runtime.flush_results(), FLUSH_TIMEOUT_S)
     members, loop = runtime.mesh.members(), asyncio.get_running_loop()
     sources = runtime.store, runtime.active_jobs(), [member.node for member in members]
 
