@@ -11,8 +11,8 @@ import os
 import sys
 import threading
 import traceback
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any, Final
 
@@ -41,21 +41,34 @@ _status_shown: Final = threading.Event()
 _ENCODING_ERROR_HANDLER: Final = "greedw-legible"
 
 
-class _StandardOutput(io.FileIO):
-    """Standard output that turns write failures into a ``DaemonError``."""
+class _StandardOutput(io.BufferedWriter):
+    """Standard output that turns write failures into a ``DaemonError``.
+
+    The raw file must run no Python code. Ctrl-C could interrupt that code after the system call,
+    and the buffer would then write the same bytes again.
+    """
 
     def write(self, data: "ReadableBuffer", /) -> int:
-        """Write bytes; raise ``DaemonError`` on any failure except a broken pipe."""
-        try:
-            return super().write(data) or 0
-        except BrokenPipeError:  # the reader closed the pipe, which is not an error
-            raise
-        except OSError as error:
-            discard_stdout()
-            raise DaemonError(
-                f"cannot write to standard output: {error.strerror}",
-                hint="the command took effect, but its output is lost or truncated",
-            ) from error
+        with _explained_write_failure():
+            return super().write(data)
+
+    def flush(self) -> None:
+        with _explained_write_failure():
+            super().flush()
+
+
+@contextmanager
+def _explained_write_failure() -> Generator[None]:
+    try:
+        yield
+    except BrokenPipeError:  # the reader closed the pipe, which is not an error
+        raise
+    except OSError as error:
+        discard_stdout()
+        raise DaemonError(
+            f"cannot write to standard output: {error.strerror}",
+            hint="the command took effect, but its output is lost or truncated",
+        ) from error
 
 
 def prepare_streams() -> None:
@@ -71,7 +84,7 @@ def prepare_streams() -> None:
         raise DaemonError("standard output is closed", hint="to discard the output: >/dev/null")
     if sys.stdout is sys.__stdout__:
         sys.stdout = io.TextIOWrapper(
-            io.BufferedWriter(_StandardOutput(sys.stdout.fileno(), "w", closefd=False)),
+            _StandardOutput(io.FileIO(sys.stdout.fileno(), "w", closefd=False)),
             encoding=sys.stdout.encoding,
             line_buffering=sys.stdout.isatty(),
         )
