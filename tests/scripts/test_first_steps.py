@@ -1,6 +1,7 @@
 """The first run on new machines: the kernels that it compiles, and the arrival of its losses."""
 
 import os
+import shutil
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -10,7 +11,7 @@ import pytest
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_p2p.kernels.cache_dirs import SUFFIX
 
-from .conftest import ENVIRONMENT, WAIT_S, closing, waiting_options
+from .conftest import ENVIRONMENT, SAMPLES, WAIT_S, closing, waiting_options
 
 pytestmark = [
     pytest.mark.slow,
@@ -19,16 +20,17 @@ pytestmark = [
 
 SCRIPT = """
 import os, time, torch, greedw
+from fixed_measurements import fix_speeds, work
 
+fix_speeds()
 model = torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 
 def loss(model, batch):
     steps_done = model.weight.item()
-    if "IS_SLOW" in os.environ:
-        time.sleep(0.05)
+    work(0.05 if "IS_SLOW" in os.environ else 0.001)
     if steps_done == 2:
-        time.sleep(0.6)  # a report is due, but the segment is not over
+        work(0.6)  # a report is due, but the segment is not over
     deadline = time.monotonic() + 30
     while steps_done == 3 and not os.path.isdir(SEEN):
         assert time.monotonic() < deadline, "the script has not seen step 3"
@@ -47,6 +49,7 @@ for step in greedw.train(model, loader, torch.optim.SGD(model.parameters(), 1), 
 def first_run(tmp_path_factory):
     """Run the script on the slower of two machines. Return the result and the kernel cache."""
     project, cache, shared = map(tmp_path_factory.mktemp, ("project", "kernels", "shared"))
+    shutil.copy(SAMPLES / "fixed_measurements.py", project)
     (project / "count.py").write_text(f"SEEN = {str(shared / 'seen')!r}{SCRIPT}")
     environment = ENVIRONMENT | {"NUMBA_CACHE_DIR": str(cache)}
     cluster = LocalCluster(["a", "b"], environment=environment)

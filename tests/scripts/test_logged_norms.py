@@ -17,7 +17,7 @@ if GATES and not IS_MEMBER and is_set("impatient"):
 
 def after_step(number):
     if is_set("pace"):
-        time.sleep(2)
+        work(2)
     if number % EPOCH_STEPS == 0:
         torch.save(model[2].bias.detach().clone(), OUTPUT / f"{number}.pt")
 
@@ -25,7 +25,7 @@ def loss_of(_, batch):
     if IS_MEMBER and is_set("broken"):
         raise OSError("a sample is missing")
     if IS_MEMBER and is_set("split"):  # in single-node mode, a norm arrives with its loss
-        time.sleep(len(batch[0]) / 8)
+        work(len(batch[0]) / 8)
     return (model(batch[0]) - batch[1]).square().mean()
 
 """

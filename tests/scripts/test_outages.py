@@ -33,9 +33,9 @@ def loss_of(model, batch, own_loss=loss_of):
     if IS_MEMBER and is_set("broken"):
         raise OSError("a sample is missing")
     if IS_MEMBER and is_set("crawl"):
-        time.sleep(1)
+        work(1)
     if is_set("device"):
-        time.sleep(len(batch[0]) / 8 + 3 * (is_set("busy") and "second" in Path.cwd().parts))
+        work(len(batch[0]) / 8 + 3 * (is_set("busy") and "second" in Path.cwd().parts))
     return own_loss(model, batch)
 
 """

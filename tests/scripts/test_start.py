@@ -16,6 +16,7 @@ loads = {loads!r}
 if is_member := "GREEDW_MEMBER" in os.environ:
     assert "torch.utils.flop_counter" in sys.modules, "the libraries were not imported early"
 import greedw, torch, torch.utils.flop_counter
+from fixed_measurements import fix_speeds, work
 
 with open(loads, "a") as file:
     print(json.dumps(is_member), file=file)
@@ -24,13 +25,14 @@ while is_member and len(open(loads).readlines()) < 3:
     assert time.monotonic() < deadline, "the workers load one after another"
     time.sleep(0.02)
 
+fix_speeds()
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(4, 1), torch.nn.Linear(1, 32, bias=False))
 model[1].requires_grad_(False)  # the first layer counts as an adapter
 loader = torch.utils.data.DataLoader(torch.randn(500, 4), 5)
 
 def loss(model, batch):
-    time.sleep(0.01 * min(len(batch), 5))  # only local SGD can halve five samples
+    work(0.01 * min(len(batch), 5))  # only local SGD can halve five samples
     return model(batch).square().mean()
 
 for step in greedw.train(model, loader, torch.optim.Adam(model.parameters(), 0.05), loss, epochs=1):

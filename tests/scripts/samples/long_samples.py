@@ -9,10 +9,10 @@ import json
 import os
 import socket
 import sys
-import time
 from pathlib import Path
 
 import torch
+from fixed_measurements import fix_speeds, work
 from torch import nn
 
 import greedw
@@ -57,7 +57,7 @@ def report(event):
 def loss_of(model, batch):
     tokens = batch.to(DEVICE)
     if EVENTS:
-        time.sleep(0.1 * len(tokens))  # equal speeds give each member a share
+        work(0.1 * len(tokens))  # equal speeds give each member a share
     hidden = model[2](model[1](model[0](tokens)))
     if hidden.requires_grad and LONG_TOKEN in tokens[:, 0].tolist():
         report("long")
@@ -69,6 +69,7 @@ def loss_of(model, batch):
 
 if IS_SMALL:
     sys.modules["tests.support.strict_device"].STATE.limit_bytes = 8 * MIB
+fix_speeds()
 torch.manual_seed(0)
 samples = torch.randint(FINAL_TOKEN, (BATCH * STEPS, 6))
 samples[LONG_SAMPLES, 0] = LONG_TOKEN

@@ -5,6 +5,7 @@ waits while a file has the name of its state directory, and builds other weights
 With ``slow``, only the member ``desk`` computes at a useful speed. The script changes a weight
 after step 3, except with the framework ``steady``, which is otherwise ``loop``. With ``hold``,
 it waits after its current step. With ``other-loss``, the member ``desk`` doubles the loss.
+The measured speeds are fixed, so they include neither these waits nor the host's load.
 """
 
 import os
@@ -13,7 +14,7 @@ import time
 from pathlib import Path
 
 import torch
-from fixed_measurements import fix_memory
+from fixed_measurements import fix_speeds, work
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -30,7 +31,7 @@ def is_set(name):
 
 def after_step(number):
     if is_set("pace"):
-        time.sleep(0.5)
+        work(0.5)
     while is_set("hold"):
         time.sleep(0.1)
     # A job must not start from a state that lacks this change, and keep the result.
@@ -43,7 +44,7 @@ def after_step(number):
 
 def loss_of(_, batch):
     if IS_MEMBER:
-        time.sleep(0.02 if not is_set("slow") else 0.15 if "desk" in Path.cwd().parts else 2)
+        work(0.02 if not is_set("slow") else 0.15 if "desk" in Path.cwd().parts else 2)
     factor = 2 if IS_MEMBER and is_set("other-loss") and "desk" in Path.cwd().parts else 1
     return factor * (model(batch[0]) - batch[1]).square().mean()
 
@@ -102,9 +103,9 @@ def train_with_lightning():
     lightning.Trainer(max_steps=STEPS, accelerator="cpu", **quiet).fit(Module(), loader)
 
 
+fix_speeds()
 while IS_MEMBER and any(map(is_set, Path.cwd().parts[1:])):
     time.sleep(0.1)
-fix_memory()
 torch.manual_seed(IS_MEMBER and is_set("other"))
 model = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 2))
 inputs = torch.randn(8 * EPOCH_STEPS, 8, generator=torch.Generator().manual_seed(1))
