@@ -254,6 +254,32 @@ def test_connection_lost_before_the_parent_starts_is_replaced_and_all_data_is_re
     run(scenario())
 
 
+@pytest.mark.parametrize("has_next_attempt", [False, True])
+def test_child_aborts_if_its_parent_has_finished_and_the_result_is_lost(has_next_attempt) -> None:
+    async def scenario() -> None:
+        async with Cluster(2) as cluster:
+            parent, child = cluster.hosts
+            specs = cluster.specs(star(2), layout=BucketLayout((16,)))
+            for host in cluster.hosts:
+                host.own, host.result = host.own[:16], host.result[:16]
+            child.begin(specs[1])
+            child.compute()
+            await until(lambda: bool(child.plane.flows()))
+            child.dialled[0].pause_reading()
+            parent.begin(specs[0])
+            parent.compute()
+            await parent.finished()
+            if has_next_attempt:
+                parent.begin(cluster.specs(star(2), layout=specs[0].layout, index=2)[0])
+
+            child.dialled[0].abort()
+
+            assert (await child.aborted()).peer == node_id(0)
+            assert parent.plane.is_busy() is has_next_attempt
+
+    run(scenario())
+
+
 def test_a_parent_that_cannot_be_reached_aborts_the_attempt_within_the_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

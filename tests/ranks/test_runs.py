@@ -5,6 +5,7 @@ import shutil
 import signal
 import socket
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
@@ -258,15 +259,27 @@ def test_jobs_and_ranks_share_the_queue_and_stop_ends_all_ranks(greedw, start_gr
     second.finish()
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("fork")
-def test_broken_connections_and_frozen_daemons_change_no_sum(start_greedw):
-    network = RelayNetwork("abc")
-    cluster = LocalCluster("abc", environment=ENVIRONMENT, network=network, popen=ForkedPopen)
+@contextmanager
+def relayed_run(start_greedw, names):
+    """Yield a run whose network the test can break, and check at the end that no step is lost."""
+    network = RelayNetwork(names)
+    cluster = LocalCluster(names, environment=ENVIRONMENT, network=network, popen=ForkedPopen)
     with closing(cluster):
         cluster.start()
         cluster.form()
         endless = EndlessRun(start_greedw, cluster)
+        yield network, cluster, endless
+        endless.proceed()
+        lines = endless.finish()
+    assert [line.split()[1:4] for line in lines] == [
+        [str(step), "lost", "()"] for step in range(1, len(lines) + 1)
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork")
+def test_broken_connections_and_frozen_daemons_change_no_sum(start_greedw):
+    with relayed_run(start_greedw, "abc") as (network, cluster, endless):
         for one, others in (("a", "bc"), ("b", "ac"), ("c", "b")):
             endless.proceed()
             network.cut(one, others)
@@ -280,13 +293,18 @@ def test_broken_connections_and_frozen_daemons_change_no_sum(start_greedw):
             if name == "b":
                 endless.wait_for("Waiting for a response from b")
             cluster.daemons[name].thaw()
-        endless.proceed()
 
-        lines = endless.finish()
 
-    assert [line.split()[1:4] for line in lines] == [
-        [str(step), "lost", "()"] for step in range(1, len(lines) + 1)
-    ]
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork")
+def test_a_result_that_is_lost_with_its_connection_is_sent_again(start_greedw):
+    with relayed_run(start_greedw, "ab") as (network, _, endless):
+        for sender, receiver in ("ab", "ba") * 3:
+            endless.proceed()
+            network.hold(sender, receiver)
+            time.sleep(0.3)  # a sender at the root finishes the sums, and its results wait
+            network.cut(sender, receiver)
+            network.heal()
 
 
 @pytest.mark.slow

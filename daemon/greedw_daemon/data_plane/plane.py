@@ -23,13 +23,16 @@ Rules:
    of memory that the next attempt overwrites, and a neighbor that is unaware of the abort would sum
    them. A connection with such frames is therefore dropped. A stalled connection (one whose sent
    bytes are not acknowledged) is also dropped, before it can delay an attempt.
+6. A child that loses a connection before its parent's reply repeats its stream on another one. If
+   the parent has already finished the attempt, the result was lost with the connection. The parent
+   then drops each such connection, so that the child fails instead of waiting for the result.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 from greedw_daemon.data_plane.all_reduce import AllReduce
 from greedw_daemon.data_plane.attempt_spec import (
@@ -74,6 +77,19 @@ IDLE: Final = "idle"
 _SUPERSEDED: Final = "the peer opened another connection"
 
 
+class _Finished(NamedTuple):
+    """A finished attempt, and the links that carried its streams."""
+
+    lineage: LineageId | None
+    key: AttemptKey
+    links: tuple[BulkLink, ...]
+
+    def is_reopened_by(self, link: BulkLink, message: BulkMessage) -> bool:
+        """Return whether a frame repeats a stream. A parent's late reply comes on a known link."""
+        is_mine = (message.lineage, (message.index, message.ballot)) == (self.lineage, self.key)
+        return is_mine and isinstance(message, StreamOpen) and link not in self.links
+
+
 class DataPlane:
     """Runs the tree all-reduce (reduce, then broadcast), one attempt at a time.
 
@@ -99,6 +115,7 @@ class DataPlane:
         """All links, sorted by peer and stripe; replaced whenever the set changes."""
 
         self._running: AllReduce | None = None
+        self._finished: _Finished | None = None
         self._lineage: LineageId | None = None
         self._old_lineages: tuple[LineageId, ...] = ()
         self._latest_key: AttemptKey | None = None
@@ -284,6 +301,8 @@ class DataPlane:
         """Return a buffer for the body of a frame other than an expected chunk, or SKIP or HOLD."""
         running = self._running
         message = cast("BulkMessage", decode(kind, header, BULK_TYPES))
+        if self._finished is not None and self._finished.is_reopened_by(link, message):
+            raise PeerError("it has lost the result of a finished attempt")
         verdict = self._classify_frame(message)
         if verdict is not None:
             return verdict
@@ -366,6 +385,8 @@ class DataPlane:
         """Record the attempt's timing and traffic, and report its completion."""
         if running is not self._running:
             return
+        links = tuple(filter(running.has_used, self._all_links))
+        self._finished = _Finished(self._lineage, running.key, links)
         self._end()
         self._last_transfer_us = running.transfer_us
         self._last_wait_us = running.wait_us

@@ -248,8 +248,8 @@ class StripeReduce:
         """Release a lost link and return whether the stripe can continue without it.
 
         The stripe can continue if the result is complete, or if the parent has not yet opened its
-        stream on the link. In the second case the parent has used none of the sent data, which is
-        still in place and can be resent on another link.
+        stream on the link. In the second case the sent data is still in place, and can be resent
+        on another link. The parent may have used it, though, and its reply may be lost.
         """
         stream = self._streams.pop(link, None)
         if stream is None or self.final_metrics is not None:
