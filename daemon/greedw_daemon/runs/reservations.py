@@ -40,6 +40,7 @@ class Reservations:
         self.rounds: set[int] = set()
         """The rounds whose kept states have a reservation and are not written yet."""
 
+        self._stored = 0
         self._searched_round = spec.first_round
         self._has_final = self._is_writing = False
 
@@ -49,6 +50,16 @@ class Reservations:
         if not self._has_final:
             return 0
         return None if self.spec.run is None else self._searched_round
+
+    @property
+    def headroom(self) -> int:
+        """The space that a further kept state must leave free."""
+        # A script needs two states to advance. Further ones leave room for an earlier state that
+        # the script must fetch, for its output, and for jobs that are queued meanwhile.
+        states = self._stored + len(self.rounds)
+        if states < 2:
+            return 0
+        return self.file_bytes + min(states * self.file_bytes // 2, _SMALL_FILES_BYTES_MAX)
 
     def extend(self, rounds_done: int, stored: int | None) -> int:
         """Reserve further states, and return the bytes that are missing for the next one.
@@ -61,6 +72,7 @@ class Reservations:
         self._has_final = not missing
         if missing or stored is None:
             return missing
+        self._stored = stored
         ahead = min(max(_AHEAD_BYTES // self.file_bytes, _AHEAD_STATES[0]), _AHEAD_STATES[-1])
         start = self._searched_round = max(self._searched_round, rounds_done)
         last = min(start + _SEARCHED_ROUNDS, rounds_done + _AHEAD_ROUNDS_MAX, self.spec.rounds)
@@ -68,8 +80,7 @@ class Reservations:
             if self.spec.keeps_state_after(number):
                 if len(self.rounds) >= ahead:
                     break
-                headroom = self._headroom(stored + len(self.rounds))
-                if missing := self.space.resize(self._nbytes + self.file_bytes, headroom):
+                if missing := self.space.resize(self._nbytes + self.file_bytes, self.headroom):
                     return missing
                 self.rounds.add(number)
             self._searched_round = number
@@ -99,13 +110,6 @@ class Reservations:
         self._is_writing = False
         self.rounds = {number for number in self.rounds if number > rounds_done}
         self.space.allocate(min(self.space.nbytes + freed_bytes, self._nbytes))
-
-    def _headroom(self, states: int) -> int:
-        # A script needs two states to advance. Further ones leave room for an earlier state that
-        # the script must fetch, for its output, and for jobs that are queued meanwhile.
-        if states < 2:
-            return 0
-        return self.file_bytes + min(states * self.file_bytes // 2, _SMALL_FILES_BYTES_MAX)
 
     @property
     def _nbytes(self) -> int:
