@@ -1,5 +1,6 @@
 """Two outbound-only machines behind home-router firewalls, and one reachable machine."""
 
+import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -53,7 +54,8 @@ def _block_incoming(network: FaultyNamespaces, name: str) -> subprocess.Complete
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
     if not _firewall_is_available():
-        pytest.skip("needs root, ip, tc and nft, and a kernel with namespaces and nftables")
+        abort = pytest.fail if "TESTS_NEED_SYSTEM" in os.environ else pytest.skip
+        abort("needs root, ip, tc and nft, and a kernel with namespaces and nftables")
     network = FaultyNamespaces(NAMES)
     for name in CLOSED:
         closed = _block_incoming(network, name)
