@@ -254,28 +254,60 @@ def test_connection_lost_before_the_parent_starts_is_replaced_and_all_data_is_re
     run(scenario())
 
 
+ONE_CHUNK = BucketLayout((16,))
+
+
+async def finish_without_the_child(cluster: Cluster) -> None:
+    """Let host 0 finish an attempt, of whose frames host 1 has read none."""
+    parent, child = cluster.hosts
+    specs = cluster.specs(star(2), layout=ONE_CHUNK)
+    for host in cluster.hosts:
+        host.own, host.result = host.own[:16], host.result[:16]
+    child.begin(specs[1])
+    child.compute()
+    await until(lambda: bool(child.plane.flows()))
+    child.dialled[0].pause_reading()
+    parent.begin(specs[0])
+    parent.compute()
+    await parent.finished()
+
+
 @pytest.mark.parametrize("has_next_attempt", [False, True])
 def test_child_aborts_if_its_parent_has_finished_and_the_result_is_lost(has_next_attempt) -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
             parent, child = cluster.hosts
-            specs = cluster.specs(star(2), layout=BucketLayout((16,)))
-            for host in cluster.hosts:
-                host.own, host.result = host.own[:16], host.result[:16]
-            child.begin(specs[1])
-            child.compute()
-            await until(lambda: bool(child.plane.flows()))
-            child.dialled[0].pause_reading()
-            parent.begin(specs[0])
-            parent.compute()
-            await parent.finished()
+            await finish_without_the_child(cluster)
             if has_next_attempt:
-                parent.begin(cluster.specs(star(2), layout=specs[0].layout, index=2)[0])
+                parent.begin(cluster.specs(star(2), layout=ONE_CHUNK, index=2)[0])
 
             child.dialled[0].abort()
 
             assert (await child.aborted()).peer == node_id(0)
             assert parent.plane.is_busy() is has_next_attempt
+
+    run(scenario())
+
+
+def test_lost_result_aborts_an_attempt_also_if_the_next_one_reverses_the_edge() -> None:
+    async def scenario() -> None:
+        async with Cluster(2) as cluster:
+            parent, child = cluster.hosts
+            await finish_without_the_child(cluster)
+            parent.accepted[0].abort()
+            await until(lambda: not parent.plane.flows())
+            parent.begin(cluster.specs({0: 1}, layout=ONE_CHUNK, index=2)[0])
+            parent.compute()
+            await until(lambda: any(link.is_held for link in child.plane.flows()))
+
+            child.dialled[0].abort()
+
+            def has_failed() -> bool:
+                child.plane.tick(0)
+                return not (child.events.empty() and parent.events.empty())
+
+            await until(has_failed)
+            await (parent if child.events.empty() else child).aborted()
 
     run(scenario())
 

@@ -169,6 +169,11 @@ class BulkLink(asyncio.BufferedProtocol):
         return now_us - self._delivered_us < STALL_TIMEOUT_US
 
     @property
+    def is_held(self) -> bool:
+        """Whether reading is paused, so that the end of the connection would go unnoticed."""
+        return self._is_held
+
+    @property
     def is_open(self) -> bool:
         """Whether frames can still be sent."""
         transport = self._transport

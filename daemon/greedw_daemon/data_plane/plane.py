@@ -208,7 +208,7 @@ class DataPlane:
         return self._running_attempt(index, ballot) is not None
 
     def tick(self, now_us: int) -> None:
-        """Drop stalled connections, except those that the running attempt is using."""
+        """Drop the abandoned connections, and stalled ones that no running attempt is using."""
         self._check_not_suspended()
         self._last_tick_s = boot_time_s()
         for link in self._all_links:
@@ -352,7 +352,9 @@ class DataPlane:
 
     def _drop_if_stalled(self, link: BulkLink, now_us: int) -> None:
         is_needed = self._running is not None and self._running.is_using(link)
-        if not link.is_delivering(now_us) and not is_needed:
+        if link.is_superseded and link.is_held:
+            link.drop(PeerError(_SUPERSEDED))
+        elif not link.is_delivering(now_us) and not is_needed:
             link.drop(PeerError("data sent to it is not being acknowledged"))
 
     def _switch_lineage(self, lineage: LineageId) -> None:
