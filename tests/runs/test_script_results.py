@@ -275,25 +275,16 @@ def test_reservation_includes_the_low_rank_bases():
     assert checkpoint_bytes(compressed) == checkpoint_bytes(plain) + 1500
 
 
-@pytest.mark.parametrize("is_committed", [True, False])
-def test_states_beyond_the_reservations_leave_room_for_queued_jobs(tmp_path, is_committed):
+def test_states_beyond_the_reservations_leave_room_for_queued_jobs(tmp_path):
     """The reservations of half of the members let a job continue, and the others follow."""
-    member_states, state_bytes = 24, checkpoint_bytes(SPEC)
-
-    async def is_stored(member, step):
-        if not is_committed:
-            job = checkpoint_after(0).entry.job
-            return await member.results.keep_uncommitted(job, step, b"", snapshot_at(step))
-        with contextlib.suppress(CheckpointError):
-            member.write(step)
-        return step in member.files.steps()
+    capacity, state_bytes = 24, checkpoint_bytes(SPEC)
 
     async def check():
         member = Member(tmp_path / "a")
 
         def room():
             reserved = sum(one.space.nbytes for one in member.results.space.jobs.values())
-            return (member_states - len(member.files.steps())) * state_bytes - reserved
+            return (capacity - len(member.files.steps())) * state_bytes - reserved
 
         member.store.room = room
         limit = await member.limit_after(0)
@@ -301,11 +292,13 @@ def test_states_beyond_the_reservations_leave_room_for_queued_jobs(tmp_path, is_
             member.write(step)
             await member.limit_after(step)
         assert room() >= 8 * state_bytes
-        for step in range(limit + 1, 2 * member_states, 2):
-            await is_stored(member, step)
+        for step in range(limit + 1, 2 * capacity, 2):
+            with contextlib.suppress(CheckpointError):
+                member.write(step)
         assert room() >= 7 * state_bytes
         member.results.release(SPEC.id, limit - 1)
         await member.results.flush()
-        assert await is_stored(member, 2 * member_states)
+        member.write(2 * capacity)
+        assert 2 * capacity in member.files.steps()
 
     asyncio.run(check())

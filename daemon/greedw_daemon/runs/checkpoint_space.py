@@ -17,7 +17,6 @@ from greedw_daemon.store.local import LocalStore, link_file
 from greedw_daemon.store.reserved_space import ReservedSpace
 from greedw_daemon.system import proc_files
 from greedw_p2p.description.progress import JobPhase, JobState
-from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import NO_ROOM_HINT, CheckpointError, DataSetError
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.checkpoint import Checkpoint
@@ -63,17 +62,6 @@ class CheckpointSpace:
         has_ended = job.phase is not JobPhase.RUNNING
         return reservations is not None and (has_ended or reservations.covers(job.next_round))
 
-    def unreserved_bytes(self, spec: JobSpec, rounds_done: int, nbytes: int) -> int:
-        """Return the room that a run's state needs to add ``nbytes`` without a reservation.
-
-        It must not take the space of the next kept state. Kept states accumulate, because the other
-        members' reservations let the job continue, so they also leave a reservation's headroom.
-        """
-        reservations = self.jobs.get(spec.id)
-        if reservations is None or not nbytes or not spec.keeps_state_after(rounds_done):
-            return 2 * nbytes
-        return nbytes + max(nbytes, reservations.headroom)
-
     @contextlib.contextmanager
     def admitting(self, job: JobState, snapshot: Snapshot) -> Generator[bool]:
         """Hold the space for a checkpoint, and yield whether it must replace the older ones.
@@ -91,7 +79,7 @@ class CheckpointSpace:
                     reserved = min(reservations.space.nbytes, reservations.file_bytes)
                 needed = nbytes - reserved * is_reserved
                 if job.spec.run and job.phase is JobPhase.RUNNING and not is_reserved:
-                    needed = self.unreserved_bytes(job.spec, job.next_round, nbytes)
+                    needed = self._unreserved_bytes(job, nbytes)
                 replaces = not self._make_room(job.spec.id, needed)
                 if replaces and (reserved < nbytes or not self._can_replace(job, snapshot)):
                     raise self._no_room()
@@ -124,6 +112,18 @@ class CheckpointSpace:
             source = proc_files.descriptor_path(snapshot.descriptor)
             is_linked = is_large(snapshot.nbytes) and link_file(source, path)
             yield 0 if is_linked else snapshot.nbytes + MANIFEST_BYTES
+
+    def _unreserved_bytes(self, job: JobState, nbytes: int) -> int:
+        """Return the room that a run's checkpoint needs to add ``nbytes`` without a reservation.
+
+        It must not take the space of the next kept state. Kept states accumulate, because the other
+        members' reservations let the job continue, so they also leave a reservation's headroom.
+        A hard link is always admitted, because its snapshot may have taken the reservation.
+        """
+        reservations = self.jobs.get(job.spec.id)
+        if reservations is None or not nbytes or not job.spec.keeps_state_after(job.next_round):
+            return 2 * nbytes
+        return nbytes + max(nbytes, reservations.headroom)
 
     def _make_room(self, job: JobId, nbytes: int) -> bool:
         with contextlib.suppress(DataSetError):  # the write reports a failing disk

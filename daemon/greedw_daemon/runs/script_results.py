@@ -135,15 +135,17 @@ class ScriptResults:
     async def keep_uncommitted(
         self, job: JobState, rounds_done: int, losses: bytes, snapshot: Snapshot
     ) -> bool:
-        """Store a solo trainer's kept state and the losses up to it; False if there is no room."""
+        """Store a solo trainer's kept state and the losses up to it; False if there is no room.
+
+        The state has no reservation, so it must leave room for one that the script has to fetch.
+        """
         files, step = self._files_of(job.spec), job.spec.steps_before(rounds_done)
 
         def put() -> bool:
             if self._failed_writes or files.offset + step < self.released_step(files.run):
                 return False
-            needed = self.space.unreserved_bytes(job.spec, rounds_done, snapshot.nbytes)
             try:
-                self._store.make_room(needed)
+                self._store.make_room(2 * snapshot.nbytes)
                 files.sync()
                 source = proc_files.descriptor_path(snapshot.descriptor)
                 self._store.put(files.entry, files.state_path(step).name, source)
