@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.jobs import job_snapshots, snapshots
+from greedw_daemon.jobs.job_worker import JobWorker
 from greedw_daemon.network.content import Pending
 from greedw_daemon.worker import snapshot_files
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, JobId, NodeId, StateDigest
+from greedw_p2p.ids import NO_STATE, ContentDigest, EntryId, EntryIndex, JobId, NodeId, StateDigest
 from greedw_p2p.limits import MIB
 from greedw_p2p.node.effects import ApplyResult, FetchResult, InstallState
 from greedw_p2p.node.events import (
@@ -129,7 +130,18 @@ def test_state_from_a_local_checkpoint_needs_no_transfer(spec: JobSpec) -> None:
     run(test())
 
 
-def test_state_is_installed_even_if_the_worker_dies_during_the_transfer(spec: JobSpec) -> None:
+@pytest.mark.parametrize("is_worker_first", [False, True])
+def test_state_is_installed_even_if_the_worker_dies_during_the_transfer(
+    spec: JobSpec, monkeypatch: pytest.MonkeyPatch, is_worker_first
+) -> None:
+    restart_allowed, restart = asyncio.Event(), JobWorker.restart
+
+    async def restart_when_allowed(worker: JobWorker, spec: JobSpec) -> None:
+        await restart_allowed.wait()
+        await restart(worker, spec)
+
+    monkeypatch.setattr(JobWorker, "restart", restart_when_allowed)
+
     async def test() -> None:
         async with loaded_job(spec, None) as harness:
             harness.node.fetch_allowed.clear()
@@ -138,9 +150,14 @@ def test_state_is_installed_even_if_the_worker_dies_during_the_transfer(spec: Jo
             await harness.node.until(lambda: harness.node.fetches)
             os.kill(harness.pid, signal.SIGKILL)
             await harness.node.next(WorkerLost)
+            if is_worker_first:
+                restart_allowed.set()
+                assert (await harness.node.next(JobLoaded)).state == NO_STATE
             harness.node.fetch_allowed.set()
             assert (await harness.node.next(StateInstalled)).state == digest
-            assert (await harness.node.next(JobLoaded)).state == digest
+            if not is_worker_first:
+                restart_allowed.set()
+                assert (await harness.node.next(JobLoaded)).state == digest
             assert await harness.state() == filled_state(spec, 1)
 
     run(test())
