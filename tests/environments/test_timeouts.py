@@ -78,6 +78,7 @@ def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, c
     monkeypatch.setattr(waiting, "ROUTINE_S", 0)
     monkeypatch.setattr(waiting, "REPORT_AFTER_S", 0.01)
     monkeypatch.setattr(waiting, "REPORT_INTERVAL_S", 0.01)
+    monkeypatch.setattr(waiting, "_LOG_INTERVALS", 0)
     monkeypatch.setattr(waiting, "_POLL_TIMEOUT_S", 60.0)
     timeout_s, timeouts, polled = 0.05, [], threading.Event()
     clock = SimpleNamespace(monotonic=lambda: 2 * timeout_s * len(timeouts))
@@ -94,6 +95,8 @@ def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, c
             return super()._keeps_waiting()
 
     async def respond(name, _arguments):
+        if name == "starting":
+            await asyncio.sleep(0.1)  # the wait for the daemon's start gets the first line
         while name == "train" and len(timeouts) < 3:  # noqa: ASYNC110 - set by another thread
             await asyncio.sleep(0.01)
         if name == "jobs":
