@@ -292,9 +292,9 @@ async def until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(0)
 
 
-def run(test: Coroutine[Any, Any, None]) -> None:
+def run(test: Coroutine[Any, Any, None], timeout_s: float = WAIT_S) -> None:
     """Run a test in its own event loop, with an overall timeout."""
-    uvloop.run(asyncio.wait_for(test, WAIT_S))
+    uvloop.run(asyncio.wait_for(test, timeout_s))
 
 
 def star(count: int) -> dict[int, int]:

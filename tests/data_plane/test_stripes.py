@@ -418,7 +418,7 @@ def test_random_stripes_and_chunk_sizes_give_the_correct_result() -> None:
                     cluster.hosts[number].compute()
                 await cluster.check_result(specs)
 
-    run(scenario())
+    run(scenario(), timeout_s=120)  # it needs 3 s of CPU time, and a busy host gives it a fraction
 
 
 def test_metrics_of_the_last_attempt_cover_all_stripes() -> None:

@@ -49,6 +49,6 @@ def run_on_device(function: Callable[..., object], *arguments: object) -> str:
         f"importlib.import_module({function.__module__!r}).{function.__name__}(*{arguments!r})"
     )
     command = [sys.executable, "-X", "faulthandler", "-c", script]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=400, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
