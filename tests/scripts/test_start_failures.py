@@ -35,7 +35,7 @@ def operations_around(trace, transition):
     return before[-1:] + after[:1]
 
 
-@pytest.mark.timeout(1800)  # it forks hundreds of runs, which is slow with a CUDA build of PyTorch
+@pytest.mark.timeout(1800)  # its hundreds of forked runs take over ten minutes on a busy host
 @pytest.mark.parametrize("seed", seeds("0:1"))
 def test_run_ends_with_pythons_weights_after_a_failure_at_each_transition(call, seed):
     rng = random.Random(seed)  # noqa: S311
